@@ -30,7 +30,7 @@ def test_budget_tolerates_up_to_two_percent_growth(calls: int, bytecodes: int, e
     assert Cost(calls, {"put": bytecodes}).exceeds(Cost(100, {"put": 1000})) is exceeds
 
 
-def test_changed_functions_are_listed_by_growth() -> None:
+def test_budget_report_sorts_changed_functions_by_cost_increase() -> None:
     """The report names new, grown and removed functions, and omits unchanged ones."""
     budget = Cost(3, {"same": 5, "grown": 10, "removed": 7})
     cost = Cost(3, {"same": 5, "grown": 12, "new": 30})

@@ -35,12 +35,12 @@ def test_report_row_shows_both_rates_and_their_ratio():
     ]
 
 
-def test_confidence_interval_treats_each_start_as_one_sample():
+def test_confidence_interval_ignores_variance_between_rounds_of_the_same_server_start():
     """Rounds that scatter within a start do not widen the interval if all starts agree."""
     assert read_rows([Result("put", 5 * [[pair(1_000), pair(4_000)]])])[0][2] == "2.00 (2.00 to 2.00)"
 
 
-def test_chart_bars_point_right_only_for_higher_rates():
+def test_chart_draws_higher_rates_to_the_right_and_lower_rates_to_the_left():
     """A lower rate points left, and a row without a ratio of rates has no bar."""
     chart = draw_chart({"one node": RESULTS}, "etcd")
     lengths = [int(end) - int(start) for start, end in re.findall(r'd="M(\d+) \d+H(\d+)"', chart)]

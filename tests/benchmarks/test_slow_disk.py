@@ -11,7 +11,7 @@ from benchmarks.rig.slow_disk import slow_disk
 
 @pytest.mark.long
 @pytest.mark.needs("root", "loop_devices", "fuse")
-def test_disk_delays_syncs_and_keeps_data(tmp_path):
+def test_simulated_slow_disk_delays_fsync_and_stores_data_intact(tmp_path):
     """The delay is a lower bound, so a slow machine cannot fail this test."""
     data = random.Random(1).randbytes(3 << 20)
     with slow_disk(tmp_path, write_ms=20) as mount, (mount / "file").open("w+b", buffering=0) as file:

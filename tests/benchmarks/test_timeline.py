@@ -8,7 +8,7 @@ from operator import attrgetter
 from benchmarks.profilers.timeline_marks.sitecustomize import MARKS
 
 
-def test_functions_marked_by_the_timeline_exist() -> None:
+def test_every_function_instrumented_by_the_timeline_exists() -> None:
     """A renamed function would be missing from the timeline."""
     for module, marks in MARKS.items():
         for function, _meaning in marks:

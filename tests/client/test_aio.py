@@ -115,7 +115,7 @@ def test_concurrent_calls_ranges_and_watches_work(store_url: str, run_loop: RunL
     run(store_url, run_loop, program)
 
 
-def test_begin_starts_a_watch_or_range_before_iteration(store_url: str, run_loop: RunLoop) -> None:
+def test_begin_method_starts_a_watch_or_range_without_iterating_it(store_url: str, run_loop: RunLoop) -> None:
     """Without `begin()`, it starts with the first awaited entry, and has no revision before that."""
 
     async def program(db: AsyncClient) -> None:

@@ -35,7 +35,7 @@ def make_claim(**options):
     ("results", "needs_release"),
     [([], True), ([NotSent()], False), ([NO_LEADER], False), ([ConnectionResetError(), NotSent()], True)],
 )
-def test_cancelled_lock_request_is_released_only_if_possibly_applied(results, needs_release):
+def test_cancelled_lock_request_needs_release_only_if_it_may_have_been_applied(results, needs_release):
     """Refused connections and refused requests leave no claim."""
     claim = make_claim()
     steps = claim.acquire()
@@ -48,7 +48,7 @@ def test_cancelled_lock_request_is_released_only_if_possibly_applied(results, ne
     assert claim.needs_release == needs_release
 
 
-def test_lock_request_with_unknown_outcome_needs_release_after_a_failed_retry(monkeypatch):
+def test_lock_needs_release_if_a_request_had_an_unknown_outcome_and_its_retry_failed(monkeypatch):
     """A retry that cannot connect says nothing about the claim of an earlier request."""
     monkeypatch.setattr(retry_loop, "retry_window_s", lambda *_timeout, **_facts: 0.0)
     claim = make_claim()

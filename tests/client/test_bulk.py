@@ -52,7 +52,7 @@ def test_batch_rejects_a_mapping(db: Client) -> None:
         db.batch([compare("a", "version", ">", 0)])
 
 
-def test_failed_add_reports_the_key_in_the_error(db: Client) -> None:
+def test_failed_counter_increment_names_the_key_in_the_error(db: Client) -> None:
     db.put("a", "x")
     with pytest.raises(Conflict, match="'a' is not a 64-bit decimal integer"):
         db.txn(then=[add("b"), add("a")])
@@ -60,7 +60,7 @@ def test_failed_add_reports_the_key_in_the_error(db: Client) -> None:
         db.batch([add("b", (1 << 63) - 1), add("b")])
 
 
-def test_many_keys_share_a_lease(db: Client) -> None:
+def test_put_many_attaches_all_keys_to_the_given_lease(db: Client) -> None:
     """All keys of a registration end together."""
     with db.lease(ttl=600) as lease:
         db.put_many({"a": "1", "b": "2"}, lease=lease)
@@ -108,7 +108,7 @@ def test_batch_is_applied_once_after_a_lost_response(db: Client, served: Any) ->
     assert db.delete_range("a/") == 2
 
 
-def test_parts_written_before_a_failure_remain(db: Client) -> None:
+def test_failed_put_many_keeps_the_batches_written_before_the_failure(db: Client) -> None:
     """Each part is written entirely or not at all, and nothing after the failed one."""
     entries = {f"a/{number:04d}": "x" for number in range(600)}
     entries["a/0300"] = b"x" * (LARGE_VALUE_BYTES_MAX + 1)  # type: ignore[assignment]

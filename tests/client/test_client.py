@@ -138,7 +138,7 @@ def test_infinite_timeout_is_accepted(store_url: str) -> None:
         assert db.put("a", "x", timeout=1e12) == db.get("a", timeout=math.inf).revision
 
 
-def test_a_retry_is_applied_once(db: Client, served: Any) -> None:
+def test_write_retried_after_an_unknown_outcome_is_applied_once(db: Client, served: Any) -> None:
     """After a lost answer, the client retries with the same idempotency key."""
     served.store.error_once = core.OutcomeUnknown("no outcome within the time")
     assert db.add("visits") == 1
@@ -224,7 +224,7 @@ def test_invalid_url_is_reported(url: str, monkeypatch: pytest.MonkeyPatch) -> N
         Client()
 
 
-def test_wrong_url_fails_even_without_a_timeout() -> None:
+def test_watch_and_lock_raise_instead_of_waiting_if_the_server_never_responded() -> None:
     """Without a time limit, the client only waits for a store that has answered before."""
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))  # nobody listens
@@ -306,7 +306,7 @@ def test_bad_input_raises_the_servers_error_code(db: Client) -> None:
         (core.OutcomeUnknown("no outcome"), OutcomeUnknown),
     ],
 )
-def test_client_errors_match_the_stores_errors(
+def test_store_error_reaches_the_client_with_its_class_code_and_outcome(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, error: core.RequestError, kind: type
 ) -> None:
     """Each error of the store has its class, code and outcome."""

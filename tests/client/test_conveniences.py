@@ -47,7 +47,7 @@ def test_get_many_returns_results_in_key_argument_order(db: Client) -> None:
         db.get_many("ab")
 
 
-def test_delete_returns_its_revision_on_request(db: Client) -> None:
+def test_delete_returns_the_revision_if_return_revision_is_set(db: Client) -> None:
     """Without the request, the result is a bool as before."""
     revision = db.put_many({"a": "1", "b": "2"})
     assert db.delete("a", return_revision=True) == revision + 1
@@ -67,7 +67,9 @@ def test_entry_reports_its_lease_and_remaining_ttl(db: Client, served: Any) -> N
     served.get("/v1/kv/a?left=true&revision=1").assert_problem(400, "bad_parameter")
 
 
-def test_ttl_follows_the_new_lease_after_a_concurrent_put(db: Client, served: Any, monkeypatch: Any) -> None:
+def test_ttl_returns_the_new_ttl_if_the_key_is_overwritten_during_the_call(
+    db: Client, served: Any, monkeypatch: Any
+) -> None:
     """The put ends the old lease, here between the node's read of the key and that of the lease."""
     db.put("a", "1", ttl=60)
     read = served.store.leases
@@ -108,7 +110,7 @@ def test_host_and_port_without_a_scheme_are_accepted() -> None:
     assert repr(AsyncClient("a:1", ca_file=CERTIFICATE)) == "AsyncClient('https://a:1')"
 
 
-def test_failed_nonblocking_acquire_leaves_no_claim(db: Client) -> None:
+def test_failed_nonblocking_acquire_does_not_stay_in_the_lock_queue(db: Client) -> None:
     """A failed try leaves no claim, and does not harm the holder, even with the holder's own object."""
     first, second = db.lock("a", ttl=timedelta(minutes=10)), db.lock("a", ttl=600, wait=timedelta(hours=1))
     assert not second.locked()

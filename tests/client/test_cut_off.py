@@ -62,7 +62,7 @@ def test_watch_fails_over_from_a_partitioned_node(
         cut.result()
 
 
-def test_watch_with_one_url_resumes_after_a_partition(db: Client, served: Any) -> None:
+def test_watch_on_a_single_node_resumes_after_the_partition_heals(db: Client, served: Any) -> None:
     """The refusals in between raise nothing."""
     changes = db.watch()
     served.call(lambda: served.store.set_leader_state(LeaderState.CUT_OFF))
@@ -94,7 +94,7 @@ def members(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Clu
 
 
 @pytest.mark.long
-def test_partitioned_node_fails_a_long_poll_with_no_leader(members: list[ClusterNode]) -> None:
+def test_long_poll_on_a_partitioned_node_gets_503_no_leader(members: list[ClusterNode]) -> None:
     """A leader and a follower both end a long poll while their peers are frozen, and serve the watch afterwards."""
     for leads in (True, False):
         leader = members[0].leader()

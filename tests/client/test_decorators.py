@@ -50,7 +50,7 @@ def test_lock_name_is_formatted_from_the_arguments(db):
         ]
 
 
-def test_skip_if_held_does_not_swallow_function_errors(db):
+def test_locked_decorator_with_skip_propagates_errors_of_the_function(db):
     """Not even Held, and the lock is released."""
 
     @db.locked("a", ttl=TTL_S, skip=True)
@@ -79,7 +79,7 @@ def test_a_coroutine_holds_the_lock_while_it_runs(store_url):
     asyncio.run(scenario())
 
 
-def test_wrapped_coroutine_runs_under_the_lock_or_is_rejected(db, store_url):
+def test_wrapped_coroutine_is_locked_by_async_client_and_rejected_by_sync_client(db, store_url):
     """An AsyncClient holds the lock while the coroutine runs, and a Client raises TypeError."""
 
     async def job():
@@ -150,7 +150,7 @@ def test_semaphore_with_one_slot_is_not_reentrant(db):
         pass
 
 
-def test_recursive_call_of_a_locked_function_raises_held(db):
+def test_recursive_call_of_a_locked_function_raises_a_not_reentrant_error(db):
     """The inner call would otherwise wait forever."""
 
     @db.locked("a", ttl=TTL_S)
@@ -161,7 +161,7 @@ def test_recursive_call_of_a_locked_function_raises_held(db):
         recurse()
 
 
-def test_reused_pool_thread_gets_the_lock_after_its_earlier_generator_releases_it(db):
+def test_second_generator_on_a_thread_waits_for_the_lock_held_by_the_first(db):
     """FastAPI begins a dependency on any thread of its pool, and ends it on another."""
 
     def dependency():

@@ -166,7 +166,7 @@ def test_unsupported_type_error_names_pydantic_and_msgspec(monkeypatch):
         entry(b"[1]").json(Point)
 
 
-def test_dict_value_error_suggests_the_json_argument():
+def test_error_for_putting_a_dict_suggests_the_json_argument():
     """The error of `put("a", {...})` names `json=`."""
     with pytest.raises(TypeError, match="json=value"):
         put("a", {"b": 1})

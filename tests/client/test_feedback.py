@@ -12,7 +12,7 @@ from raftkv_client.cli.confirm_changes import Difference, print_differences
 from raftkv_client.transactions import compare
 
 
-def test_attempts_and_changes_of_node_are_logged(served, store_url, caplog):
+def test_request_attempts_and_failovers_are_logged(served, store_url, caplog):
     """Each line has the node, the outcome, the attempt and the time, and neither a value nor a token."""
     caplog.set_level("DEBUG", "raftkv_client")
     with socket.socket() as closed:
@@ -32,7 +32,7 @@ def test_attempts_and_changes_of_node_are_logged(served, store_url, caplog):
     ]
 
 
-def test_using_a_result_as_a_boolean_warns_if_misleading(db, served, store_url):
+def test_misleading_truth_test_of_a_result_emits_a_warning(db, served, store_url):
     """The warning points at the caller's file, and names what to test instead."""
     revision = db.put("a", "1")
     assert db.txn([compare("a", "version", "=", 1)])

@@ -5,7 +5,7 @@ import os
 from raftkv_client.connections.idempotency import SequenceNumbers
 
 
-def test_child_does_not_reuse_the_id_of_a_finished_write(monkeypatch):
+def test_forked_child_does_not_reuse_its_parents_client_id(monkeypatch):
     """The parent reuses that id, so the store would take one of their writes for a retry of the other."""
     numbers = SequenceNumbers()
     numbers.release(parents := numbers.acquire())

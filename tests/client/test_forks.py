@@ -153,7 +153,7 @@ flags.wait_for(db.put("f/a", "4"))
 
 @pytest.mark.parametrize("patching", ["early", "late"])
 @pytest.mark.long
-def test_view_follows_in_a_gevent_worker(served: Any, patching: str) -> None:
+def test_view_keeps_updating_in_a_forked_gevent_worker(served: Any, patching: str) -> None:
     """The views of parent and child keep following, and the child's callback runs once for each change."""
     command = [sys.executable, "-W", "ignore", "-c", GEVENT, f"127.0.0.1:{served.port}", patching]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -54,7 +54,7 @@ def undo_advice(served: Any, *words: str) -> str:
     return run_here("delete", *words, environ=environ, terminal=True).stderr.decode().lstrip()
 
 
-def test_history_has_revisions_times_and_writers(serve: Any) -> None:
+def test_history_returns_the_revision_time_and_writer_of_each_version(serve: Any) -> None:
     """A delete has its writer from format 5 on. After a compaction, the version of that revision is the last."""
     served = serve(access="names")
     with named(served, "anna", write=["app/*"]) as anna:
@@ -152,7 +152,7 @@ MEANWHILE = {
 @pytest.mark.parametrize("is_late", [False, True], ids=["before the request", "just before the transaction"])
 @pytest.mark.parametrize("what", MEANWHILE)
 @pytest.mark.parametrize("upgrade", [[], [c.format_5()]], ids=["format 4", "format 5"])
-def test_revert_fails_after_any_change_of_the_prefix(
+def test_revert_fails_if_a_key_under_the_prefix_changed_since_the_plan(
     served: Any, db: Client, what: str, is_late: bool, upgrade: Any
 ) -> None:
     """Nothing is written, and the format stays."""
@@ -218,7 +218,7 @@ def test_keys_with_leases_do_not_stop_a_revert(served: Any, db: Client, is_late:
     [beat(b"app/a", 9), beat(b"app/gone", 9), c.delete(b"app/b"), c.put(b"app/z", b"")],
     ids=["takes a lease", "returns with a lease", "equal key deleted", "created"],
 )
-def test_revert_fails_if_a_planned_key_gains_a_lease(
+def test_revert_that_skips_leased_keys_still_detects_concurrent_changes(
     served: Any, db: Client, meanwhile: bytes, is_late: bool, upgrade: Any
 ) -> None:
     """A key that got a lease after the plan is not overwritten."""
@@ -229,7 +229,9 @@ def test_revert_fails_if_a_planned_key_gains_a_lease(
 
 @pytest.mark.parametrize("upgrade", [[], [c.format_5()]], ids=["format 4", "format 5"])
 @pytest.mark.long
-def test_revert_around_many_leased_keys_fits_one_transaction(served: Any, db: Client, upgrade: Any) -> None:
+def test_revert_of_keys_interleaved_with_leased_keys_fits_one_transaction(
+    served: Any, db: Client, upgrade: Any
+) -> None:
     """The longest keys alternate with keys that have a lease, so not every range can have a compare."""
     keys = [b"%0479d" % number for number in range(1_000)]
     apply(
@@ -307,7 +309,9 @@ def test_revert_of_large_values_is_split_to_fit_the_command_limit(served: Any, d
 
 
 @pytest.mark.parametrize(("name", "amount"), [("history_bytes", 4 << 20), ("history_revisions", 4)])
-def test_revert_does_not_compact_its_target_revision(served: Any, db: Client, name: str, amount: int) -> None:
+def test_revert_is_refused_if_its_writes_would_compact_the_target_revision(
+    served: Any, db: Client, name: str, amount: int
+) -> None:
     """It would stop halfway, with the other old values lost. The amount that it asks for is enough."""
     apply(served, *(c.put(b"k/%d" % key, letter * (1 << 20)) for letter in (b"x", b"y") for key in range(3)))
     apply(served, c.settings({name: amount}))
@@ -320,7 +324,7 @@ def test_revert_does_not_compact_its_target_revision(served: Any, db: Client, na
     assert contents(db) == old
 
 
-def test_retried_revert_reports_the_applied_attempt_after_compaction(served: Any, db: Client) -> None:
+def test_revert_retried_after_compaction_reports_that_its_first_attempt_was_applied(served: Any, db: Client) -> None:
     """The first attempt was applied, so the retry must not say that nothing was."""
     apply(served, c.put(b"a", b"1"), c.delete(b"a"), c.settings({"history_revisions": 1}))
     plan = db.plan_revert("", 1)
@@ -331,19 +335,19 @@ def test_retried_revert_reports_the_applied_attempt_after_compaction(served: Any
 
 
 @pytest.mark.long
-def test_delete_warns_if_history_capacity_prevents_an_undo(served: Any, run: Any) -> None:
+def test_delete_warns_if_the_history_limit_is_too_low_to_write_the_keys_back(served: Any, run: Any) -> None:
     """The old revision can still be read, but bringing the keys back takes history too."""
     apply(served, *(c.put(b"k/%d" % key, b"x" * (1 << 20)) for key in range(3)), c.settings({"history_revisions": 2}))
     assert "may be too short" in undo_advice(served, "--prefix", "k/")
     assert b"raise history_revisions by at least 1 " in run("revert", "k/", "--to", "3", "--yes").stderr
 
 
-def test_client_and_server_agree_on_the_size_of_a_restored_key() -> None:
+def test_client_and_server_use_the_same_history_overhead_per_reverted_key() -> None:
     """The client cannot import the server's figures."""
     assert delete._CHANGE_BYTES == revert._CHANGE_BYTES + _HISTORY_STEP_BYTES // revert._GUARDS_MAX
 
 
-def test_history_capacity_does_not_leak_the_size_of_a_change(served: Any) -> None:
+def test_reported_free_history_space_does_not_reveal_the_size_of_a_value(served: Any) -> None:
     """It may be a change of a key that the caller must not read."""
     apply(served, c.put(b"secret", b"12345"), c.put(b"secret", b""), c.put(b"secret", b""))
     rooms = {served.get(f"/v1/revert?prefix=a&to={to}").json()["history_room"]["bytes"] for to in (1, 2)}
@@ -356,7 +360,7 @@ def test_diff_shows_a_changed_content_type(capsys: pytest.CaptureFixture[str]) -
     assert capsys.readouterr().out == "~ a: only the content type or the lease changes\n"
 
 
-def test_a_reader_may_plan_but_not_revert(serve: Any) -> None:
+def test_read_only_user_can_plan_a_revert_but_not_apply_it(serve: Any) -> None:
     """The one who reverts becomes the writer."""
     served = serve(access="names")
     apply(served, c.format_5())
@@ -371,7 +375,7 @@ def test_a_reader_may_plan_but_not_revert(serve: Any) -> None:
         assert bob.get("a").writer == "bob"
 
 
-def test_time_that_occurs_twice_gives_the_earlier_revision_and_a_warning(served, db, caplog) -> None:
+def test_revision_at_an_ambiguous_time_returns_the_first_match_and_warns(served, db, caplog) -> None:
     """The leader's clock was set back. Times outside the repeated interval get no warning."""
     for minutes in (0, 10, 20, 30, 5, 15, 25, 35):
         db.put("a", "x")
@@ -446,7 +450,7 @@ def test_invalid_and_future_times_are_refused(text: str) -> None:
         parse_time(text, NOON)
 
 
-def test_commands_read_as_of_a_time(served: Any, db: Client, run: Any) -> None:
+def test_get_and_ls_with_the_at_option_return_past_values(served: Any, db: Client, run: Any) -> None:
     """The revision goes to standard error, so that the output stays the stored bytes."""
     db.put("a", "1")
     stamp(served, NOON)
@@ -494,7 +498,7 @@ def test_delete_prints_no_undo_command_in_a_script(db: Client, run: Any) -> None
 
 
 @pytest.mark.parametrize("prefix", [b"k", b"\xff"])
-def test_delete_continues_after_its_revision_is_compacted(
+def test_prefix_delete_finishes_even_if_its_listing_revision_is_compacted(
     served: Any, db: Client, run: Any, monkeypatch: Any, prefix: bytes
 ) -> None:
     """Its own deletes compact the revision that it lists. Keys outside the range, and newer keys, stay."""

@@ -220,7 +220,7 @@ def test_lock_ownership_matches_the_model(db, served, store_url, callers, kind, 
 
 
 @pytest.mark.parametrize("through_result", [False, True])
-def test_failed_acquire_gives_no_fence_and_releases_nothing(db, through_result):
+def test_thread_that_failed_to_acquire_cannot_use_the_fence_or_release_the_lock(db, through_result):
     """That includes a program that shares the result of `acquire` as its lock object."""
     lock = db.lock("a", ttl=TTL_S)
     assert not db.txn([lock.fence]).succeeded
@@ -235,7 +235,7 @@ def test_failed_acquire_gives_no_fence_and_releases_nothing(db, through_result):
         holder.submit(held.release).result()
 
 
-def test_caller_whose_subtask_was_cancelled_releases_nothing(store_url):
+def test_release_is_a_no_op_after_acquire_timed_out_in_a_subtask(store_url):
     """Before Python 3.12, `wait_for` runs `acquire` in a task of its own."""
 
     async def request(lock):
@@ -266,7 +266,7 @@ def test_failed_acquire_in_to_thread_releases_nothing(db):
     held.release()
 
 
-def test_result_of_acquire_can_be_acquired_again(db):
+def test_handle_returned_by_acquire_can_be_reused_as_a_lock(db):
     """A program may keep only that object, and release it on another thread."""
     lock = db.lock("a", ttl=TTL_S).acquire()
     lock.release()
@@ -276,7 +276,7 @@ def test_result_of_acquire_can_be_acquired_again(db):
     assert not lock.locked()
 
 
-def test_exit_from_an_unknown_context_defers_release_until_the_last_exit(db):
+def test_exit_called_in_a_different_context_releases_only_when_all_holders_have_exited(db):
     """A wrapper calls `__enter__` and `__exit__` itself, each in a context of its own."""
     lock = db.lock("a", ttl=TTL_S, shared=True)
     for _ in range(2):
@@ -288,7 +288,7 @@ def test_exit_from_an_unknown_context_defers_release_until_the_last_exit(db):
         assert len(db.line("a").holders) == holders
 
 
-def test_exit_stack_releases_a_pushed_lock_and_keeps_no_reference(db):
+def test_lock_pushed_on_an_exit_stack_is_released_and_garbage_collected(db):
     """Neither `push` nor a failed attempt keeps a lock in memory."""
     lock = db.lock("a", ttl=TTL_S)
     with ExitStack() as stack:
@@ -366,7 +366,7 @@ def test_failed_acquire_on_a_pooled_thread_releases_nothing(db, in_thread, failu
 
 
 @pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor])
-def test_release_in_a_thread_is_a_no_op_after_the_tasks_acquire_failed(db, in_thread):
+def test_release_in_a_thread_is_a_no_op_if_the_calling_task_failed_to_acquire(db, in_thread):
     """Only the task sees the exception. Its next attempt is unaffected."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
     held = Context().run(lock.acquire)
@@ -387,7 +387,7 @@ def test_release_in_a_thread_is_a_no_op_after_the_tasks_acquire_failed(db, in_th
     assert not lock.locked()
 
 
-def test_release_after_a_failed_acquire_frees_only_the_retry(db):
+def test_task_that_failed_to_acquire_can_release_only_its_own_later_acquisition(db):
     """A claim made after the failure is kept, unless the task is known to have made it."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
     held = Context().run(lock.acquire)
@@ -411,7 +411,7 @@ def test_release_after_a_failed_acquire_frees_only_the_retry(db):
     assert not lock.locked()
 
 
-def test_saved_release_method_frees_a_lock_acquired_by_another_caller(db):
+def test_bound_release_method_releases_a_lock_acquired_by_another_caller(db):
     """An earlier claim of the stored `acquire` does not matter."""
     lock = db.lock("a", ttl=TTL_S)
 
@@ -425,7 +425,7 @@ def test_saved_release_method_frees_a_lock_acquired_by_another_caller(db):
     assert not lock.locked()
 
 
-def test_release_queued_before_a_failed_acquire_does_nothing(db):
+def test_release_is_a_no_op_if_it_was_scheduled_before_the_acquire_failed(db):
     """In a busy pool, the attempt may begin after its task has given up and handed over `release`."""
     lock = db.lock("a", ttl=TTL_S)
     held = Context().run(lock.acquire)
@@ -441,7 +441,7 @@ def test_release_queued_before_a_failed_acquire_does_nothing(db):
     held.release()
 
 
-def test_task_releases_its_claim_on_any_pooled_thread(db):
+def test_task_can_acquire_on_one_pool_thread_and_release_on_another(db):
     """What a thread did in earlier calls does not matter."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
 
@@ -456,7 +456,7 @@ def test_task_releases_its_claim_on_any_pooled_thread(db):
     assert not lock.locked()
 
 
-def test_saved_lock_methods_track_ownership_per_thread(db):
+def test_bound_release_method_works_only_for_the_thread_that_holds_the_lock(db):
     """A module may keep a lock's methods, and uvicorn imports modules inside a task."""
     lock = db.lock("a", ttl=TTL_S)
 
@@ -474,7 +474,7 @@ def test_saved_lock_methods_track_ownership_per_thread(db):
     assert not lock.locked()
 
 
-def test_failed_acquire_inside_a_block_does_not_release_the_block(db):
+def test_release_after_a_failed_nested_acquire_keeps_the_outer_lock_held(db):
     """A function with `finally: release()` is called by a holder."""
     lock = db.lock("a", ttl=TTL_S)
     with lock:
@@ -485,7 +485,7 @@ def test_failed_acquire_inside_a_block_does_not_release_the_block(db):
     assert not lock.locked()
 
 
-def test_tasks_sharing_a_saved_acquire_method_cannot_release_each_others_lock(db):
+def test_tasks_sharing_a_bound_acquire_method_cannot_release_each_others_lock(db):
     """Neither a task that failed nor a former holder releases the holder, and the former holder's fence fails."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
 
@@ -510,7 +510,7 @@ def test_tasks_sharing_a_saved_acquire_method_cannot_release_each_others_lock(db
     asyncio.run(main())
 
 
-def test_saved_release_method_frees_the_lock_after_a_retried_acquire(db):
+def test_bound_release_method_releases_a_lock_acquired_on_the_second_attempt(db):
     """The failed first call of a stored `acquire` does not keep the claim of its second call."""
     lock = db.lock("a", ttl=TTL_S)
     held = Context().run(lock.acquire)
@@ -542,7 +542,7 @@ def test_with_block_can_reacquire_its_lock_through_to_thread(db):
 
 
 @pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor])
-def test_evicted_task_cannot_release_the_next_holder(db, in_thread):
+def test_task_whose_lock_was_released_for_it_cannot_release_the_next_holders_lock(db, in_thread):
     """A release that another task runs on a thread does not count as the owner's release."""
     lock = db.lock("a", ttl=TTL_S)
 

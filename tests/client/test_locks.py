@@ -227,7 +227,7 @@ def test_interrupt_after_the_grant_releases_the_lock(
     assert claims(served) == (0, 0)
 
 
-def test_interrupt_before_the_response_releases_the_lock(
+def test_keyboard_interrupt_while_awaiting_the_lock_response_releases_the_lock(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The caller was interrupted while the answer was on its way."""
@@ -257,7 +257,9 @@ def test_lost_lock_sets_the_lost_flag_and_raises_on_exit(db: Client, store_url: 
         db.delete(f"locks/a/{lock.lease}")
 
 
-def test_ttl_counts_from_when_a_renewal_was_sent(db: Client, store_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_is_reported_lost_as_soon_as_its_ttl_has_elapsed(
+    db: Client, store_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """After a suspend, the flag is set before any thread has run."""
     with pytest.raises(Lost), db.lock("a", ttl=TTL_S) as lock:  # noqa: PT012 - what is in the block matters
         assert (bool(lock.lost), repr(lock.lost), repr(lock)) == (False, "False", f"<Lock {lock.lease}>")
@@ -266,7 +268,7 @@ def test_ttl_counts_from_when_a_renewal_was_sent(db: Client, store_url: str, mon
         assert lock.lost
 
 
-def test_ttl_counts_from_the_request_not_the_response(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_expiry_is_computed_from_the_time_the_request_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     """The answer may have been delayed, while the lease was already running. A loss reported meanwhile is final."""
     now = 0.0
     monkeypatch.setattr(leases, "clock", lambda: now)
@@ -289,7 +291,7 @@ def test_ttl_counts_from_the_request_not_the_response(monkeypatch: pytest.Monkey
     assert hold.has_ended()
 
 
-def test_lock_and_release_take_two_writes(db: Client, served: Any) -> None:
+def test_acquiring_and_releasing_a_lock_costs_two_writes(db: Client, served: Any) -> None:
     """The node reads nothing for them, and the client sends no renewal."""
     db.get("known")
     served.call(served.store.reset)
@@ -301,7 +303,7 @@ def test_lock_and_release_take_two_writes(db: Client, served: Any) -> None:
 
 
 @pytest.mark.parametrize(("waited", "renewals"), [(3.0, 0), (4.0, 1), (60.0, 1)])
-def test_lock_is_renewed_on_grant_after_a_long_wait(
+def test_lock_granted_after_a_long_wait_is_renewed_before_acquire_returns(
     monkeypatch: pytest.MonkeyPatch, waited: float, renewals: int
 ) -> None:
     """Otherwise its time counts from when it was sent."""
@@ -389,7 +391,7 @@ def test_lease_is_renewed_while_its_block_runs(db: Client, served: Any, monkeypa
         are_kept(again)
 
 
-def test_nearly_expired_lease_is_renewed_separately(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_close_to_expiry_gets_its_own_renewal_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leases share a thread, unless its next round might come too late for one."""
     monkeypatch.setattr(keepalive, "clock", lambda: 0.0)
     operations = Operations(Nodes("http://a", None, None, None), 30.0)

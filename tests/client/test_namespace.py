@@ -23,7 +23,7 @@ KEYS = ("", "\0", "a", "a/", "a/b", "b", "é", b"\xff", "../a", "sté%/a", "0")
 NAMESPACE = "sté%"
 OUTSIDE = dict.fromkeys(("a", "a/b", "sté%", "sté%.", "sté%/", "sté%0", "sté%2/a", b"\xff"), "outside")
 WHOLE_CLUSTER = {"usage", "quotas", "set_quota", "remove_quota"}
-"""These take full keys; see `test_quotas_and_usage_take_full_keys`."""
+"""These take full keys; see `test_quota_and_usage_prefixes_are_not_relative_to_the_namespace`."""
 
 
 async def resolve(result):
@@ -206,7 +206,7 @@ def test_namespace_behaves_like_an_empty_store(serve, monkeypatch, program, clie
         assert [entry for entry in shared.range() if entry.key not in inside] == before
 
 
-def test_fence_works_in_any_client_after_a_json_round_trip(db, store_url):
+def test_json_serialized_fence_works_in_clients_of_any_namespace(db, store_url):
     """The copy holds exactly while the lock is held, whichever namespace took the lock."""
     with Client(store_url, namespace="a") as first, Client(store_url, namespace="b/c/") as second:
         clients = db, first, second
@@ -218,7 +218,7 @@ def test_fence_works_in_any_client_after_a_json_round_trip(db, store_url):
 
 
 @pytest.mark.parametrize("key", ["locks/door/1", "elections/us/20241105", "locks/x/0123abcd0123abcd"])
-def test_compare_on_a_lock_like_key_is_scoped_to_the_namespace(db, store_url, key):
+def test_compare_on_a_key_that_resembles_a_lock_key_stays_in_the_namespace(db, store_url, key):
     """A key of the same name outside the namespace does not satisfy the condition."""
     with Client(store_url, namespace="staging") as staging:
         assert not staging.txn([t.compare(key, "create_revision", "=", db.put(key, ""))]).succeeded
@@ -250,7 +250,7 @@ def test_embedded_store_applies_the_namespace(scheme, tmp_path):
         assert (db.get("a")[:2], db.get("b"), plain.get("staging/a").text) == (("a", b"inside"), None, "inside")
 
 
-def test_watch_catches_up_with_relative_keys(served, store_url):
+def test_watch_returns_keys_without_the_namespace_prefix_after_a_compaction(served, store_url):
     """After a compaction, the differences have relative keys too."""
     with Client(store_url, namespace="staging") as db:
         db.put("gone", "")
@@ -260,7 +260,7 @@ def test_watch_catches_up_with_relative_keys(served, store_url):
             assert [next(watch)[:2] for _ in range(2)] == [("delete", "gone"), ("put", "new")]
 
 
-def test_quotas_and_usage_take_full_keys(store_url):
+def test_quota_and_usage_prefixes_are_not_relative_to_the_namespace(store_url):
     """A revert in parts still finds the quota of its relative keys before it writes."""
     with Client(store_url, namespace="staging") as db:
         revision = db.put_many({"a": "", "b": ""})

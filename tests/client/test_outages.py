@@ -165,7 +165,7 @@ def test_requests_fail_over_to_another_dns_record(balance, use, monkeypatch, sta
 
 
 @pytest.mark.usefixtures("short_attempts")
-def test_slow_request_finishes_on_its_first_connection(balance, use):
+def test_slow_request_succeeds_even_if_its_retries_hang(balance, use):
     """Retries do not cut off the only attempt that will succeed."""
     assert use(balance("slow", "hung").url, lambda client: resolve(client.add("n"))) == 1
 
@@ -227,7 +227,7 @@ def test_non_idempotent_request_waits_for_its_late_response(balance, use, monkey
 
 
 @pytest.mark.parametrize("status", [500, 524])
-def test_proxy_failure_after_a_write_is_unknown(balance, use, db, status):
+def test_proxy_error_after_a_write_raises_outcome_unknown(balance, use, db, status):
     """The write is not repeated, and a read raises the same error as for any other foreign response."""
     url = balance(status).url
     with pytest.raises(OutcomeUnknown) as raised:
@@ -249,7 +249,7 @@ def test_closed_client_is_freed(balance, use):
     assert reference() is None
 
 
-def test_latency_does_not_count_as_upload_time(balance, monkeypatch):
+def test_upload_bandwidth_estimate_excludes_round_trip_time(balance, monkeypatch):
     """A distant member's link can still be fast."""
     monkeypatch.setattr(failover_probes, "start_daemon", lambda probe: probe())
     monkeypatch.setattr(failover_probes, "clock", iter([0, DEADLINE_S]).__next__)
@@ -270,7 +270,9 @@ def test_no_background_thread_starts_in_a_uwsgi_master(monkeypatch):
 
 
 @pytest.mark.parametrize(("status", "is_measured"), [(404, True), (403, True), (502, False)])
-def test_upload_bandwidth_is_measured_if_a_proxy_hides_livez(balance, monkeypatch, status, is_measured):
+def test_upload_bandwidth_is_measured_even_if_a_proxy_blocks_the_livez_path(
+    balance, monkeypatch, status, is_measured
+):
     """Only a proxy that cannot reach its backend says nothing about the link."""
     monkeypatch.setattr(failover_probes, "start_daemon", lambda probe: probe())
     monkeypatch.setattr(failover_probes, "UPLINK_TIMEOUT_S", DEADLINE_S)
@@ -290,7 +292,7 @@ def test_large_write_on_a_fast_link_fails_over_from_a_hung_member(balance, use, 
 
 
 @pytest.mark.usefixtures("short_attempts")
-def test_successful_hedged_requests_do_not_use_up_the_budget(balance, use, monkeypatch):
+def test_successful_hedged_requests_do_not_consume_the_hedging_budget(balance, use, monkeypatch):
     """A client with one token leaves a hung member again and again."""
     monkeypatch.setattr(hedging, "clock", lambda: 0.0)
     monkeypatch.setattr(hedging, "TOKENS_MAX", 1)
@@ -323,7 +325,7 @@ def test_client_returns_to_a_recovered_member(balance, use, monkeypatch):
     assert len(far.requests) == len(states) - 3
 
 
-def test_client_does_not_flap_to_a_ready_member_that_fails_requests(balance, use, monkeypatch):
+def test_client_does_not_keep_returning_to_a_ready_member_that_fails_requests(balance, use, monkeypatch):
     """A member that passes its check but fails the first request after the return is not tried at every check."""
     near, far, now = balance("impaired"), balance("healthy"), time.monotonic() + 1e9
     monkeypatch.setattr(failover_probes, "clock", lambda: now)
@@ -431,7 +433,9 @@ def test_lock_wait_without_a_timeout_fails_over_from_a_hung_node(balance, use, m
 
 
 @pytest.mark.parametrize("claims_max", [1, 32])
-def test_liveness_probes_keep_a_waiters_queue_position(use, db, served, store_url, monkeypatch, claims_max):
+def test_lock_waiter_keeps_its_queue_position_while_it_probes_the_node(
+    use, db, served, store_url, monkeypatch, claims_max
+):
     """The waiter gets the lock with its first claim, also if that is granted during a probe."""
     probe, results, tokens = leases.Claim._may_be_queued, [], []
     held = db.lock("a/é", ttl=TTL_S, wait=0).acquire()

@@ -16,7 +16,7 @@ from raftkv_client.health.models import Survey
         pytest.param("ab", "a", "", True, False, id="either of two may be at fault"),
     ],
 )
-def test_doctor_suspects_the_queried_node_only_if_two_voters_do_not_respond(
+def test_doctor_blames_the_queried_node_only_if_it_gets_no_reply_from_two_voters(
     voters, responding, down, has_asked_all, is_blamed
 ):
     """The asked node is named only if at least two connected voters were asked in vain."""
@@ -25,7 +25,7 @@ def test_doctor_suspects_the_queried_node_only_if_two_voters_do_not_respond(
     assert [finding.summary.split()[0] for finding in _own_link(survey)] == ["a"] * is_blamed
 
 
-def test_no_restart_is_advised_for_a_member_that_reports_its_impairment():
+def test_doctor_advises_restarting_a_silent_member_but_not_an_impaired_one():
     """Only the member without a report is suspected of hanging."""
     members = [{"node_id": each, "address": "host:1", "role": "follower", "reachable": True} for each in "abc"]
     own = {"findings": [{"check": "impaired", "summary": "b is impaired, as it receives no log entries"}]}

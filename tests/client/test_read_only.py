@@ -13,7 +13,7 @@ from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_core import errors
 
 
-def test_read_only_transaction_does_not_resolve_abandoned_writes(db: Client, served: Any) -> None:
+def test_read_only_transaction_is_sent_without_first_resolving_timed_out_writes(db: Client, served: Any) -> None:
     """A read cannot undo an abandoned write. A write in the untaken branch makes the transaction a write."""
     db._operations.nodes.sequence_numbers.abandoned.add(SequenceNumber())
     assert db.txn(then=[t.get("a")]).results == [[]]

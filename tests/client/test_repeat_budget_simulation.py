@@ -90,7 +90,7 @@ def at_rate(rate, method, duration_s):
 @pytest.mark.parametrize("timeout_s", [3, *(pytest.param(each, marks=pytest.mark.long) for each in (2, 6))])
 @pytest.mark.parametrize("method", ["PUT", pytest.param("GET", marks=pytest.mark.long)])
 @pytest.mark.parametrize("threads", [0, 1, 12], ids=["five-a-second", "one-thread", "twelve-threads"])
-def test_spent_budget_does_not_block_failover(threads, method, timeout_s):
+def test_exhausted_hedging_budget_does_not_prevent_failover(threads, method, timeout_s):
     """For outages of many lengths, no more calls fail than with unlimited repeats in a slightly longer outage."""
     excess = {}
     for outage_s in (timeout_s * tenths / 10 for tenths in (*range(3, 45, 2), 153)):

@@ -47,13 +47,13 @@ def test_hedging_budget_limits_all_requests_except_renewals(monkeypatch):
         assert count_repeats("overlap") == tokens
 
 
-def test_large_request_is_repeated_before_its_timeout():
+def test_large_request_is_hedged_shortly_before_its_timeout():
     """An upload to a hung member still fails over."""
     assert [hedging.RepeatBudget().take("overlap", 900_000, 30, left_s) for left_s in (7, 5)] == [False, True]
 
 
 @pytest.mark.parametrize(("bytes_per_s", "repeated_at", "probes"), [(1e6, 6, [6]), (46_000, 20, [6, 9, 14])])
-def test_large_upload_is_not_retried_before_it_could_have_arrived(monkeypatch, bytes_per_s, repeated_at, probes):
+def test_large_request_is_hedged_only_after_its_estimated_upload_time(monkeypatch, bytes_per_s, repeated_at, probes):
     """The link is probed at growing intervals, until the request must have arrived."""
     budget, now, probed_at = hedging.RepeatBudget(), 6, []
     monkeypatch.setattr(hedging, "clock", lambda: now)

@@ -73,7 +73,7 @@ def test_request_with_unknown_outcome_is_retried(failure: Any) -> None:
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_late_response_from_a_superseded_cluster_is_dropped(method: str) -> None:
+def test_late_response_from_the_old_cluster_is_dropped_after_a_site_failover(method: str) -> None:
     """A watch or a lock waits at the old site while another call meets the new one."""
     nodes = Nodes("http://old:1,http://new:2", None, None, None)
     steps = attempts(nodes, Call(Request(method, "/"), lambda got: got.status, timeout=10), 0.0, lambda: 0.0)
@@ -92,7 +92,7 @@ def answer_of_successor(epoch: str) -> Response:
 
 
 @pytest.mark.parametrize(("first", "late"), [("e2", "e1"), ("e1", "e2")])
-def test_late_response_is_dropped_if_both_clusters_were_recovered(first: str, late: str) -> None:
+def test_late_response_is_dropped_if_two_sites_were_recovered_independently(first: str, late: str) -> None:
     """Both sites name a predecessor. In either order of their answers, the retry refuses both predecessors."""
     nodes = Nodes("http://a:1,http://b:2", None, None, None)
     steps = attempts(nodes, Call(Request("POST", "/"), lambda got: got.status, timeout=10), 0.0, lambda: 0.0)
@@ -102,7 +102,7 @@ def test_late_response_is_dropped_if_both_clusters_were_recovered(first: str, la
     assert f"raftkv-refused-epochs: {first},{late}".encode() in request
 
 
-def test_late_response_from_the_recovered_cluster_is_accepted() -> None:
+def test_late_response_from_the_new_cluster_is_accepted_after_a_site_failover() -> None:
     """Two calls meet the recovered cluster at the same time."""
     nodes = Nodes("http://a:1", None, None, None)
     steps = attempts(nodes, Call(Request("POST", "/"), lambda got: got.status, timeout=10), 0.0, lambda: 0.0)
@@ -120,7 +120,7 @@ def test_failed_read_never_reports_an_unknown_outcome(failure: Any) -> None:
     assert (raised.value.outcome, raised.value.retryable) == ("not_applied", True)
 
 
-def test_unknown_outcome_survives_a_later_refusal() -> None:
+def test_write_outcome_stays_unknown_if_its_retry_finds_no_leader() -> None:
     """If the last attempt was refused, the first may still have been applied."""
     with pytest.raises(OutcomeUnknown):
         execute([UNKNOWN, NO_LEADER])
@@ -215,7 +215,7 @@ def test_successive_writes_get_consecutive_sequence_numbers() -> None:
 
 
 @pytest.mark.parametrize("settled", [DONE, answer(422, "idempotency_mismatch"), PASSED])
-def test_abandoned_write_is_resolved_before_the_next_write(settled: Any) -> None:
+def test_timed_out_write_is_resolved_before_the_next_write_is_sent(settled: Any) -> None:
     """Afterwards the store refuses the abandoned write, unless it has already applied it."""
     numbers = SequenceNumbers()
     assert numbers(SILENT) == [("0", 1)]  # the caller is cancelled while the client would try again
@@ -224,7 +224,7 @@ def test_abandoned_write_is_resolved_before_the_next_write(settled: Any) -> None
     assert numbers(DONE) == [("1", 2)]
 
 
-def test_forked_child_resolves_its_parents_abandoned_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forked_child_resolves_its_parents_timed_out_write_before_writing(monkeypatch: pytest.MonkeyPatch) -> None:
     """The child may write after its parent, and uses its own names."""
     numbers = SequenceNumbers()
     assert numbers(DONE) == [("0", 1)]
@@ -233,7 +233,7 @@ def test_forked_child_resolves_its_parents_abandoned_writes(monkeypatch: pytest.
     assert numbers(DONE, DONE) == [("settle0", 2), ("1", 1)]
 
 
-def test_abandoned_writes_are_resolved_before_a_lock_is_released() -> None:
+def test_timed_out_writes_are_resolved_before_a_lock_is_released() -> None:
     """The next holder of the lock may write the same keys."""
     nodes = Nodes("http://a:1", None, None, None)
     with pytest.raises(OutcomeUnknown):
@@ -290,7 +290,7 @@ def test_expired_idempotency_session_is_replaced() -> None:
     assert numbers(DONE) == [("settle1", 2)]
 
 
-def test_first_write_is_not_retried_beyond_the_deduplication_window() -> None:
+def test_clients_first_write_is_not_retried_after_the_deduplication_window_ends() -> None:
     """Once the store may have forgotten the name, it would apply the write twice."""
     nodes = Nodes("http://a:1", None, None, None)
     call = Call(Request("PUT", "/"), lambda got: got.status, timeout=1e9, is_sequenced=True)
@@ -372,7 +372,7 @@ def start_write(nodes: Nodes) -> Any:
     return attempts(nodes, Call(Request("PUT", "/"), bool, timeout=600, is_sequenced=True), 0.0)
 
 
-def test_concurrent_writes_resolve_each_abandoned_write_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_timed_out_write_is_resolved_only_once_by_concurrent_writers(monkeypatch: pytest.MonkeyPatch) -> None:
     """The cost is linear, and no write is sent before all abandoned ones are settled."""
     monkeypatch.setattr("raftkv_client.connections.retry_loop.SETTLE_ALONE_S", 600)
     nodes = Nodes("a:1", None, None, None)
@@ -403,7 +403,7 @@ def test_blocked_event_loop_does_not_stall_writes_of_other_threads(monkeypatch: 
 
 
 @pytest.mark.parametrize(("failure", "abandoned"), [(AWAY, 0), (SILENT, 1), (Silent(Mock(route=NO_ROUTE)), 1)])
-def test_cancelled_write_is_resolved_only_if_it_was_sent(failure: OSError, abandoned: int) -> None:
+def test_cancelled_write_is_tracked_as_unresolved_only_if_it_was_sent(failure: OSError, abandoned: int) -> None:
     """A write whose connections were all refused costs later writes nothing."""
     nodes = Nodes("a:1", None, None, None)
     write = start_write(nodes)
@@ -427,7 +427,7 @@ def test_hedged_write_reports_not_applied_only_if_both_attempts_were_refused(
     assert (raised.value.outcome, connection.close.called) == (outcome, True)
 
 
-def test_slow_renewal_is_timed_from_its_first_attempt() -> None:
+def test_retried_call_keeps_the_send_time_of_the_attempt_that_succeeded() -> None:
     """A slow renewal does not extend a lease from the time of its retry."""
     call = Call(Request("POST", "/"), bool, timeout=60)
     steps: Any = attempts(Nodes("a:1", None, None, None), call, 0.0, iter(range(100)).__next__)

@@ -52,7 +52,7 @@ def test_shared_lock_object_is_exclusive_across_tasks(store_url, run_loop):
 
 
 @pytest.mark.parametrize("kind", ["semaphore", "shared"])
-def test_shared_semaphore_object_fills_all_slots(db, kind):
+def test_three_threads_can_hold_one_semaphore_or_shared_lock_object_at_once(db, kind):
     """Three threads are inside at once, and their helper threads see each one's own lease."""
     lock = db.semaphore("a", 3, ttl=TTL_S) if kind == "semaphore" else db.lock("a", ttl=TTL_S, shared=True)
     together = threading.Barrier(3, timeout=DEADLINE_S)
@@ -117,7 +117,7 @@ def test_former_holder_cannot_release_its_successors_lock(db, error):
         successor.release()
 
 
-def test_requests_on_one_pooled_thread_exclude_each_other(db):
+def test_two_requests_on_the_same_pool_thread_cannot_both_hold_the_lock(db):
     """FastAPI begins dependencies on any thread, each in its request's context, and ends them on another."""
     lock = db.lock("a", ttl=TTL_S)
 
@@ -150,7 +150,7 @@ def test_forked_child_releases_only_its_own_slot(db):
 
 
 @pytest.mark.parametrize("ending", ["with", "finally"])
-def test_thread_of_a_cancelled_task_cannot_use_the_next_fence(db, store_url, ending):
+def test_thread_of_a_cancelled_task_cannot_use_the_next_holders_fence(db, store_url, ending):
     """A cancellation does not end `to_thread`. That thread must not write with the next holder's fence."""
     left_behind = []
 
@@ -233,7 +233,7 @@ def test_helper_thread_keeps_its_own_semaphore_slot(db):
         lock.acquire()
 
 
-def test_result_of_with_compares_equal_to_its_lock(db):
+def test_handle_returned_by_with_statement_equals_the_lock_object(db):
     """It is the same key of a dictionary, and a test can patch `lost`."""
     lock = db.lock("a", ttl=TTL_S)
     with lock as held:
@@ -253,7 +253,7 @@ def test_patched_lost_flag_does_not_affect_later_acquisitions(db, monkeypatch):
         assert not lock.lost
 
 
-def test_lost_can_be_patched_on_the_class(db):
+def test_lost_property_can_be_mocked_on_the_lock_class(db):
     """A test does that if the program makes its own lock object."""
     lock = db.lock("a", ttl=TTL_S)
     with mock.patch.object(type(lock), "lost", mock.PropertyMock(return_value=True)), lock as held:
@@ -305,7 +305,7 @@ def test_blocking_lock_raises_instead_of_deadlocking_its_event_loop(db):
     assert "AsyncClient" in str(second)
 
 
-def test_reentry_is_detected_after_using_a_blocking_lock(db, store_url):
+def test_reentering_an_async_lock_still_raises_after_the_task_used_a_sync_lock(db, store_url):
     """Re-entry still raises after the task has used a blocking lock."""
 
     async def main():
@@ -344,7 +344,7 @@ def test_many_waiting_tasks_use_few_connections(store_url, run_loop, monkeypatch
     assert max(counts) <= (2 if wait is None else 4)  # two more may ask without waiting
 
 
-def test_tasks_queued_locally_for_a_lock_raise_held_on_timeout(db, store_url, monkeypatch):
+def test_tasks_waiting_in_the_local_lock_queue_get_a_held_error_on_timeout(db, store_url, monkeypatch):
     """Each gets `Held` after its `wait`, and later tasks can take the lock."""
 
     async def main():

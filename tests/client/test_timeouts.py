@@ -27,7 +27,7 @@ def test_acquire_returns_false_after_its_timeout(db, timeout):
         wait_for(lambda: not db.line("job").waiting, "an empty queue")
 
 
-def test_timeout_overrides_wait_for_one_acquisition(db):
+def test_acquire_timeout_overrides_the_locks_wait_setting_for_one_call(db):
     """The caller gets a handle once the lock is free, and later calls use `wait` again."""
     lock = db.lock("job", wait=0)
     with ThreadPoolExecutor(1) as pool, db.lock("job"):

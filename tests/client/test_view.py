@@ -48,7 +48,7 @@ def stepped(db: Client, decode: Callable[[bytes], Any] = bytes.decode) -> Iterat
         pool.close()
 
 
-def test_a_view_is_a_mapping_that_follows_its_prefix(db: Client, served: Any) -> None:
+def test_view_is_a_read_only_mapping_that_reflects_changes_under_its_prefix(db: Client, served: Any) -> None:
     """It shows one's own writes after `wait_for`, cannot be changed, and can be read without the store."""
     db.put_many({"f/a": "1", "f/b": "[2]", b"f/\xff": "null", "g": "4"})
     with db.view("f/", decode=json.loads) as flags:
@@ -70,7 +70,7 @@ def test_a_view_is_a_mapping_that_follows_its_prefix(db: Client, served: Any) ->
         flags.wait_for(revision + 1)
 
 
-def test_wait_for_works_without_a_revision(db: Client) -> None:
+def test_view_wait_for_without_a_revision_waits_for_the_latest_write(db: Client) -> None:
     """That serves writes that return none. A revision that never comes ends at the timeout, and a bool at once."""
     with db.view("f/", interval=0.01) as flags:
         db.add("f/a", 5)
@@ -214,7 +214,7 @@ def test_paginated_range_fails_if_the_store_is_replaced_between_pages(
 
 
 @pytest.mark.usefixtures("served")
-def test_view_age_resets_only_when_it_reaches_the_stores_revision(
+def test_view_counts_as_fresh_only_after_it_catches_up_with_the_store(
     db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Answers alone do not, while the view is behind the revision that the store reported."""

@@ -50,7 +50,7 @@ def test_one_key_can_be_watched(db: Client) -> None:
         db.watch("config/", key="config/theme")
 
 
-def test_wait_for_a_change_respects_its_timeout(db: Client) -> None:
+def test_watch_wait_returns_none_on_timeout_and_can_be_called_again(db: Client) -> None:
     """After a timeout, the watch can still be used."""
     changes = db.watch()
     assert changes.wait(0.01) is None
@@ -68,7 +68,7 @@ def test_wait_times_out_while_all_nodes_are_unavailable(db: Client, served: Any)
     assert changes.wait(DEADLINE_S) == Change("put", "a", b"x", 1)
 
 
-def test_range_reports_its_revision(db: Client) -> None:
+def test_range_result_has_a_revision_before_iteration_and_when_empty(db: Client) -> None:
     """The revision is known before the first entry is read, and for an empty range; no entry is lost by that."""
     db.put("a", "x")
     listing = db.range()
@@ -169,7 +169,7 @@ def test_another_thread_can_close_a_watch(db: Client, served: Any) -> None:
     assert db.get("a") is None
 
 
-def test_watch_revision_advances_only_past_fully_delivered_revisions(db: Client, store_url: str) -> None:
+def test_watch_revision_advances_only_after_all_its_changes_are_delivered(db: Client, store_url: str) -> None:
     """In both clients, the revision advances within a batch, but never past the change that is being handled."""
     for keys in ("a", "bc", "d"):
         db.put_many(dict.fromkeys(keys, ""))
@@ -184,7 +184,7 @@ def test_watch_revision_advances_only_past_fully_delivered_revisions(db: Client,
     assert saved == asyncio.run(read_revisions()) == [("a", 0), ("b", 1), ("c", 1), ("d", 2)]
 
 
-def test_revision_does_not_advance_during_a_catch_up(db: Client, served: Any) -> None:
+def test_watch_revision_does_not_advance_midway_through_a_resync_after_compaction(db: Client, served: Any) -> None:
     """Deletions come first with the newest revision, so resuming there would skip the puts."""
     start = db.put("gone", "")
     with db.watch() as watch:
@@ -194,7 +194,7 @@ def test_revision_does_not_advance_during_a_catch_up(db: Client, served: Any) ->
 
 
 @pytest.mark.parametrize("timeout", [0, timedelta(0)])
-def test_polling_without_a_wait_sees_changes(db: Client, timeout: Any) -> None:
+def test_watch_polled_with_a_zero_timeout_receives_changes(db: Client, timeout: Any) -> None:
     """`wait(0)` queries the store, until the end of the `with` block closes the watch."""
     with db.watch() as watch:
         assert watch.wait(timeout) is None

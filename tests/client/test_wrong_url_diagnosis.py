@@ -94,7 +94,7 @@ def test_a_refused_client_certificate_is_explained(
     assert why in said(ask, f"https://localhost:{served.port}")
 
 
-def test_connection_error_is_retryable_when_imports_no_longer_work() -> None:
+def test_connection_error_stays_retryable_if_python_can_no_longer_import_modules() -> None:
     """A program whose environment a deploy has removed can still retry."""
     source = """if True:
         import sys

@@ -33,7 +33,7 @@ def test_lowest_cgroup_limit_up_to_the_root_applies(tmp_path, case):
 @pytest.mark.parametrize(
     ("limit", "workers", "expected"), [(inf, 0, (8, 1_000)), (1.5, 0, (2, 4_000)), (1, 3, (3, 1_000))]
 )
-def test_fewer_workers_keep_the_total_connection_limit(monkeypatch, limit, workers, expected):
+def test_cpu_limit_reduces_the_workers_but_not_the_total_connection_limit(monkeypatch, limit, workers, expected):
     """A number of workers that the operator has set stays."""
     monkeypatch.setattr(system, "visible_cores", lambda: 64)
     monkeypatch.setattr(system, "cpu_limit", lambda: limit)
@@ -42,7 +42,7 @@ def test_fewer_workers_keep_the_total_connection_limit(monkeypatch, limit, worke
     assert (settings.worker_count, settings.connections_max) == expected
 
 
-def test_frozen_plugin_settings_follow_the_cgroup_limit(monkeypatch):
+def test_cpu_limit_also_applies_to_immutable_plugin_settings(monkeypatch):
     """Its transport starts, and follows the limit too."""
 
     class FrozenSettings(ListenerSettings, frozen=True):
@@ -70,7 +70,7 @@ def test_default_total_connection_limit_is_the_same_for_any_number_of_workers(mo
         assert settings.workers * settings.connections_max == 12_800
 
 
-def test_fewer_workers_keep_the_total_stream_and_watch_limits(monkeypatch):
+def test_cpu_limit_does_not_reduce_the_total_stream_and_watch_limits(monkeypatch):
     """Two workers on etcd's port have the limits of eight."""
     from raftkv_transport_etcd.plugin import EtcdSettings
 

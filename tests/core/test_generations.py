@@ -45,7 +45,7 @@ def test_first_open_creates_the_store_and_the_second_reuses_it(tmp_path: Path) -
     assert (again.open(lambda _folder: pytest.fail("made twice")) / "data").read_text() == "first"
 
 
-def test_old_generation_stays_while_a_reader_holds_it(tmp_path: Path) -> None:
+def test_old_store_directory_is_not_deleted_while_a_reader_has_it_open(tmp_path: Path) -> None:
     """A reader's folder outlives later stores, and the first `tidy` after the reader has closed removes it."""
     generations = opened(tmp_path)
     reader = held(tmp_path)
@@ -61,7 +61,7 @@ def test_old_generation_stays_while_a_reader_holds_it(tmp_path: Path) -> None:
     assert _names(tmp_path) == {"CURRENT", "generation-3"}
 
 
-def test_files_written_while_closing_an_old_generation_are_removed_with_it(tmp_path: Path) -> None:
+def test_old_store_directory_is_deleted_including_files_written_at_close(tmp_path: Path) -> None:
     """The writer's own hold keeps the folder, and files that were created late are removed with it."""
     generations = opened(tmp_path)
     own = held(tmp_path)
@@ -73,7 +73,9 @@ def test_files_written_while_closing_an_old_generation_are_removed_with_it(tmp_p
     assert _names(tmp_path) == {"CURRENT", "generation-2"}
 
 
-def test_reader_racing_with_a_switch_gets_the_new_generation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_gets_the_new_store_if_the_store_is_replaced_while_it_opens(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """If the store is replaced between reading CURRENT and taking the hold, the reader holds the new one."""
     from raftkv_core import generations as module
 
@@ -102,7 +104,9 @@ def test_store_of_another_engine_is_refused(opening: Callable[..., object], tmp_
 
 
 @pytest.mark.parametrize("opening", [opened, held], ids=["the writer", "a reader"])
-def test_missing_current_generation_is_reported_as_corruption(opening: Callable[..., object], tmp_path: Path) -> None:
+def test_missing_current_store_directory_is_reported_as_corruption(
+    opening: Callable[..., object], tmp_path: Path
+) -> None:
     """A CURRENT without its store is neither a new directory nor a reason to remove others."""
     opened(tmp_path)
     (tmp_path / "generation-1").rename(tmp_path / "generation-7")

@@ -51,7 +51,7 @@ async def test_unhandled_changes_are_redelivered():
 
 
 @on_a_loop
-async def test_position_is_not_saved_for_every_change(monkeypatch):
+async def test_watch_position_is_saved_at_most_once_per_interval(monkeypatch):
     """Only the start and the first change are saved within the interval."""
     monkeypatch.setattr(resumable_watch, "SAVE_INTERVAL_S", 3_600)
     store = MachineStore()
@@ -63,7 +63,7 @@ async def test_position_is_not_saved_for_every_change(monkeypatch):
 
 
 @on_a_loop
-async def test_idle_prefix_survives_compaction_without_a_gap():
+async def test_watch_on_an_idle_prefix_resumes_without_a_gap_after_compaction():
     """Its position moves on, even past a compaction of the newest revision."""
     store = MachineStore()
     async with following_in_a_task(store):

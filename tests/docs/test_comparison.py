@@ -19,7 +19,7 @@ TESTS = {
     ],
     "after a failed write you know": [
         "tests/server/node/writes/test_proposer.py::test_engine_refusal_is_reported_as_not_applied",
-        "tests/client/test_client.py::test_a_retry_is_applied_once",
+        "tests/client/test_client.py::test_write_retried_after_an_unknown_outcome_is_applied_once",
     ],
     "leases": ["tests/server/node/writes/test_ticker.py::test_no_lease_expires_early"],
     "locks with fencing": [

@@ -128,7 +128,7 @@ def test_each_example_config_starts_a_node(name: str, tmp_path: Path, monkeypatc
 
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.long
-def test_the_files_of_three_nodes_start_a_cluster(
+def test_three_node_example_configs_start_a_working_cluster(
     engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The files are used unchanged, with the secret that they ask for; the environment moves data and ports. A write

@@ -121,7 +121,7 @@ def test_unauthorized_callers_are_refused(connect, consul, user):
             request()
 
 
-def test_clear_text_is_refused(connect):
+def test_plain_http_request_is_refused_even_with_a_valid_token(connect):
     """A valid token does not help."""
     with pytest.raises(OSError, match="Connection aborted"):
         connect("red", scheme="http").kv.get("red/first")

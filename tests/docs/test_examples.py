@@ -55,7 +55,7 @@ def test_page_examples_run_as_documented(page: Path, tmp_path: Path) -> None:
         reader.follow(page)
 
 
-def test_continued_commands_end_in_a_backslash() -> None:
+def test_multiline_shell_commands_use_backslash_continuations() -> None:
     """Otherwise the site takes the next line for output, and the copy button omits it."""
     for page in (ROOT / "docs").rglob("*.md"):
         for block in re.findall(r"```console\n(.*?)```", page.read_text("utf-8"), re.DOTALL):

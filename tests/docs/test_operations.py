@@ -130,7 +130,7 @@ def test_every_data_directory_error_is_documented() -> None:
         assert found or text.startswith("…;"), text
 
 
-def test_message_extraction_finds_tables_and_source_strings() -> None:
+def test_lists_of_messages_checked_against_the_docs_are_not_empty() -> None:
     """The tests above really find the tables and the messages in the source."""
     assert len(MESSAGES) > 20
     assert len(list(refusals())) > 15

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.long
 TOKEN = "the-token-of-the-admin"
 
 
-def test_auth_enable_fails_while_another_member_is_unauthenticated(tmp_path):
+def test_auth_enable_is_refused_while_any_member_allows_anonymous_access(tmp_path):
     """A token file protects that member as well as `access` does; loopback does not."""
     (tmp_path / "token").write_text(TOKEN)
     options = both_transports(access="names", token_file=tmp_path / "token")

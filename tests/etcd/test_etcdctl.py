@@ -166,7 +166,7 @@ def test_cluster_maintenance_commands_work(etcdctl: Etcdctl) -> None:
 
 
 @pytest.mark.needs("etcd")
-def test_make_mirror_copies_and_follows_etcd(etcdctl: Etcdctl, tmp_path: Path) -> None:
+def test_make_mirror_copies_existing_keys_and_later_changes_from_etcd(etcdctl: Etcdctl, tmp_path: Path) -> None:
     """make-mirror, from etcd to RaftKV."""
     node = etcdctl.nodes[0]
     with etcd(tmp_path, installed=True) as urls:

@@ -182,7 +182,9 @@ def test_patroni_bypassing_the_proxy_blocks_the_cutover(tmp_path: Path, stack: E
 
 
 @pytest.mark.parametrize("words", ["watch a --rev=1", "lease keep-alive 1"])
-def test_idle_stream_at_any_member_blocks_the_cutover(tmp_path: Path, stack: ExitStack, words: str) -> None:
+def test_idle_client_stream_on_any_etcd_member_blocks_the_cutover(
+    tmp_path: Path, stack: ExitStack, words: str
+) -> None:
     """The check and the cut find a client at a member that --from lacks, and --ignore-streams overrides that."""
     site = Site(tmp_path, stack, has_users=False)
     environ = site.environ | {"ETCDCTL_ENDPOINTS": site.add_learner()}
@@ -200,7 +202,7 @@ def test_idle_stream_at_any_member_blocks_the_cutover(tmp_path: Path, stack: Exi
     site.move("--cut=true", "--ignore-streams")
 
 
-def test_lock_waiter_resumes_from_migrated_history(tmp_path: Path, stack: ExitStack) -> None:
+def test_client_waiting_for_a_lock_in_etcd_acquires_it_after_the_migration(tmp_path: Path, stack: ExitStack) -> None:
     """Its watch resumes from a revision before the move. The history begins where etcd's does."""
     site = Site(tmp_path, stack, has_users=False)
     address, switching = site.switch_by_proxy()
@@ -236,7 +238,9 @@ def test_unmigratable_history_is_skipped(tmp_path: Path, stack: ExitStack) -> No
     site.wait_equal()
 
 
-def test_resumed_migration_keeps_the_first_runs_history_start(tmp_path: Path, stack: ExitStack) -> None:
+def test_resumed_migration_copies_history_from_the_same_revision_as_the_first_run(
+    tmp_path: Path, stack: ExitStack
+) -> None:
     """That run asked for less history than the next."""
     site = Site(tmp_path, stack, has_users=False)
     site.shell("for n in 2 3 4 5; do etcdctl put a $n; done")
@@ -246,7 +250,9 @@ def test_resumed_migration_keeps_the_first_runs_history_start(tmp_path: Path, st
     site.wait_equal()
 
 
-def test_history_above_a_quota_does_not_block_current_keys(tmp_path: Path, stack: ExitStack) -> None:
+def test_migration_copies_current_keys_even_if_their_history_exceeds_a_quota(
+    tmp_path: Path, stack: ExitStack
+) -> None:
     """The history exceeds the quota, and its keys come last in the order of a copy."""
     site = Site(tmp_path, stack, has_users=False)
     site.environ["RAFTKV_URL"] = f"http://127.0.0.1:{site.nodes[0].port}"
@@ -360,7 +366,7 @@ def test_migration_stops_when_another_run_has_cut_over(tmp_path: Path, stack: Ex
     assert "has finished the migration" in first.stdout.read()
 
 
-def test_rerunning_the_migration_completes_a_failed_client_switch(tmp_path: Path, stack: ExitStack) -> None:
+def test_rerun_of_the_migration_retries_a_failed_switch_command(tmp_path: Path, stack: ExitStack) -> None:
     """The first run has finished the migration, but failed to switch the clients."""
     site = Site(tmp_path, stack, has_users=False)
     assert "send the clients there" in site.move("--cut=true", "--switch=false", status=1)
@@ -368,7 +374,9 @@ def test_rerunning_the_migration_completes_a_failed_client_switch(tmp_path: Path
     assert (tmp_path / "switched").exists()
 
 
-def test_oversized_revision_converts_offline_but_blocks_live_migration(tmp_path: Path, stack: ExitStack) -> None:
+def test_revision_with_too_many_keys_blocks_live_migration_but_not_snapshot_conversion(
+    tmp_path: Path, stack: ExitStack
+) -> None:
     """The revision puts more keys than one command holds. The migration error suggests a fix."""
     site = Site(
         tmp_path,
@@ -387,7 +395,7 @@ def test_oversized_revision_converts_offline_but_blocks_live_migration(tmp_path:
     site.wait_equal()
 
 
-def test_cutover_skips_the_snapshot_if_users_are_unchanged(tmp_path: Path, stack: ExitStack) -> None:
+def test_cutover_downloads_no_second_etcd_snapshot_if_users_are_unchanged(tmp_path: Path, stack: ExitStack) -> None:
     """Clients wait meanwhile. etcd 3.4 tells this only in its metrics."""
     site = Site(tmp_path, stack, has_users=True)
     site.move("--cut=true")
@@ -422,7 +430,7 @@ def test_migration_errors_for_wrong_address_or_login_suggest_a_fix(tmp_path: Pat
     assert TOKEN not in (tmp_path / "old/etcd.log").read_text()
 
 
-def test_cutover_rereads_leases_and_users(tmp_path: Path, stack: ExitStack) -> None:
+def test_cutover_copies_lease_and_user_changes_made_since_the_check(tmp_path: Path, stack: ExitStack) -> None:
     """A right that the check has not listed is not widened."""
     site = Site(tmp_path, stack, has_users=True)
     late = """etcdctl lease grant 500 >lease; etcdctl user add bob:late; etcdctl user grant-role bob app
@@ -442,7 +450,7 @@ def test_migration_check_refuses_unmigratable_keys(tmp_path: Path, stack: ExitSt
     assert site.nodes[0].status()["move"] is None
 
 
-def test_migration_check_reports_target_quotas_limits_and_validators(tmp_path: Path, stack: ExitStack) -> None:
+def test_migration_check_reports_keys_that_violate_quotas_limits_or_schemas(tmp_path: Path, stack: ExitStack) -> None:
     """A quota, a write check and a lowered limit are all listed before anything is copied."""
     guards = {"limits.value_bytes": 100, "write_check.use": ["schema"]}
     site = Site(tmp_path, stack, has_users=False, options=guards)

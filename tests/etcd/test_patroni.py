@@ -66,7 +66,7 @@ def test_patroni_primary_is_kept_when_the_raft_leader_dies(
     check_replication(first, second)
 
 
-def test_primary_survives_enabling_logins_and_rotating_credentials(
+def test_patroni_primary_is_kept_when_auth_is_enabled_and_credentials_rotate(
     pair: tuple[Postgres, Postgres], cluster: list[EtcdNode]
 ) -> None:
     """In the order of docs/use/etcd.md, the leader key keeps its lease, and PostgreSQL is never restarted."""

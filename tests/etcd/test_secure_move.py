@@ -117,7 +117,7 @@ def test_check_reports_tls_differences_that_would_lock_out_clients(shell: Shell)
 
 
 @pytest.mark.parametrize("etcd_options", ["--client-cert-auth=false"])
-def test_certificate_ignored_by_etcd_authenticates_no_user(shell: Shell) -> None:
+def test_migration_check_advises_against_certificate_auth_if_etcd_does_not_use_it(shell: Shell) -> None:
     """This etcd asks for a certificate and ignores its name, so --certificates would admit users without a login."""
     assert "--certificates" not in shell(f"{MOVE} --check")
     assert "leave out --certificates" in shell(f"{MOVE} --check --certificates")

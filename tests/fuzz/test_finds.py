@@ -58,7 +58,7 @@ def test_malformed_frame_with_valid_checksums_is_corruption(flags: int, entries:
     assert (try_input(target, log), try_input(target, log + frame)) == ("opened", "refused")
 
 
-def test_first_release_backup_with_a_missing_setting_is_rejected() -> None:
+def test_backup_from_the_first_release_is_rejected_if_a_setting_is_missing() -> None:
     """The state of such a backup is computed from its settings."""
     target = load_target("backup")
     backup = next(target.seeds())

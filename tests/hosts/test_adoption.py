@@ -11,7 +11,7 @@ from tests.hosts.wheels import build_released
 pytestmark = MARKS
 
 
-def test_deploy_adopts_a_host_of_an_older_release(lab: Lab) -> None:
+def test_deploy_upgrades_a_manually_installed_host_and_keeps_its_data_and_config(lab: Lab) -> None:
     """It keeps its data and its edit, and gets an audit log."""
     old = shlex.join(build_released(lab.home / "then", lab.home / "old", "0.1.3", "pysyncobj"))
     lab.hosts("up 1")

@@ -247,7 +247,7 @@ def hold_a_failing_pod(lab: Lab) -> None:
     lab.run(f"{inside} mv /data/identity.json /data/node; {inside} rm /data/hold")
 
 
-def test_volumes_can_be_resized_and_a_failing_pod_held_for_debugging(site: Lab) -> None:
+def test_writes_succeed_while_volumes_are_resized_or_a_pod_is_paused_for_debugging(site: Lab) -> None:
     """A writer sees no failure. The pods run as a user that the image does not know, as on OpenShift."""
     user = {"runAsUser": 1000680000, "runAsGroup": "", "fsGroup": 1000680000}
     (site.home / "small.yaml").write_text(f"{SMALL}podSecurityContext: {json.dumps(user)}\n")

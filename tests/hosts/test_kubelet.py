@@ -65,7 +65,7 @@ def lost_majority(lab: Lab) -> None:
     assert lab.read(f"{KUBECTL} exec store-2 -- raftkv get hello").strip() == "world"
 
 
-def test_deploy_applies_folder_changes_to_pods(lab: Lab, pod_image: None) -> None:
+def test_pods_are_healthy_after_deploy_config_change_volume_loss_and_quorum_loss(lab: Lab, pod_image: None) -> None:
     """After each event, the doctor in a pod is content."""
     for step in (begin, change, lost_volume, lost_majority):
         step(lab)

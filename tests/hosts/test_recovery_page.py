@@ -63,7 +63,7 @@ def test_each_recovery_recipe_works(lab: Lab, engine: str) -> None:
 
 
 @pytest.mark.sidecar
-def test_install_restores_once_and_starts_no_empty_cluster(lab: Lab) -> None:
+def test_installer_restores_a_backup_only_once_and_never_starts_an_empty_cluster(lab: Lab) -> None:
     """A node gets backups after its start, and is then restored on its own host with nothing but their key."""
     lab.hosts("up 1")
     lab.copy(1, "dist/*")

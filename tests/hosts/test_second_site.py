@@ -8,7 +8,7 @@ from tests.hosts.sites import come_back, lose_the_first_site
 pytestmark = MARKS
 
 
-def test_failover_to_a_second_site_and_failback(lab: Lab) -> None:
+def test_failover_to_a_second_site_and_back_loses_no_replicated_write(lab: Lab) -> None:
     """No write is lost that the observers had."""
     lab.hosts("up 1 2 3")
     lab.run(f"raftkv init mycluster --hosts {THREE}; cat >>mycluster/raftkv.toml", PATIENT)

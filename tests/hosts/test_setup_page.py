@@ -134,7 +134,7 @@ def test_failed_service_start_is_reported_with_its_cause(followed: Lab) -> None:
     assert ("8080" in errors, "[info" in errors) == (True, False), errors
 
 
-def test_dead_members_are_repaired_without_a_majority(followed: Lab) -> None:
+def test_deploy_repairs_failed_members_even_if_the_cluster_has_no_quorum(followed: Lab) -> None:
     """By a user with sudo. The same run removes a member, and stops it."""
     for host in (1, 2, 3, 4):
         followed.on(host, "useradd -m -p x ops; cp -r .ssh ~ops; echo 'ops ALL=NOPASSWD: ALL' >/etc/sudoers.d/ops")

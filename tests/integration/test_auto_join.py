@@ -129,7 +129,9 @@ def test_restore_on_one_node_rebuilds_the_cluster_after_total_loss(three: list[C
 
 @pytest.mark.long
 @pytest.mark.parametrize("three", ENGINES, indirect=True)
-def test_replacement_needs_the_members_address_and_the_secret(three: list[ClusterNode], tmp_path: Path) -> None:
+def test_node_cannot_replace_a_live_member_or_join_with_the_wrong_secret(
+    three: list[ClusterNode], tmp_path: Path
+) -> None:
     """Neither a node that claims a living member's address nor one with another secret changes the members."""
     first, second, third = three
     assert begin(first).returncode == 0
@@ -162,7 +164,7 @@ def test_stopped_node_does_not_bootstrap_a_second_cluster(three: list[ClusterNod
 
 
 @pytest.mark.long
-def test_restored_node_that_found_a_cluster_does_not_bootstrap_on_restart(
+def test_restored_node_that_detected_a_live_cluster_does_not_bootstrap_on_restart(
     three: list[ClusterNode], tmp_path: Path
 ) -> None:
     """The node bootstraps no cluster while the one that it found is down, until its marker is deleted."""
@@ -253,7 +255,9 @@ def test_old_volume_is_reported_as_removed_after_all_members_were_replaced(
 
 @pytest.mark.long
 @pytest.mark.parametrize("three", ENGINES, indirect=True)
-def test_nodes_with_swapped_volumes_wait_for_a_config_change(three: list[ClusterNode], tmp_path: Path) -> None:
+def test_nodes_with_swapped_volumes_rejoin_after_their_addresses_are_updated(
+    three: list[ClusterNode], tmp_path: Path
+) -> None:
     """Both name the remedy, and `cluster.members` carries it out without a leader."""
     first, one, other = three
     assert begin(first).returncode == 0
@@ -275,7 +279,9 @@ def test_nodes_with_swapped_volumes_wait_for_a_config_change(three: list[Cluster
 
 
 @pytest.mark.long
-def test_begin_command_refuses_if_backups_exist_or_are_unreadable(three: list[ClusterNode], tmp_path: Path) -> None:
+def test_raftkv_begin_is_refused_if_the_backup_target_has_backups_or_is_unreadable(
+    three: list[ClusterNode], tmp_path: Path
+) -> None:
     """A target that cannot be read, or has an epoch, leaves the directory empty; `--anew` overrules the epoch."""
     node, target = three[0], tmp_path / "target"
     service = section("service.backup", target=target, recipients=[make_key()[1]])
@@ -289,7 +295,7 @@ def test_begin_command_refuses_if_backups_exist_or_are_unreadable(three: list[Cl
     assert (node.data / "beginning").exists()
 
 
-def test_begin_command_without_a_config_file_suggests_the_option() -> None:
+def test_raftkv_begin_without_a_config_file_suggests_the_config_option() -> None:
     """A waiting node's log shows the command without `--config`."""
     assert "pass the node's config file with --config" in raftkv("begin", "--yes").stderr
 

@@ -160,7 +160,7 @@ def test_interrupted_restore_does_not_bootstrap_a_cluster(backup: Path, tmp_path
 
 
 @pytest.mark.long
-def test_backup_without_a_node_or_onto_a_file_is_refused(tmp_path: Path) -> None:
+def test_backup_is_refused_if_the_node_is_down_or_the_output_file_exists(tmp_path: Path) -> None:
     """Without a running node, or if the file exists, one line names the remedy and no file is written."""
     node = Deployment(tmp_path / "node", storage="lmdb")
     file = tmp_path / "b"

@@ -38,7 +38,9 @@ def test_malformed_requests_get_400(node: Deployment, request_bytes: bytes) -> N
 
 
 @pytest.mark.parametrize(("request_bytes", "status", "code"), bad.NOT_SERVED)
-def test_unsupported_requests_get_the_reason(node: Deployment, request_bytes: bytes, status: int, code: str) -> None:
+def test_unsupported_requests_get_a_specific_status_and_error_code(
+    node: Deployment, request_bytes: bytes, status: int, code: str
+) -> None:
     """A well-formed request that cannot be served gets the reason."""
     assert_refused(raw(node, request_bytes), status, code)
 

@@ -216,7 +216,7 @@ def test_engine_migration_round_trip_preserves_data(nodes: Nodes) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
-def test_unmigrated_node_is_refused_by_migrated_members(tmp_path: Path, engine: str) -> None:
+def test_node_that_missed_the_engine_migration_is_refused_until_it_is_migrated(tmp_path: Path, engine: str) -> None:
     """A node that missed the seal cannot be migrated. Migrated nodes refuse one that was not, even under the same
     engine. It can still migrate later.
     """

@@ -63,7 +63,7 @@ def clusters(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster
         yield originals, copies, then
 
 
-def test_clone_running_the_previous_release_cannot_stop_real_members(clusters: Clusters) -> None:
+def test_cloned_node_on_the_previous_release_cannot_stop_the_original_members(clusters: Clusters) -> None:
     """A copy that calls the stored addresses while its original is down is reported, and changes nothing."""
     (one, two, three), (copy, *_), copy_release = clusters
     start_all(two, three)
@@ -76,7 +76,7 @@ def test_clone_running_the_previous_release_cannot_stop_real_members(clusters: C
     assert [node.get("key") for node in (one, two, three)] == [b"real"] * 3
 
 
-def test_forget_witness_command_unblocks_a_node_flagged_by_an_old_release(clusters: Clusters) -> None:
+def test_forget_witness_restores_a_node_that_an_old_release_blocked_for_lost_entries(clusters: Clusters) -> None:
     """The command needs a confirmation and is audited. The node votes once it has met the real members, and release
     0.1.5 still opens its directory."""
     (one, two, three), (copy, *_), then = clusters
@@ -112,7 +112,7 @@ def test_forget_witness_command_unblocks_a_node_flagged_by_an_old_release(cluste
     two.put("later", b"real")
 
 
-def test_forget_witness_command_works_on_a_quarantined_store(clusters: Clusters) -> None:
+def test_forget_witness_works_after_the_store_was_moved_aside_as_corrupt(clusters: Clusters) -> None:
     """The refusal keeps the node from its repair, which follows the command."""
     (one, two, three), (copy, *_), then = clusters
     two.enter = copy.enter = then

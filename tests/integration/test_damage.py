@@ -144,7 +144,7 @@ def url(*asked):
 
 @on_both_engines
 @pytest.mark.long
-def test_corrupt_leader_refuses_the_read_and_self_repairs_once_a_day(nodes):
+def test_corrupt_leader_returns_503_and_repairs_itself_at_most_once_a_day(nodes):
     """The client gets the value from the next node. Doctor and audit log report the repair."""
     leader, other, _third = start(nodes)
     flip(leader)
@@ -181,7 +181,7 @@ def test_a_member_starts_on_a_damaged_file_and_repairs_it(nodes, storage):
 
 @pytest.mark.long
 @on_both_engines
-def test_running_member_survives_a_truncated_file_and_corruption_in_apply(nodes):
+def test_running_member_repairs_itself_after_row_corruption_or_file_truncation(nodes):
     """It is one of two that run, so every write also needs its log."""
     leader, away, sick = start(nodes)
     away.stop()
@@ -298,7 +298,7 @@ def test_scrub_rewrites_a_corrupt_snapshot_file_from_memory(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("nodes", ["solo", "pysyncobj", SIDECAR], indirect=True)
-def test_corrupt_single_node_suggests_a_restore_and_its_keys_can_be_salvaged(nodes, tmp_path):
+def test_salvage_exports_the_intact_keys_of_a_corrupt_single_node(nodes, tmp_path):
     """The export has every key outside the damaged pages, and a new store takes it. The node serves them too, for as
     long as it can open its store."""
     (node,) = nodes.start_cluster("node1")
@@ -366,7 +366,7 @@ def test_single_node_survives_lease_expiry_of_a_corrupt_key(tmp_path):
 
 
 @pytest.mark.long
-def test_single_node_with_a_corrupt_key_refuses_incomplete_lists(tmp_path):
+def test_single_node_with_a_corrupt_key_returns_503_instead_of_an_incomplete_range(tmp_path):
     """The node reports no key as missing. It serves the keys that it finds, and all again once a scrub passes."""
     with Deployment(tmp_path, storage="lmdb").started() as node:
         wait_for(lambda: node.status()["format"] == 10, "format 10")
@@ -387,7 +387,7 @@ def test_single_node_with_a_corrupt_key_refuses_incomplete_lists(tmp_path):
 
 @pytest.mark.long
 @on_both_engines
-def test_writes_crash_no_member_when_each_has_a_different_corrupt_row(nodes):
+def test_cluster_keeps_serving_intact_keys_if_each_member_has_a_different_corrupt_row(nodes):
     """All refuse the bad keys, also for a member that is down, and keep a lease with one. They serve other keys."""
     members = start(nodes)
     for node in members:

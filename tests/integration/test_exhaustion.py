@@ -183,7 +183,7 @@ def test_watcher_that_never_reads_is_disconnected(small: Deployment) -> None:
         wait_for(is_cut_off, "the end of the watch")
 
 
-def test_declared_body_sizes_count_towards_the_memory_limit(small: Deployment) -> None:
+def test_content_length_counts_towards_the_memory_limit_before_the_body_arrives(small: Deployment) -> None:
     """Announced body sizes count before the bodies arrive. A request that does not fit gets 503."""
     head = b"PUT /v1/kv/promised HTTP/1.1\r\n" + HOST + b"Content-Length: 4194304\r\n\r\n"
     with ExitStack() as stack:

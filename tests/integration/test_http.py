@@ -80,7 +80,7 @@ def test_all_single_byte_keys_are_distinct(node: Deployment) -> None:
 
 
 @pytest.mark.parametrize("key", ["a//b", "a/../b", "a/", "a+b", "a%2Fb", ".", "..", "%00", "a%3Fb"])
-def test_keys_are_taken_literally(node: Deployment, key: str) -> None:
+def test_slashes_dots_and_plus_signs_in_keys_are_not_normalized(node: Deployment, key: str) -> None:
     """Slashes, dots, plus signs and escapes mean themselves; `%2F` is a slash."""
     assert node.request("PUT", f"/v1/kv/lit/{key}", key.encode()).status == 204
     assert node.request("GET", f"/v1/kv/lit/{key}").body == key.encode()
@@ -101,7 +101,7 @@ def test_etag_preconditions_provide_compare_and_set(node: Deployment) -> None:
     assert node.request("GET", "/v1/kv/cas").body == b"2"
 
 
-def test_old_revisions_are_readable_and_idempotency_keys_deduplicate(node: Deployment) -> None:
+def test_put_retried_with_an_idempotency_key_applies_once_and_keeps_the_old_revision(node: Deployment) -> None:
     """Old revisions can be read. The same idempotency key writes once, and gets 422 with another body."""
     first = int(node.request("PUT", "/v1/kv/past", b"old").headers["raftkv-revision"])
     key = {"Idempotency-Key": "once"}

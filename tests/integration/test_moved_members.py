@@ -56,7 +56,7 @@ def test_documented_address_change_works(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("order", ["moved first", "moved last"])
-def test_member_address_changed_without_config_survives_an_upgrade(
+def test_member_address_missing_from_the_config_file_is_kept_after_an_upgrade(
     nodes: Nodes, engine: str, tmp_path: Path, order: str
 ) -> None:
     """The others keep the address and report it, also after all have restarted; and release 0.1.6 starts again."""

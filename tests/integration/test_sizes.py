@@ -58,7 +58,9 @@ def check_adding_fails(nodes: Nodes, member: ClusterNode) -> None:
     wait_for(lambda: "added" not in member.members(), "the end of the attempt")
 
 
-def test_long_keys_and_large_values_need_support_from_every_storage(nodes: Nodes, tmp_path: Path) -> None:
+def test_long_keys_and_large_values_are_accepted_only_if_all_members_can_store_them(
+    nodes: Nodes, tmp_path: Path
+) -> None:
     """The example's storage, sqlite, holds neither. Once it has left, they pass through the log, a kill of all nodes,
     a snapshot and a backup, and it cannot come back."""
     lmdb, memory, sqlite = (nodes.make(storage, storage=storage)[0] for storage in ("lmdb", "memory", "sqlite"))

@@ -48,7 +48,7 @@ def findings(node):
 
 
 @pytest.mark.parametrize("storage", ["lmdb", pytest.param("memory", marks=pytest.mark.long)])
-def test_request_failures_are_reported_until_any_worker_succeeds(tmp_path, storage):
+def test_doctor_reports_failing_requests_until_a_request_succeeds_on_any_worker(tmp_path, storage):
     """The doctor and the alert's metric show HTTP failures, the node stays ready, and etcd's port clears them."""
     (plugin := tmp_path / "faults.py").write_text(FAULTS)
     node = EtcdNode(tmp_path / "node", storage=storage)
@@ -75,7 +75,7 @@ def test_request_failures_are_reported_until_any_worker_succeeds(tmp_path, stora
 
 
 @pytest.mark.long
-def test_doctor_reports_repeated_auth_and_state_machine_refusals(tmp_path):
+def test_doctor_reports_repeated_authentication_errors_and_a_full_idempotency_table(tmp_path):
     """Authentication fails on etcd's port, for a lease and before an upload; then the idempotency table is full."""
     (plugin := tmp_path / "faults.py").write_text(FAULTS)
     node = EtcdNode(tmp_path / "node")
@@ -106,7 +106,7 @@ def test_doctor_reports_repeated_auth_and_state_machine_refusals(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
-def test_lost_leaders_raise_the_elections_warning_but_transfers_do_not(tmp_path, engine):
+def test_frequent_elections_cause_a_warning_but_leadership_transfers_do_not(tmp_path, engine):
     """Six transfers cause no finding. After five paused leaders, every member reports it."""
     cluster = Cluster(tmp_path, engine=engine)
 

@@ -79,7 +79,7 @@ def test_one_team_cannot_take_all_connections(node):
 
 
 @pytest.mark.long
-def test_first_request_waits_for_an_async_authentication_plugin(node):
+def test_first_request_succeeds_without_a_retry_with_an_async_auth_plugin(node):
     """This holds on both ports, without a retry, and also with a large body."""
     node.team("deploy")
     put = Request(
@@ -96,7 +96,7 @@ def test_first_request_waits_for_an_async_authentication_plugin(node):
 
 
 @pytest.mark.long
-def test_frozen_prefix_refuses_deletes_and_dry_runs(node):
+def test_delete_under_a_frozen_prefix_is_refused_even_in_a_dry_run(node):
     """The team can read its own rule, and its locks still work."""
     with node.db(node.team("cold")) as db, node.db("boss") as admin:
         db.put("cold/a", "1")

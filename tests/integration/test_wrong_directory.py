@@ -126,7 +126,7 @@ def ids(data: Path) -> tuple[str, str]:
     return json.loads((data / "identity.json").read_text())["cluster_id"], pointer.value.history_id.hex()
 
 
-def test_a_lost_log_or_identity_is_refused(data: Path, tmp_path: Path) -> None:
+def test_node_refuses_to_start_if_its_log_or_identity_file_is_missing(data: Path, tmp_path: Path) -> None:
     """A store without its log may lack the last acknowledged writes; a store without an identity has no
     known owner."""
     node = Deployment(tmp_path, storage="lmdb", data=data)

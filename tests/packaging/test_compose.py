@@ -59,7 +59,7 @@ def test_nodes_depend_on_the_service_that_creates_the_secret() -> None:
     assert "restart" not in SERVICES["secret"]
 
 
-def test_one_service_builds_the_image_for_all() -> None:
+def test_only_one_service_builds_the_image_and_the_others_reuse_it() -> None:
     """Several builds of one tag at once can fail, and no registry has the image."""
     found = {name: (each["image"], each.get("build"), each["pull_policy"]) for name, each in SERVICES.items()}
     assert found.pop("secret") == ("raftkv:latest", ".", "build")

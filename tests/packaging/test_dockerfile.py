@@ -86,7 +86,7 @@ def shell(text: str, root: Path, folder: Path) -> None:
     assert done.returncode == 0, f"{moved}\n{done.stdout}{done.stderr}"
 
 
-def test_both_stages_use_the_same_supported_python_image() -> None:
+def test_build_and_final_stages_use_the_same_supported_python_image() -> None:
     """What is built in the one runs in the other, at versions that are pinned. It is that of the official images,
     which is built to be fast."""
     first, second = ([each.text.split()[0] for each in stage if each.name == "FROM"] for stage in (BUILD, FINAL))

@@ -126,7 +126,7 @@ def test_operations_of_released_formats_are_unchanged(form: int) -> None:
 
 @pytest.mark.parametrize("turn", [b"", TURN_HEAD], ids=["plain", "in turn"])
 @pytest.mark.parametrize("author", [b"", head_of(author_of("red", 1))], ids=["anonymous", "by a name"])
-def test_unreleased_operation_needs_the_newest_format(author: bytes, turn: bytes) -> None:
+def test_entry_with_an_unreleased_opcode_is_encoded_in_the_newest_format(author: bytes, turn: bytes) -> None:
     """That format is unreleased as soon as one operation is new. A name or a turn in front does not lower it."""
     newest = NEWEST + 1 if max(Op) > max(RELEASED[NEWEST]) else NEWEST
     for op in range(max(RELEASED[NEWEST]) + 1, 128):
@@ -152,7 +152,7 @@ def test_released_txn_operations_and_setting_names_are_unchanged() -> None:
     }
 
 
-def test_permission_disk_and_audit_rules_of_released_operations_are_unchanged() -> None:
+def test_released_operations_keep_their_permission_full_disk_and_audit_behavior() -> None:
     """The tests of the guards believe each description, so this one states who may send an operation, whether a full
     disk refuses it, and whether the audit log names it."""
     released = [kind for kind in TYPES.values() if kind.format_version <= NEWEST]

@@ -54,7 +54,7 @@ def test_old_module_path_works_as_the_first_import(tmp_path: Path, package: str)
     python("-c", f"import {next(name for name in MOVED if name.startswith(package))}", cwd=tmp_path)
 
 
-def test_server_imports_renamed_client_modules_by_their_released_paths() -> None:
+def test_server_does_not_import_client_modules_by_unreleased_paths() -> None:
     """A separately installed client of the last release lacks the new paths."""
     root = Path(__file__).parents[2]
     unreleased = {*raftkv_client._moved.MOVED.values()} - {*MODULES}
@@ -88,7 +88,7 @@ def test_public_names_are_the_same_objects_under_old_and_new_paths() -> None:
     assert checked > 100
 
 
-def test_split_packages_still_export_all_their_modules() -> None:
+def test_modules_of_split_packages_are_importable_by_their_old_paths() -> None:
     """By `from package import module`, and as attributes."""
     from raftkv_core.builtin import plugin
     from raftkv_core.machine import commands, state
@@ -141,7 +141,7 @@ def test_renamed_object_is_importable_from_its_original_module(package: str, mod
     assert getattr(import_module(f"{package}.{module}"), name) is getattr(import_module(package), name)
 
 
-def test_newer_client_cli_runs_commands_of_a_released_server(tmp_path: Path) -> None:
+def test_upgraded_client_cli_still_runs_the_commands_of_an_older_server(tmp_path: Path) -> None:
     """Upgrading only raftkv-client replaces the program `raftkv`, which must still run the server's commands."""
     (tmp_path / "raftkv_client").symlink_to(Path(raftkv_client.__file__).parent)
     (tmp_path / "raftkv_core").mkdir()

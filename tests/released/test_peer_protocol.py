@@ -134,7 +134,7 @@ def test_member_lists_keep_their_encoding() -> None:
     assert then.items() <= now.items()
 
 
-def test_description_request_keeps_its_encoding() -> None:
+def test_peer_status_request_keeps_its_encoding() -> None:
     """From 0.1.3 on, a negative id in `MembersAsked` asks for it, and the answer has this code."""
     assert import_module(f"{PACKAGE}.peer_status").DESCRIBED == "described"
     assert msgspec.msgpack.encode(kinds()["MembersAsked"](~36)).hex() == "92a76d656d62657273d0db"

@@ -254,7 +254,7 @@ def lease_with_keys(lease: int, count: int) -> list[bytes]:
 
 @pytest.mark.parametrize("released", ["0.1.2"], indirect=True)
 @pytest.mark.long
-def test_format_5_fixes_do_not_apply_to_older_formats(released: tuple[Path, int]) -> None:
+def test_data_formats_before_5_keep_their_released_lease_and_transaction_behavior(released: tuple[Path, int]) -> None:
     """Leases with more keys than one command deleted, a transaction beyond 16 MiB, and a name that ends the key of an
     admin with its lease."""
     large = [commands.op_put(b"after", b""), *[commands.op_get(b"large")] * 17]

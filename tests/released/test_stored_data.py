@@ -144,7 +144,7 @@ def test_released_data_migrates_to_another_engine(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("release", RELEASES[1:])
-def test_released_sealed_store_stays_sealed_and_migrates(release: str, tmp_path: Path) -> None:
+def test_store_sealed_by_an_old_release_refuses_writes_until_it_is_migrated(release: str, tmp_path: Path) -> None:
     """It answers as the release did and takes no writes; the history that follows is the one that the seal names."""
     sealed, migrating = f"{release}/{SEALED}", f"{release}/{MIGRATING}"
     node = unpacked(sealed, tmp_path)

@@ -186,7 +186,7 @@ def test_checker_detects_missing_repeated_or_reordered_watch_events(
     assert bool([*differences(events, EVENTS)]) == (events != EVENTS)
 
 
-def test_checker_excuses_missing_events_only_in_unchecked_revisions() -> None:
+def test_checker_allows_missing_events_only_in_revisions_marked_as_unchecked() -> None:
     """Events and acknowledged changes after them count again."""
     events = [EVENTS[0], *EVENTS[3:]]
     assert [*event_faults(events, [Change(3, "b", 9)], 6, {3, 6})] == []
@@ -211,13 +211,13 @@ def test_checker_allows_missing_prev_kv_only_at_the_compacted_revision() -> None
         (Gap(range(5, 9), range(5, 8), was_running=False), "had all that it asked for"),
     ],
 )
-def test_unjustified_compacted_error_is_detected(gap: Gap, flaw: str | None) -> None:
+def test_checker_detects_a_compacted_error_for_revisions_that_were_available(gap: Gap, flaw: str | None) -> None:
     """The reason is a compaction that did not wait, and for a running watch also a change that it misses."""
     found = "; ".join(needless_compactions([gap], newest={9}, changed={6}))
     assert flaw in found if flaw else not found
 
 
-def test_checker_allows_a_new_watch_to_miss_the_compacted_revision() -> None:
+def test_checker_allows_a_compacted_error_for_a_new_watch_at_the_compacted_revision() -> None:
     """After a snapshot it names the next one, as docs/use/etcd.md says. That excuses one revision of a new watch."""
     excused = Gap(range(10, 11), range(9, 10), was_running=False)
     wrong = [excused._replace(was_running=True), Gap(range(11, 12), range(9, 11), was_running=False)]

@@ -59,7 +59,7 @@ def test_packet_loss_causes_no_election(cluster: Cluster) -> None:
     assert cluster.terms_led() == terms
 
 
-def test_cluster_commits_with_a_high_latency_voter_after_the_leader_dies(cluster: Cluster) -> None:
+def test_writes_resume_after_one_election_if_the_quorum_needs_a_distant_voter(cluster: Cluster) -> None:
     """After one of two near voters dies, the first new leader stays."""
     leader, (near, far) = cluster.leader(), cluster.followers()
     cluster.network.shape(FAR, only=far.node_id)

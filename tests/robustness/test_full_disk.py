@@ -166,7 +166,9 @@ def test_large_delete_on_a_full_disk_is_refused_and_succeeds_in_parts(full: Full
 
 @full_disk
 @pytest.mark.parametrize("lease_count", [4, 90], ids=["large", "small"])
-def test_scattered_keys_expire_on_a_full_disk(tmp_path: Path, mounts: Mounts, lease_count: int) -> None:
+def test_interleaved_leased_keys_expire_on_a_full_disk_without_a_restart(
+    tmp_path: Path, mounts: Mounts, lease_count: int
+) -> None:
     """The node never restarts, although these removals free no page and their history exceeds the reserve."""
     image = mounts.image(tmp_path / "disk", DISK_BYTES)
     node = Deployment(
@@ -265,7 +267,7 @@ def test_concurrent_large_puts_can_fill_a_small_lmdb_map(
 
 
 @full_disk
-def test_node_serves_stale_reads_if_it_lacks_space_to_replay(tmp_path: Path, mounts: Mounts) -> None:
+def test_node_without_disk_space_to_replay_its_log_serves_only_stale_reads(tmp_path: Path, mounts: Mounts) -> None:
     """With reserves and disk used up, the last acknowledged writes cannot be replayed into storage. The node says so,
     serves the data it has and refuses the rest. It recovers everything by itself once there is room.
     """

@@ -47,7 +47,7 @@ def test_checker_accepts_correct_histories() -> None:
 
 
 @pytest.mark.parametrize(("total", "wrong"), [(5, 4), (11, 12)])
-def test_checker_validates_compacted_changes_by_their_net_effect(total: int, wrong: int) -> None:
+def test_checker_verifies_the_net_change_reported_for_compacted_revisions(total: int, wrong: int) -> None:
     """A store that lacks space compacts its history, and tells watchers that ask for it."""
     assert broken(LINES, [skipped(9, total)]) == []
     assert broken(LINES, [*CHANGES[:2], skipped(9, total)]) == []

@@ -33,7 +33,7 @@ def test_cleanup_removes_only_the_directories_of_killed_runs(tmp_path):
     assert [*tmp_path.iterdir()] == []
 
 
-def test_concurrent_run_does_not_touch_a_directory_being_removed(tmp_path, monkeypatch):
+def test_new_run_creates_no_lock_file_in_a_directory_that_is_being_removed(tmp_path, monkeypatch):
     """It starts just before the other removes the folder. A new lock file there would make that run fail."""
     rmdir, listings = os.rmdir, []
 
@@ -55,7 +55,7 @@ def test_concurrent_run_does_not_touch_a_directory_being_removed(tmp_path, monke
     assert (listings, ending.parent.exists()) == ([[]], False)
 
 
-def test_lock_file_is_removed_last(tmp_path, monkeypatch):
+def test_run_removes_the_lock_file_of_its_own_directory_last(tmp_path, monkeypatch):
     """A run that is killed while it cleans up must leave a folder that the next run can lock."""
     monkeypatch.setattr(TemporaryDirectory, "__exit__", lambda self, *_error: self._finalizer.detach() and None)
     with scratch_folder(tmp_path) as folder:
@@ -65,7 +65,7 @@ def test_lock_file_is_removed_last(tmp_path, monkeypatch):
     assert [each.name for each in folder.parent.iterdir()] == [".lock"]
 
 
-def test_leftover_directorys_lock_file_is_removed_last(tmp_path, monkeypatch):
+def test_cleanup_of_a_leftover_directory_removes_its_lock_file_last(tmp_path, monkeypatch):
     """The run that removes it may be killed too."""
     left, rmtree = leave_folder(tmp_path), shutil.rmtree
     monkeypatch.setattr(shutil, "rmtree", lambda path: sys.exit() if path == left else rmtree(path))

@@ -106,7 +106,9 @@ async def test_member_that_lost_an_acknowledged_entry_is_refused_permanently(
 
 
 @on_three
-async def test_follower_detects_a_rollback_after_its_own_power_loss(leader: Host, member: Host, other: Host) -> None:
+async def test_follower_restarted_after_a_power_loss_still_detects_a_rolled_back_peer(
+    leader: Host, member: Host, other: Host
+) -> None:
     """Without the leader, it forms no majority with the member, which would overwrite the newest writes."""
     put_back = snapshot(member)
     await write(leader)
@@ -151,7 +153,7 @@ async def test_member_detects_its_own_lost_log_tail(leader: Host, member: Host, 
 
 
 @on_three
-async def test_node_with_the_only_copy_of_lost_writes_fails_and_reports_it(
+async def test_node_stops_and_reports_that_it_has_the_only_copy_of_writes_lost_in_a_rollback(
     leader: Host, member: Host, other: Host
 ) -> None:
     """A rollback that no running member could see costs writes. The node that has them keeps them, and says so."""
@@ -243,7 +245,9 @@ async def test_clone_that_starts_first_does_not_displace_the_real_member(
 
 
 @on_three
-async def test_process_at_the_listed_address_wins_over_a_moved_one(leader: Host, member: Host, other: Host) -> None:
+async def test_member_at_its_configured_address_displaces_a_clone_at_a_different_address(
+    leader: Host, member: Host, other: Host
+) -> None:
     """Peers that have never met the member take the process at the new address for it, and report that."""
     member.kill()
     await forget_meetings(leader, other)
@@ -293,7 +297,9 @@ async def test_member_rejoins_after_a_clone_took_its_place(leader: Host, member:
 
 
 @on_three
-async def test_real_rollback_is_detected_again_after_forget_witness(leader: Host, member: Host, other: Host) -> None:
+async def test_rolled_back_member_is_detected_again_after_the_forget_witness_command(
+    leader: Host, member: Host, other: Host
+) -> None:
     """A node that forgot a true witness elects nobody, even after a restart, so the acknowledged write survives."""
     await roll_back(leader, member, other)
     await start(member)
@@ -333,7 +339,7 @@ async def test_node_at_an_unlisted_address_contacts_no_peer(leader: Host, member
 
 
 @on_three
-async def test_members_recognize_their_listed_addresses_under_other_names(
+async def test_cluster_works_when_members_advertise_aliases_of_their_configured_addresses(
     leader: Host, member: Host, other: Host
 ) -> None:
     """Nobody waits although all name other addresses, as with a host name in the list and an IP address in use."""

@@ -147,7 +147,7 @@ def test_regression_seeds_pass(seed: int, what: str) -> None:
 
 
 @pytest.mark.long
-def test_a_restarted_leader_trims_the_log_that_it_kept_for_a_member() -> None:
+def test_restarted_leader_trims_log_entries_that_it_retained_for_a_follower() -> None:
     """It does so as it starts: without a quorum, no commit follows that would trim it."""
     assert not run_seed(898, conditions=HOLDERS).complaint
 
@@ -182,7 +182,7 @@ def test_seed_is_deterministic_across_processes() -> None:
 
 
 @pytest.mark.long
-def test_seed_with_locks_is_deterministic() -> None:
+def test_simulation_with_locks_gives_the_same_trace_for_the_same_seed() -> None:
     """The ids of their leases come from the seed too; their lengths change the size and timing of messages."""
     for seed in range(4):
         assert len({run_seed(seed, conditions=HOLDERS).trace_hash for _run in range(2)}) == 1, f"seed {seed}"

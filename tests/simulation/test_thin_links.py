@@ -42,7 +42,9 @@ async def test_slowly_transmitted_messages_cause_no_election(leader: Host, follo
 
 
 @on_three
-async def test_partly_received_message_confirms_no_read_and_extends_no_lease(leader: Host, *followers: Host) -> None:
+async def test_leader_serves_no_reads_while_followers_have_only_part_of_its_message(
+    leader: Host, *followers: Host
+) -> None:
     """While its long message travels, the leader stays, but serves neither linearizable reads nor lease reads."""
     before = terms(leader)
     throttle(leader, *followers, seconds_per_value=4)
@@ -70,7 +72,7 @@ async def test_deposed_leader_serves_no_read_while_receiving_a_forwarded_write(
 
 
 @on_three
-async def test_member_that_stopped_participating_ignores_partial_messages(
+async def test_rolled_back_follower_does_not_keep_the_leader_in_office_during_a_slow_message(
     leader: Host, follower: Host, other: Host
 ) -> None:
     """A member that found its own log rolled back keeps no leader in office while it exits."""

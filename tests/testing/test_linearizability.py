@@ -29,7 +29,7 @@ def test_checker_requires_reads_to_see_earlier_writes() -> None:
     assert not linearizable([write(A, 1, 9), read(A, 2, 3), read(None, 4, 5)])
 
 
-def test_unknown_write_may_apply_late_or_never() -> None:
+def test_checker_allows_a_write_with_an_unknown_outcome_to_apply_late_or_never() -> None:
     """Such a write may take effect late or never, but at most once."""
     assert linearizable([write(A, 1, None), read(None, 2, 3)])
     assert linearizable([write(A, 1, None), write(B, 2, 3), read(B, 4, 5), read(A, 6, 7)])
@@ -45,7 +45,7 @@ def test_checker_models_compare_and_set() -> None:
     assert not linearizable([write(A, 1, 2), refused])
 
 
-def test_exhausted_search_is_undecided() -> None:
+def test_checker_raises_undecided_when_it_reaches_its_step_limit() -> None:
     """The result is then "undecided", neither yes nor no."""
     values = [b"%d" % number for number in range(12)]
     history = [*(write(value, 1, 100) for value in values), read(b"never", 1, 100)]

@@ -81,7 +81,7 @@ def test_connection_delivers_data_in_order_before_eof() -> None:
     run(work)
 
 
-def test_partition_is_one_way_and_delivers_after_healing() -> None:
+def test_network_partition_holds_data_in_one_direction_until_it_heals() -> None:
     """Data on a cut link waits, as TCP would retransmit it; the other direction still works."""
 
     async def work(pair: Pair) -> None:
@@ -102,7 +102,7 @@ def test_partition_is_one_way_and_delivers_after_healing() -> None:
 
 
 @pytest.mark.parametrize("deliver", [True, False])
-def test_connection_reset_delivers_or_drops_data_in_flight(deliver: bool) -> None:
+def test_connection_reset_reaches_both_ends_whether_or_not_pending_data_is_delivered(deliver: bool) -> None:
     """Both ends see a reset; data in flight either arrived first or is lost."""
 
     async def work(pair: Pair) -> None:

@@ -383,7 +383,7 @@ def test_contract_tolerates_files_removed_in_the_background(tmp_path: Path, monk
         storage.close()
 
 
-def test_model_test_simulates_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_based_test_catches_an_engine_that_saves_data_only_on_close(monkeypatch: pytest.MonkeyPatch) -> None:
     """An engine that keeps its commits only on a clean close disagrees with the model: after a crash, its rows or its
     generation are too old.
     """
@@ -434,7 +434,7 @@ def _of_broken_storages(engine: str, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 @pytest.mark.long
-def test_contract_fails_a_durability_claim_of_an_in_memory_engine(tmp_path: Path) -> None:
+def test_contract_fails_for_an_in_memory_engine_that_claims_to_be_durable(tmp_path: Path) -> None:
     """An engine that claims durability but has no files fails each test of that claim."""
     contract = _contract("durable")
     for number, test in enumerate(
@@ -445,7 +445,7 @@ def test_contract_fails_a_durability_claim_of_an_in_memory_engine(tmp_path: Path
 
 
 @pytest.mark.long
-def test_contract_fails_a_false_shared_readers_claim(tmp_path: Path) -> None:
+def test_contract_fails_for_an_engine_that_falsely_claims_shared_readers(tmp_path: Path) -> None:
     """An engine that claims shared readers but cannot be read from other processes fails."""
     with pytest.raises(AssertionError, match="open_reader must work in another process"):
         _run(_contract("shared_readers"), "test_a_reader_elsewhere_sees_each_commit", tmp_path / "storage")
@@ -495,7 +495,7 @@ for _ in SyncedFiles(pathlib.Path()).run(work):
 
 
 @pytest.mark.long
-def test_engine_exits_when_its_sync_tracer_dies(tmp_path: Path) -> None:
+def test_engine_process_does_not_hang_in_fsync_after_its_tracer_process_dies(tmp_path: Path) -> None:
     """A failed check kills the observer and reads its output to the end, so the engine must not wait in a sync."""
     command = [sys.executable, "-c", SYNC_WITHOUT_OBSERVER]
     subprocess.run(command, cwd=tmp_path, capture_output=True, check=True, timeout=60)

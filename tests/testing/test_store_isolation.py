@@ -55,7 +55,9 @@ def test_without_it():
 """
 
 
-def test_import_time_clients_are_redirected_to_the_fixture_or_fail(raftkv: LocalCluster, tmp_path: Path) -> None:
+def test_client_created_at_import_time_cannot_write_to_the_real_store_under_the_fixture(
+    raftkv: LocalCluster, tmp_path: Path
+) -> None:
     """This test's store is the real one of another suite, whose test without the fixture still reaches it."""
     raftkv.client.put("flags/real", "1")
     (tmp_path / "test_suite.py").write_text(SUITE)
@@ -67,7 +69,7 @@ def test_import_time_clients_are_redirected_to_the_fixture_or_fail(raftkv: Local
 
 
 @pytest.mark.parametrize("activity", ["poll", "backoff"])
-def test_open_view_follows_a_store_redirect_during_a_long_wait(
+def test_client_view_switches_to_the_test_store_even_during_a_long_poll_or_backoff(
     monkeypatch: pytest.MonkeyPatch, activity: str
 ) -> None:
     """The view shows the test's store and runs its callbacks, although its current wait would never end."""

@@ -247,7 +247,7 @@ def test_contract_catches_a_misbehaving_transport_process(
         _run(contract, test, tmp_path, {})
 
 
-def test_transport_that_refuses_a_security_setting_passes(tmp_path: Path) -> None:
+def test_contract_passes_a_transport_that_refuses_to_start_with_user_authentication(tmp_path: Path) -> None:
     """It need not support users, if it does not start with them."""
     refusals = []
 
@@ -260,7 +260,7 @@ def test_transport_that_refuses_a_security_setting_passes(tmp_path: Path) -> Non
     assert refusals == ["names"]
 
 
-def test_permission_tests_are_reported_unchecked_without_connect_with_token(tmp_path: Path) -> None:
+def test_permission_test_is_reported_as_unchecked_if_connect_with_token_is_missing(tmp_path: Path) -> None:
     """A test class of an earlier release passes, and its summary names the missing method."""
     contract = type("Old", (ReferenceContract,), {"connect_with_token": TransportContract.connect_with_token})()
     contract.test_user_cannot_access_keys_of_another_user(tmp_path)
@@ -282,7 +282,7 @@ class SilentClient(ReferenceClient):
         super().put(key, value)
 
 
-def test_responses_may_omit_revisions_if_declared(tmp_path: Path) -> None:
+def test_contract_allows_responses_without_revisions_only_if_tells_revisions_is_false(tmp_path: Path) -> None:
     """If the test class says so; else it is a fault."""
     body = {"connect": lambda _self, address, credential: SilentClient(address), "claims": frozenset()}
     silent = type("Silent", (ReferenceContract,), {**body, "tells_revisions": False})()

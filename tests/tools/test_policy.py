@@ -60,7 +60,9 @@ def test_skip_without_a_needs_marker_fails_the_run(session: Session, source: str
 
 
 @pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
-def test_skip_by_a_needs_marker_passes_and_is_reported(session: Session, options: tuple[str, ...]) -> None:
+def test_skip_caused_by_a_needs_marker_is_reported_and_does_not_fail_the_run(
+    session: Session, options: tuple[str, ...]
+) -> None:
     """A test may be skipped for a listed need, and the report gives the reason."""
     source = """
         import pytest, shutil, tools.testing.needs

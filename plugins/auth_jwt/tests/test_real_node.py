@@ -57,7 +57,7 @@ def etcd(node, route, **fields):
         return node.request("GET", "/not/yet")
 
 
-def test_jwt_grants_the_users_permissions_on_both_ports(node, issuer, tmp_path):
+def test_jwt_authorizes_requests_on_the_http_and_etcd_ports(node, issuer, tmp_path):
     """The client follows its token file; the node reports a failing issuer, and a removal ends the access."""
     (tmp_path / "jwt").write_bytes(token(exp=1))
     with Client(f"http://127.0.0.1:{node.port}", token_file=str(tmp_path / "jwt")) as db:

@@ -150,7 +150,7 @@ def test_jwks_fetch_verifies_tls_and_sends_the_bearer_token(tmp_path):
             JWT.check(settings(jwks_url=issuer.url, **{option: str(tmp_path / "missing")}))
 
 
-def test_oidc_discovery_finds_keys_while_another_issuer_fails(issuer):
+def test_oidc_discovery_rejects_a_mismatched_issuer_and_still_loads_the_valid_one(issuer):
     """A discovery document that states another issuer is not trusted."""
 
     async def scenario():

@@ -47,7 +47,7 @@ def test_token_authenticates_its_user_until_expiry(with_keys, algorithm):
     assert sign_in.identify(credential) == ("deploy", now + 600)
 
 
-def test_pem_keys_are_tried_for_any_key_id(with_keys):
+def test_token_is_verified_with_pem_keys_regardless_of_its_key_id(with_keys):
     """Kubernetes keeps the keys of service accounts as PEM. The claim that identifies the user is configurable."""
     sign_in = with_keys(pem("other") + pem("first"), claim="repository", names={"shop/site": "ci"})
     assert sign_in.identify(token(repository="shop/site")).name == "ci"
@@ -80,13 +80,13 @@ def test_invalid_token_error_gives_the_reason(with_keys, changes, reason):
 
 
 @pytest.mark.parametrize("issuer", [None, "https://issuer", ["https://issuer.example"]])
-def test_token_of_another_issuer_is_left_to_other_authenticators(with_keys, issuer):
+def test_token_from_an_unconfigured_issuer_is_ignored(with_keys, issuer):
     """The issuer must be exactly the configured one."""
     assert with_keys(jwk("first")).identify(token(iss=issuer)) is None
 
 
 @pytest.mark.parametrize("algorithm", ["none", "HS256", ["RS256"]])
-def test_a_token_cannot_choose_its_algorithm(with_keys, algorithm):
+def test_token_with_an_unsupported_algorithm_is_rejected(with_keys, algorithm):
     """Neither no signature, nor the public key as a shared secret."""
     head = base64.urlsafe_b64encode(json.dumps({"alg": algorithm, "kid": "first"}).encode()).rstrip(b"=")
     signed = head + b"." + token().split(b".")[1]
@@ -177,7 +177,7 @@ def test_first_mapping_rule_with_matching_claims_selects_the_user(with_keys, cla
         ({"https://example.org/roles": "ops"}, {"https://example.org/roles": ["ops"]}, True),
     ],
 )
-def test_claims_match_as_text_and_by_nested_path(with_keys, wanted, claims, fits):
+def test_mapping_rules_compare_claims_as_strings_and_support_nested_claims(with_keys, wanted, claims, fits):
     """Flags and ids may come as text, and a path with dots reaches a nested claim."""
     sign_in = with_keys(jwk("first"), match=[{"name": "fits", "claims": wanted}], person_claim="act.sub")
     identity = sign_in.identify(token(**claims, act={"sub": "ada"}))

@@ -42,7 +42,7 @@ def drill_and_restore(rig, bucket, *options):
 
 
 @ARCHIVED_OBJECTS
-def test_archived_old_backup_blocks_only_a_restore_of_its_time(play, bucket, archived):
+def test_archived_old_backup_fails_only_the_restores_that_need_it(play, bucket, archived):
     """`list`, `verify`, a drill and a restore work, and `verify` names the archived backup."""
 
     async def scenario(rig):
@@ -66,7 +66,7 @@ def test_archived_old_backup_blocks_only_a_restore_of_its_time(play, bucket, arc
     assert (code, ["is archived; retrieve" in output for output in outputs]) == (1, [True, True]), outputs
 
 
-def test_archive_probe_reads_one_byte_and_ignores_other_faults(bucket, tmp_path):
+def test_archive_check_reads_one_byte_and_treats_access_denied_as_not_archived(bucket, tmp_path):
     """The periodic probe downloads no part, and a part that it may not read stops neither retention nor `verify`."""
     bucket.read = lambda _name: (403, b"<Error><Code>AccessDenied</Code></Error>")
     assert not Target(ADDRESS, tmp_path / "backup.env").is_archived("part")
@@ -86,7 +86,7 @@ def test_restore_fails_if_a_needed_increment_is_archived(play, bucket):
     assert (code, ["is archived; retrieve" in output for output in outputs]) == (1, [True, True]), outputs
 
 
-def test_restore_suggests_key_rotation_if_only_archived_backups_use_a_key(play, bucket):
+def test_restore_suggests_key_rotation_if_the_last_key_is_used_only_by_archived_backups(play, bucket):
     """The key file ends with a key that only archived backups use."""
 
     async def scenario(rig):
@@ -104,7 +104,7 @@ def test_restore_suggests_key_rotation_if_only_archived_backups_use_a_key(play, 
 
 @ARCHIVED_OBJECTS
 @pytest.mark.parametrize("restarts", [True, False], ids=["restarted leader", "running leader"])
-def test_idle_leader_replaces_an_archived_newest_backup(play, bucket, archived, restarts):
+def test_idle_leader_makes_a_new_full_backup_if_the_newest_is_archived(play, bucket, archived, restarts):
     """It makes one new full backup, deletes nothing, and later changes are restorable."""
 
     async def scenario(rig):
@@ -130,7 +130,7 @@ def test_idle_leader_replaces_an_archived_newest_backup(play, bucket, archived, 
     assert drill_and_restore(rig, bucket)[0] == 0
 
 
-def test_rolled_back_store_starts_a_new_epoch_if_backups_are_archived(play, bucket):
+def test_store_rollback_starts_a_new_epoch_even_if_existing_backups_are_archived(play, bucket):
     """A rollback is reported, and the new backups are not hidden behind the archived one."""
 
     async def scenario(rig):
@@ -149,7 +149,7 @@ def test_rolled_back_store_starts_a_new_epoch_if_backups_are_archived(play, buck
 
 
 @pytest.mark.parametrize("status", [403, 409], ids=["as GCS", "as Azure"])
-def test_write_once_bucket_accepts_only_the_retry_of_identical_bytes(play, bucket, status):
+def test_retried_upload_to_a_write_once_bucket_succeeds_only_with_identical_data(play, bucket, status):
     """Backups continue although the responses to uploads are lost."""
     bucket.lock_status, bucket.loses_responses = status, True
 
@@ -164,7 +164,7 @@ def test_write_once_bucket_accepts_only_the_retry_of_identical_bytes(play, bucke
         Target(ADDRESS, rig.folder / "backup.env").put(rig.catalog.cuts[0].name, b"other bytes")
 
 
-def test_object_lock_that_outlasts_retention_is_reported_and_restore_works(play, bucket, monkeypatch):
+def test_deletion_blocked_by_object_lock_is_reported_and_restore_still_works(play, bucket, monkeypatch):
     """Retention fails with a finding, while a drill and a restore work."""
     bucket.lock_status = 403
     monkeypatch.setattr("raftkv_backup.retention.Retention.now_s", lambda *_arguments: 2.0**32)

@@ -47,7 +47,7 @@ def flip(path: Path) -> None:
     path.write_bytes(data[:-9] + bytes([data[-9] ^ 1]) + data[-8:])
 
 
-def test_fetch_writes_a_backup_of_any_restore_point(rig: Rig) -> None:
+def test_fetch_saves_any_restore_point_as_a_valid_backup_file(rig: Rig) -> None:
     """The file is an ordinary backup, for its owner only, and `verify` takes it."""
     cuts, file = rig.catalog.cuts, rig.folder / "file"
     assert [rig.answer("fetch", str(file), "--force", "--at", at(cut))["keys"] for cut in cuts] == [0, 1, 2, 3]
@@ -193,7 +193,9 @@ def test_verify_fails_if_the_data_differs_from_the_recorded_digest(rig: Rig) -> 
     assert (code, f"but the cluster had 3 keys with the digest {'0' * 16}" in text) == (1, True)
 
 
-def test_target_with_several_epochs_requires_choosing_one(rig: Rig, monkeypatch: Any, tmp_path: Path) -> None:
+def test_verify_requires_the_epoch_option_if_the_target_has_several_epochs(
+    rig: Rig, monkeypatch: Any, tmp_path: Path
+) -> None:
     """A second cluster that uses the same target changes no backup of the first."""
     before = rig.objects()
     monkeypatch.setattr(in_memory_store, "_EPOCH", b"i" * 16)
@@ -235,7 +237,7 @@ def test_usage_errors_suggest_a_fix(rig: Rig) -> None:
 
 
 @pytest.mark.long
-def test_missing_package_extra_is_reported_in_the_error(tmp_path: Path) -> None:
+def test_missing_optional_dependency_error_shows_the_pip_install_command(tmp_path: Path) -> None:
     """The plugin and its commands still import."""
     program = (
         "import sys; sys.modules.update(obstore=None, pyrage=None, zstandard=None)\n"

@@ -25,7 +25,7 @@ DAY_S = 86_400
 
 
 @pytest.mark.parametrize("keys", ["x", "xy", "xyz"])
-def test_rolled_back_store_starts_a_new_chain(play: Any, keys: str) -> None:
+def test_store_rollback_is_reported_and_starts_a_new_backup_chain(play: Any, keys: str) -> None:
     """Whether it is behind the target, level or past it. The next leader continues there, and both restore."""
 
     async def scenario(rig: Rig) -> None:
@@ -61,12 +61,12 @@ def test_leader_detects_backups_uploaded_by_a_clone(play: Any) -> None:
     play(scenario)
 
 
-def test_new_chain_id_follows_the_highest_existing_id() -> None:
+def test_next_chain_id_is_one_above_the_highest_existing_id() -> None:
     """Other epochs and folders do not count."""
     assert newest_chain("f" * 32, ["f" * 32, "00000001" + "f" * 24, EPOCH, "lost+found"]) == chain_id("f" * 32, 2)
 
 
-def test_own_earlier_backups_are_not_reported_as_divergence(play: Any) -> None:
+def test_store_is_not_reported_as_diverged_from_its_own_older_backups(play: Any) -> None:
     """Whatever happened to the keys since."""
 
     async def scenario(rig: Rig) -> None:
@@ -149,7 +149,7 @@ def test_a_full_backup_does_not_wait_for_retention(play: Any, monkeypatch: Any) 
     play(scenario)
 
 
-def test_key_rotation_triggers_a_self_contained_full_backup(play: Any) -> None:
+def test_key_rotation_triggers_a_full_backup_that_the_new_key_alone_can_restore(play: Any) -> None:
     """Even of an idle store, so that this key alone restores it."""
 
     async def scenario(rig: Rig) -> None:
@@ -169,9 +169,7 @@ def test_key_rotation_triggers_a_self_contained_full_backup(play: Any) -> None:
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_age_of_changes_not_backed_up_survives_a_restart(
-    play: Any, monkeypatch: Any, tmp_path: Any, role: str
-) -> None:
+def test_backup_lag_is_not_reset_by_a_restart(play: Any, monkeypatch: Any, tmp_path: Any, role: str) -> None:
     """The age also survives a leader change while the target is unreachable."""
     now_s, file = time.time, tmp_path / "backups-behind"
     monkeypatch.setattr(

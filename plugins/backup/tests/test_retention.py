@@ -45,7 +45,7 @@ def test_retention_keeps_hourly_backups_for_a_day_and_daily_for_a_week() -> None
     ]
 
 
-def test_retention_keeps_the_last_backup_before_idle_days() -> None:
+def test_daily_retention_keeps_an_old_backup_that_covers_days_without_backups() -> None:
     """They have no backup of their own, so the last one before them is theirs, however old it is."""
     morning, evening, mistake = cut(1, 9 * HOUR), cut(2, 17 * HOUR), cut(3, 40 * DAY)
     catalog, rules = catalog_of([morning, evening, mistake]), parse_rules("all for 2 days, daily for a month")
@@ -94,7 +94,9 @@ def test_retention_keeps_all_recent_times_restorable(
 
 @pytest.mark.parametrize("wrong_s", [0, START - 100 * DAY, START + 9 * DAY, START + 3_650 * DAY])
 @pytest.mark.parametrize("keeps_leader", [True, False])
-def test_retention_recovers_from_a_wrongly_dated_backup(monkeypatch, wrong_s, keeps_leader) -> None:
+def test_retention_keeps_recent_and_deletes_old_backups_despite_a_misdated_one(
+    monkeypatch, wrong_s, keeps_leader
+) -> None:
     """At each step the backups of the last three days stay, and at the end the older ones are gone."""
     keep, catalog = "all for 3 days", catalog_of([])
     clock = SimpleNamespace(time=lambda: now_s, monotonic=lambda: day * DAY)
@@ -119,7 +121,7 @@ def test_backup_misdated_to_1970_does_not_hide_earlier_restore_points() -> None:
 
 
 @pytest.mark.parametrize(("second_day", "keeps_leader"), [(6, True), (8, True), (8, False), (20, True), (20, False)])
-def test_second_clock_jump_deletes_no_good_backup(monkeypatch, second_day, keeps_leader) -> None:
+def test_retention_keeps_recent_backups_after_two_forward_clock_jumps(monkeypatch, second_day, keeps_leader) -> None:
     """The backup that remains from the first jump must not confirm the wrong date."""
     keep, catalog = "all for 3 days", catalog_of([])
     monkeypatch.setattr(retention, "time", SimpleNamespace(time=lambda: now_s, monotonic=lambda: day * DAY))
@@ -133,7 +135,9 @@ def test_second_clock_jump_deletes_no_good_backup(monkeypatch, second_day, keeps
 
 
 @pytest.mark.parametrize("keeps_leader", [True, False])
-def test_clock_jump_expires_nothing_if_most_backups_are_future_dated(monkeypatch, keeps_leader) -> None:
+def test_no_backup_expires_after_a_clock_jump_if_most_backups_are_dated_in_the_future(
+    monkeypatch, keeps_leader
+) -> None:
     """The future dates remain from an earlier, larger jump, so the clock seems to be behind."""
     future = [cut(index, START + 365 * DAY + index * HOUR) for index in range(9)]
     good = [cut(10 + day, START + day * DAY) for day in range(3)]
@@ -147,7 +151,7 @@ def test_clock_jump_expires_nothing_if_most_backups_are_future_dated(monkeypatch
 
 
 @pytest.mark.parametrize(("wrong_days", "count"), [(365, 1), (16, 1), (-365, 1), (-365, 30)])
-def test_daily_retention_recovers_from_misdated_backups(monkeypatch, wrong_days, count) -> None:
+def test_daily_retention_keeps_the_last_week_despite_misdated_backups(monkeypatch, wrong_days, count) -> None:
     """Misdated backups neither hold back later leaders nor displace the real backup of their day."""
     keep, catalog = "all for a day, daily for 7 days", catalog_of([])
     monkeypatch.setattr(retention, "time", SimpleNamespace(time=lambda: now_s + count, monotonic=lambda: 0))
@@ -160,7 +164,7 @@ def test_daily_retention_recovers_from_misdated_backups(monkeypatch, wrong_days,
     assert {*range(23, 31)} <= {each.log_index // 100 for each in catalog.cuts} <= {9, 10, *range(21, 31)}
 
 
-def test_burst_of_backups_dated_in_the_past_does_not_delay_retention(monkeypatch) -> None:
+def test_many_backdated_backups_do_not_set_the_retention_clock_back(monkeypatch) -> None:
     """It outnumbers the earlier backups of a quiet store."""
     good = [cut(100 * day, START + day * DAY) for day in range(5)]
     burst = [cut(201 + each, START - 365 * DAY + 10 * each) for each in range(9)]
@@ -169,7 +173,7 @@ def test_burst_of_backups_dated_in_the_past_does_not_delay_retention(monkeypatch
 
 
 @pytest.mark.parametrize("wrong_s", [100, START - 365 * DAY])
-def test_retention_keeps_the_backup_of_idle_days_if_the_next_is_backdated(wrong_s) -> None:
+def test_backdated_backup_does_not_make_the_previous_backup_expire_early(wrong_s) -> None:
     quiet = cut(1, START)
     catalog = catalog_of([quiet, cut(2, wrong_s), cut(3, START + 40 * DAY)])
     rules = parse_rules("all for 2 days, daily for a month")

@@ -43,7 +43,7 @@ def kinds(rig: Rig) -> str:
     return "".join("F" if cut.is_full else "c" for cut in rig.catalog.cuts)
 
 
-def test_increments_follow_a_full_backup_and_stop_when_idle(play: Any) -> None:
+def test_service_uploads_incremental_backups_and_uploads_nothing_while_idle(play: Any) -> None:
     """Not even after a restart, when a full backup is due. No object shows a key or a value."""
 
     async def scenario(rig: Rig) -> None:
@@ -239,7 +239,7 @@ def test_backup_gap_is_reported_and_followed_by_a_full_backup(play: Any, caplog:
     assert rig.answer("verify")["keys"] == 4
 
 
-def test_failed_target_inspection_is_retried_soon(play: Any, monkeypatch: Any) -> None:
+def test_backup_failed_warning_clears_soon_after_retention_works_again(play: Any, monkeypatch: Any) -> None:
     """So its warning ends with its cause, and not ten minutes later."""
 
     def refuse(*_arguments: object) -> None:
@@ -359,7 +359,7 @@ def test_missing_backup_parts_trigger_a_new_full_backup(play: Any) -> None:
     assert [(each["keys"], "vanished" in each["gap"]) for each in epoch["backups"]] == [(1, True)]
 
 
-def test_member_with_an_unshared_target_directory_is_reported(play: Any) -> None:
+def test_follower_warns_if_its_backup_directory_is_not_shared_with_the_leader(play: Any) -> None:
     """Until the leader's marker appears there."""
 
     async def scenario(rig: Rig) -> None:
@@ -372,7 +372,7 @@ def test_member_with_an_unshared_target_directory_is_reported(play: Any) -> None
     play(scenario)
 
 
-def test_lease_user_and_settings_changes_are_backed_up(play: Any) -> None:
+def test_lease_grant_without_key_changes_triggers_an_incremental_backup(play: Any) -> None:
     """Leases, names and settings are not keys."""
 
     async def scenario(rig: Rig) -> None:

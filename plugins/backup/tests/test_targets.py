@@ -85,7 +85,7 @@ def test_upload_fails_if_reading_it_back_returns_other_data(port: int, tmp_path:
         target.Target("s3://bucket/forgetful", write_credentials(tmp_path, port)).put("a", b"1")
 
 
-def test_object_lock_bucket_gets_checksums_and_single_deletes(port: int, tmp_path: Path) -> None:
+def test_upload_and_delete_work_on_an_object_lock_bucket_without_bulk_delete(port: int, tmp_path: Path) -> None:
     """This server has no bulk delete."""
     locked = target.Target("s3://bucket/forgetful/locked", write_credentials(tmp_path, port))
     locked.put("a", b"1")

@@ -130,7 +130,7 @@ def test_verify_and_doctor_report_backups_that_the_key_cannot_decrypt(live: Live
 
 
 @pytest.mark.parametrize(("minutes_ahead", "is_current"), [(-1, True), (1, True), (-120, False), (120, False)])
-def test_verify_checks_a_future_dated_backup_by_its_revision(monkeypatch, minutes_ahead, is_current):
+def test_verify_detects_a_stale_backup_even_if_it_is_dated_in_the_future(monkeypatch, minutes_ahead, is_current):
     """A future date must not hide that backups have stopped, but clocks may differ a little."""
     now = datetime.now(timezone.utc)
     db = Mock(**{"txn.return_value.revision": 9, "revision_at.return_value": 8})

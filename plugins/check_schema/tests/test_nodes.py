@@ -110,7 +110,7 @@ def test_every_route_rejects_an_invalid_value(site: Site) -> None:
         assert (db.get("flags/a"), db.get("flags/mended").text) == (None, GOOD)
 
 
-def test_leased_key_cannot_bypass_a_schema(site: Site) -> None:
+def test_schema_is_enforced_on_leased_keys_that_look_like_lock_keys(site: Site) -> None:
     """The key `flags/a/cafe` has the shape of a claim. Locks of both transports work under a schema."""
 
     def ask(path: str, **fields: Any) -> Any:
@@ -152,7 +152,7 @@ def test_only_an_admin_changes_a_schema(site: Site) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
-def test_schema_requires_the_plugin_on_all_members_and_is_enforced_by_each(engine: str, tmp_path: Path) -> None:
+def test_schema_can_be_set_only_if_all_members_run_the_plugin(engine: str, tmp_path: Path) -> None:
     """The doctor names the member that does not check."""
     with closing(Nodes(tmp_path, engine)) as cluster:
         first, _second, last = nodes = cluster.make("node1", "node2", "node3")

@@ -80,7 +80,7 @@ def test_pydantic_validators_are_reported_as_unchecked() -> None:
 
 
 @pytest.mark.parametrize("kind", [dict[int, int], FutureDate, UUID4, Json[int], StrictInt])
-def test_partly_validated_field_types_are_reported_as_unchecked(kind: object) -> None:
+def test_field_types_that_json_schema_cannot_fully_validate_are_reported(kind: object) -> None:
     """For these types, the store accepts values that would stop the application's next start."""
     assert unchecked(create_model("Model", x=(kind, ...), __config__={"populate_by_name": True}))[1:] == [
         "Python validators in x",

@@ -33,7 +33,7 @@ def test_throughput_matches_the_configured_rate() -> None:
     assert 10 * RATE <= sent <= 10.2 * RATE
 
 
-def test_oversized_send_delays_the_next_one() -> None:
+def test_send_larger_than_the_burst_limit_delays_the_next_send() -> None:
     """A part is never split, so it may exceed the allowance; the next one waits for the difference."""
     clock = Clock()
     throttle = throttle_of(clock)
@@ -44,7 +44,7 @@ def test_oversized_send_delays_the_next_one() -> None:
     assert round(throttle.wait_s("node2"), 6) == 0.0
 
 
-def test_idle_time_allows_only_one_burst() -> None:
+def test_send_allowance_is_capped_at_one_burst_after_a_long_idle_period() -> None:
     """Even after an idle hour, only one burst is sent at once."""
     clock = Clock()
     throttle = throttle_of(clock)
@@ -54,7 +54,7 @@ def test_idle_time_allows_only_one_burst() -> None:
     assert round(throttle.wait_s("node2"), 6) == 0.2
 
 
-def test_each_member_has_its_own_limit() -> None:
+def test_throttling_one_member_does_not_delay_other_members() -> None:
     """A member that catches up does not delay another one."""
     throttle = throttle_of(Clock())
     throttle.sent("node2", RATE)
@@ -91,7 +91,7 @@ def test_catch_up_burst_is_bounded_after_many_writes() -> None:
     assert 10 * RATE <= sent <= 10.2 * RATE
 
 
-def test_caught_up_member_accumulates_no_send_allowance() -> None:
+def test_writes_do_not_raise_the_send_allowance_of_an_up_to_date_member() -> None:
     """Later writes add no allowance for a member that has caught up."""
     clock = Clock()
     throttle = throttle_of(clock)

@@ -200,7 +200,7 @@ async def test_failed_snapshot_creation_closes_the_transfer(rig: Rig) -> None:
 
 
 @on_rig
-async def test_lagging_follower_gets_one_batch_per_step(rig: Rig) -> None:
+async def test_lagging_follower_receives_missing_entries_in_small_batches(rig: Rig) -> None:
     """All missing entries at once would block the event loop, so they are sent in parts. The other peer gets none of
     them."""
     term = await rig.lead()
@@ -553,7 +553,7 @@ class Incoming:
 
 
 @on_rig
-async def test_write_covered_by_a_snapshot_has_an_unknown_outcome(rig: Rig) -> None:
+async def test_pending_write_has_an_unknown_outcome_after_a_snapshot_is_installed(rig: Rig) -> None:
     """This holds even if the store is not durable for lack of space. It may contain a write that was forwarded to the
     leader earlier; a client that hears "not applied" would send it again."""
     await rig.follow(entry(2, 5), commit=2)
@@ -577,7 +577,7 @@ async def test_write_covered_by_a_snapshot_has_an_unknown_outcome(rig: Rig) -> N
 
 
 @on_rig
-async def test_restart_after_a_snapshot_install_prefers_the_store_to_a_stale_log(rig: Rig) -> None:
+async def test_log_that_conflicts_with_an_installed_snapshot_is_not_used_at_restart(rig: Rig) -> None:
     """The log was not reset yet, and still has entries that a dead leader never committed."""
     log = rig.engine.log
     log.set_history(bytes.fromhex(EPOCH))

@@ -40,7 +40,7 @@ async def test_late_response_completes_a_read_that_was_sent_again(rig):
 
 
 @on_rig
-async def test_transfer_to_a_dead_member_does_not_pause_writes(rig):
+async def test_leadership_transfer_to_a_dead_member_does_not_pause_writes(rig):
     """The leader accepts writes while it waits, even if the member had the whole log before it died."""
     term = await rig.lead()
     await rig.hear("node2", Ack(term, rig.engine.raft.round, True, rig.engine.log.last_index))
@@ -53,7 +53,7 @@ async def test_transfer_to_a_dead_member_does_not_pause_writes(rig):
 
 
 @on_rig
-async def test_read_at_the_leader_waits_for_no_fsync(rig):
+async def test_linearizable_read_on_the_leader_does_not_wait_for_a_follower_fsync(rig):
     """A follower confirms the term without a durable entry; an acknowledgement of an earlier round does not count."""
     term = await rig.lead()
     await node3_answers(rig, term, 0.1)
@@ -67,7 +67,7 @@ async def test_read_at_the_leader_waits_for_no_fsync(rig):
 
 
 @on_rig
-async def test_leader_that_stepped_down_grants_prevotes_and_campaigns_later(rig):
+async def test_former_leader_grants_prevotes_and_later_requests_its_own(rig):
     """After stepping down, the member sends no heartbeat or pre-vote request for the given time."""
     term = await rig.lead()
     await rig.engine.step_down(5)

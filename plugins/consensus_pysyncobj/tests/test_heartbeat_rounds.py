@@ -23,7 +23,7 @@ def leader_of(others: int) -> Any:
     return SimpleNamespace(voters=voters, round=100 * ROUNDS_PER_SECOND, term=1)
 
 
-def test_round_is_confirmed_by_a_majority_including_the_leader() -> None:
+def test_heartbeat_round_is_confirmed_by_a_majority_that_counts_the_leader() -> None:
     """One other member of two is enough, and two of four. A single member agrees to each round at once."""
     clock: Any = SimpleNamespace(boottime=lambda: 100.0)
     for others, agreed in ((0, True), (2, True), (4, False)):
@@ -35,7 +35,7 @@ def test_round_is_confirmed_by_a_majority_including_the_leader() -> None:
 
 
 @on_rig
-async def test_acknowledgements_of_unsent_or_older_rounds_are_ignored(rig: Rig) -> None:
+async def test_acknowledgements_of_future_or_outdated_heartbeat_rounds_are_ignored(rig: Rig) -> None:
     """An older answer does not replace a newer one either."""
     term = await rig.lead()
     newest = rig.engine.raft.round
@@ -55,7 +55,7 @@ async def test_simultaneous_rounds_get_distinct_numbers(rig: Rig) -> None:
     assert rig.engine.raft.round >= before + 2
 
 
-def test_lease_starts_when_its_round_is_sent() -> None:
+def test_leader_lease_is_measured_from_when_the_heartbeat_was_sent() -> None:
     """It counts from the start of an answered round, however late the answer came. Giving it up holds for that
     term."""
     now = [100.0 + LEASE_S - 0.01]
@@ -97,7 +97,7 @@ async def test_read_index_request_from_a_voter_confirms_leadership(rig: Rig) -> 
     assert rig.to("node2", Answer) == [Answer(2, last, 0, "", "")]
 
 
-def test_leader_and_one_voter_form_a_quorum_only_up_to_three_voters() -> None:
+def test_leader_plus_one_voter_is_a_majority_only_in_clusters_of_up_to_three() -> None:
     """An observer never completes a quorum."""
     clock: Any = SimpleNamespace(boottime=lambda: 100.0)
     for others, is_majority in ((1, True), (2, True), (3, False), (4, False)):

@@ -28,7 +28,7 @@ READ = {
 }
 
 
-def test_overridden_library_methods_are_unchanged() -> None:
+def test_source_of_overridden_library_methods_matches_the_recorded_hashes() -> None:
     """Another release of PySyncObj may need other overrides."""
     sources = {name: inspect.getsource(getattr(stock.SyncObj, name)) for name in READ}
     changed = [name for name in READ if hashlib.sha256(sources[name].encode()).hexdigest() != READ[name]]
@@ -37,7 +37,7 @@ def test_overridden_library_methods_are_unchanged() -> None:
     )
 
 
-def test_the_import_leaves_the_standard_library_intact() -> None:
+def test_importing_the_engine_does_not_break_socket_inet_ntop() -> None:
     """PySyncObj replaces `socket.inet_ntop` for the whole process; after an import of this engine, it works."""
     code = "import socket, raftkv_consensus_pysyncobj.election; print(socket.inet_ntop(socket.AF_INET, bytes(4)))"
     done = subprocess.run([sys.executable, "-c", code], check=False, capture_output=True, text=True)

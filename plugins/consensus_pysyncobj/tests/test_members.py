@@ -13,7 +13,7 @@ def change(index: int, members: dict[str, str]) -> Entry:
     return Entry(index, 1, EntryKind.CONFIG, encode_members(members))
 
 
-def test_truncation_restores_the_previous_membership() -> None:
+def test_truncating_a_membership_entry_restores_the_previous_membership() -> None:
     """After a truncation, the membership before it is in force again. The first one can be truncated too."""
     membership = Membership()
     assert membership.observe(change(1, ONE))

@@ -131,7 +131,7 @@ class TestMembers(Nodes):
         assert "send_queue_bytes" in after
 
     @on_cluster()
-    async def test_transfer_to_an_unreachable_member_blocks_writes_only_briefly(
+    async def test_leadership_transfer_to_an_unreachable_member_blocks_writes_only_briefly(
         self, cluster: ClusterUnderTest
     ) -> None:
         """The leader goes on after a few seconds if the chosen member is away, however long the operator would
@@ -203,7 +203,9 @@ class TestMembers(Nodes):
         del cluster.members[gone.node_id]
 
     @on_cluster()
-    async def test_member_removed_while_down_gets_a_response_from_the_leader(self, cluster: ClusterUnderTest) -> None:
+    async def test_member_removed_while_down_can_query_the_leader_after_it_restarts(
+        self, cluster: ClusterUnderTest
+    ) -> None:
         """Its log does not show the removal, so its node asks the leader, which calls back. It does that only
         once, so no member may be called before this node listens, which takes a while on a busy machine."""
         leader = await cluster.leader()
@@ -286,7 +288,7 @@ class TestMembers(Nodes):
         await node.start()
 
     @on_cluster()
-    async def test_new_member_with_an_overridden_address_is_refused(self, cluster: ClusterUnderTest) -> None:
+    async def test_adding_a_member_fails_if_the_config_overrides_its_address(self, cluster: ClusterUnderTest) -> None:
         """A node that would never be called does not become a voter."""
         leader = await cluster.leader()
         newcomer, joining = cluster.add()
@@ -333,7 +335,7 @@ class TestBeginning(Nodes):
     """The start of a new cluster."""
 
     @on_cluster(started=False)
-    async def test_one_node_bootstraps_after_all_peers_respond(self, cluster: ClusterUnderTest) -> None:
+    async def test_only_the_designated_node_bootstraps_the_cluster(self, cluster: ClusterUnderTest) -> None:
         """It begins the cluster when both others have answered, whichever starts first."""
         found = await begin_all(cluster, {"node1": list(cluster.configured)})
         assert found == {"node1": True, "node2": None, "node3": None}
@@ -480,7 +482,9 @@ class TestBeginning(Nodes):
         assert not cluster.referee.alone
 
     @on_cluster(started=False)
-    async def test_new_member_is_sent_no_unsynced_commit(self, cluster: ClusterUnderTest) -> None:
+    async def test_new_member_does_not_apply_entries_that_the_leader_has_not_fsynced(
+        self, cluster: ClusterUnderTest
+    ) -> None:
         """A single leader commits an entry once its disk has it, and not before. If it is killed earlier, it writes
         other entries in the same place, and the new member must be able to follow."""
         alone, newcomer, third = cluster.members.values()

@@ -68,7 +68,7 @@ async def test_wrong_secret_is_refused(rig: Rig) -> None:
 
 
 @on_rig(SECRET, SECRET)
-async def test_another_node_at_the_address_is_refused(rig: Rig) -> None:
+async def test_connection_is_refused_if_the_peer_has_an_unexpected_node_id(rig: Rig) -> None:
     """A member does not connect to another node that now has its peer's address."""
     link = rig.wires[1].link("node3", rig.address)
     await asyncio.sleep(0.2)
@@ -109,7 +109,7 @@ async def test_replayed_handshake_is_refused(rig: Rig) -> None:
     assert shown == [b"", None], "neither a proof nor an introduction"
 
 
-def test_handshake_proof_depends_on_field_boundaries() -> None:
+def test_handshake_proof_differs_if_the_same_bytes_are_split_into_different_fields() -> None:
     """A proof for one list of parts is not valid for another, wherever the borders are."""
     rig_proof = Handshaker(context=None, secret=SECRET).proof  # type: ignore[arg-type]
     assert rig_proof("hello", b"a\0b", "c") != rig_proof("hello", b"a", "b\0c")
@@ -167,7 +167,7 @@ async def test_listener_without_the_secret_is_sent_no_messages(rig: Rig) -> None
 
 
 @on_rig(SECRET)
-async def test_replaced_peer_connection_does_not_unregister_its_successor(rig: Rig) -> None:
+async def test_cleanup_of_an_old_peer_connection_does_not_remove_its_replacement(rig: Rig) -> None:
     """This holds even if its cancellation was lost during an attempt that then fails, and the peer is not wanted any
     more."""
     wire = rig.wires[0]
@@ -298,7 +298,7 @@ async def test_both_ends_of_a_link_set_the_tcp_user_timeout(rig: Rig) -> None:
 
 
 @on_rig(SECRET)
-async def test_lost_disk_error_is_reported_from_any_of_a_peers_addresses(rig: Rig) -> None:
+async def test_lost_disk_error_is_reported_even_if_other_peer_addresses_are_unreachable(rig: Rig) -> None:
     """The error is reported even if nothing answers at the configured address."""
     [wire] = rig.wires
 

@@ -101,7 +101,7 @@ def test_declined_recovery_changes_nothing(tmp_path: Path, monkeypatch: pytest.M
     assert asyncio.run(check_node(config))["history_id"] == before["history_id"]
 
 
-def test_recovery_refuses_running_empty_and_solo_nodes(tmp_path: Path) -> None:
+def test_recovery_refuses_a_running_node_an_empty_directory_and_the_solo_engine(tmp_path: Path) -> None:
     """A running node, an empty directory and a single-node engine are refused, with an alternative."""
     config = make_config(tmp_path / "data", "pysyncobj")
     with pytest.raises(DataDirectoryError, match="nothing to recover"):

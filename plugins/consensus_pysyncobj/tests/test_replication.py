@@ -68,7 +68,7 @@ async def test_overlapping_append_adds_only_new_entries(rig: Rig) -> None:
 
 
 @on_rig
-async def test_leader_at_an_unlisted_address_cannot_overwrite_committed_entries(rig: Rig) -> None:
+async def test_leader_at_an_unknown_address_cannot_overwrite_committed_entries(rig: Rig) -> None:
     """A leader that may be a copy stops no node, changes no committed entry, and leaves no marks to accuse others."""
     await rig.follow(entry(2, 5), entry(3, 5), commit=3)
     rig.engine.rollback.record_link("node3", "127.0.0.1:1", b"copy")
@@ -99,7 +99,7 @@ async def test_append_after_a_gap_is_rejected_with_the_next_index(rig: Rig) -> N
 
 
 @on_rig
-async def test_conflicting_tail_is_skipped_by_whole_terms(rig: Rig) -> None:
+async def test_follower_with_a_log_conflict_tells_the_leader_to_go_back_a_whole_term(rig: Rig) -> None:
     """Whole terms are skipped, not single entries, as each step takes a round trip."""
     await rig.follow(*(entry(index, 5) for index in range(2, 40)))
     assert await rig.hear("node3", Append(7, 2, 39, 6, 1, [])) == [Ack(7, 2, False, 2)]
@@ -132,7 +132,7 @@ async def test_leader_does_not_commit_before_its_own_sync(rig: Rig) -> None:
 
 
 @on_rig
-async def test_new_leader_commits_from_its_first_entry_without_scanning_the_log(rig: Rig) -> None:
+async def test_new_leader_advances_the_commit_index_without_scanning_entries_of_old_terms(rig: Rig) -> None:
     """A long log must not delay the first commit, or the other members would start another election."""
     await rig.follow(*(entry(index, 5) for index in range(2, 2_000)))
     term = await rig.lead()
@@ -200,7 +200,7 @@ async def test_follower_with_a_live_leader_refuses_votes(rig: Rig) -> None:
 
 
 @on_rig
-async def test_restarted_member_refuses_votes_at_first(rig: Rig) -> None:
+async def test_member_refuses_votes_for_one_election_timeout_after_a_restart(rig: Rig) -> None:
     """Before its restart, it may have confirmed a leader's lease."""
     assert await rig.hear("node3", VoteRequest(6, 9, 5, False)) == []
     await asyncio.sleep(ELECTION_S)
@@ -246,7 +246,7 @@ def tick_often(election: Any) -> None:
 
 
 @on_rig
-async def test_timeout_during_a_tick_does_not_skip_the_prevote(rig: Rig) -> None:
+async def test_election_timeout_that_expires_mid_tick_still_starts_with_a_prevote(rig: Rig) -> None:
     """A deadline that passes between our read of the clock and PySyncObj's must not start an election without
     pre-votes."""
     tick_often(rig.engine.raft.election)
@@ -304,7 +304,7 @@ async def test_leader_with_a_stalled_disk_steps_down(rig: Rig) -> None:
 
 
 @on_rig
-async def test_request_keeps_waiting_if_the_new_leader_is_lost_at_once(rig: Rig) -> None:
+async def test_request_keeps_waiting_for_a_leader_if_the_new_one_is_deposed_immediately(rig: Rig) -> None:
     """A message may unset the leader before the waiting task runs; then it waits again."""
     rig.engine.peers.links["node2"].close()
     rig.engine.peers.links["node2"] = Reached()  # type: ignore[assignment]
@@ -396,7 +396,7 @@ async def test_followers_are_notified_of_a_commit_at_once(rig: Rig) -> None:
 
 
 @on_virtual
-async def test_voting_waits_for_all_members_after_a_legacy_rollback_flag_is_cleared(rig: Rig) -> None:
+async def test_node_cleared_by_forget_witness_votes_only_after_reaching_all_members(rig: Rig) -> None:
     """After `forget_witness` clears a 0.1.5 refusal, the node votes once each member was reached or removed."""
     engine = rig.engine
     await engine.context.notes.save(msgspec.msgpack.encode({"marks": {}, "refusal": "lacks committed entry"}))

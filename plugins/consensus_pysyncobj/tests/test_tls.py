@@ -83,7 +83,9 @@ def member(folder: Path, authority: Authority = AUTHORITY, *, both: bool = False
 
 
 @pytest.mark.parametrize(("caller", "called"), list(product(range(3), repeat=2)))
-def test_peers_at_adjacent_tls_migration_stages_can_connect(tmp_path: Path, caller: int, called: int) -> None:
+def test_peers_connect_only_if_they_are_at_most_one_tls_migration_stage_apart(
+    tmp_path: Path, caller: int, called: int
+) -> None:
     """Of the stages clear text, both and TLS, only the first and last refuse each other, citing the setting."""
     steps = End(), member(tmp_path / "both", both=True), member(tmp_path / "tls")
     result = call(steps[caller], steps[called])
@@ -134,7 +136,7 @@ def test_client_certificate_is_refused_on_the_peer_port(tmp_path: Path) -> None:
     assert "serverAuth" in result.logs[0]
 
 
-def test_tls_does_not_replace_the_secret(tmp_path: Path) -> None:
+def test_wrong_cluster_secret_is_refused_even_with_a_valid_certificate(tmp_path: Path) -> None:
     """A client's certificate may come from the members' authority."""
     good = member(tmp_path)
     assert "the secrets differ" in call(good._replace(secret=NEW), good).refusal
@@ -147,7 +149,7 @@ def test_bad_certificate_falls_back_to_clear_text_during_migration(tmp_path: Pat
     assert "certificate has expired" in result.logs[1]
 
 
-def test_renewed_certificates_are_loaded_and_half_replaced_ones_ignored(tmp_path: Path) -> None:
+def test_certificate_files_are_reloaded_without_a_restart_unless_incomplete(tmp_path: Path) -> None:
     """Neither peer is restarted."""
     expired = member(tmp_path, days=-1)
     assert call(expired, expired, lambda: member(tmp_path)).arrived
@@ -172,7 +174,7 @@ def test_only_tls_1_3_with_a_certificate_is_accepted(tmp_path: Path) -> None:
         handshake(ssl.create_default_context(cadata=AUTHORITY.pem.decode()), server)
 
 
-def test_split_records_are_reassembled_and_altered_ones_rejected(tmp_path: Path) -> None:
+def test_fragmented_tls_records_are_reassembled_and_tampered_records_are_rejected(tmp_path: Path) -> None:
     """Nothing waits in the session once its record is complete."""
     server, client = member(tmp_path).tls.tls_contexts()
     caller, called = handshake(client, server)

@@ -30,7 +30,7 @@ def pauses(batcher: ApplyBatcher, index: int, meanwhile: Callable[[], object] = 
     return asyncio.run(scenario())
 
 
-def test_client_request_suspends_the_apply_delay(batcher: ApplyBatcher) -> None:
+def test_apply_batching_delay_is_skipped_while_a_client_request_is_pending(batcher: ApplyBatcher) -> None:
     """There is none while the leader is asked, nor until the index of its answer is applied."""
     with batcher:
         assert not pauses(batcher, 5)
@@ -40,14 +40,16 @@ def test_client_request_suspends_the_apply_delay(batcher: ApplyBatcher) -> None:
     assert not pauses(batcher, 7, batcher.__enter__)
 
 
-def test_watch_or_election_cancels_the_apply_delay(batcher: ApplyBatcher) -> None:
+def test_disabling_apply_batching_cancels_the_current_delay_and_prevents_new_ones(batcher: ApplyBatcher) -> None:
     """And no other begins."""
     assert pauses(batcher, 1)
     assert not pauses(batcher, 2, lambda: batcher.allow(False))
     assert not pauses(batcher, 3)
 
 
-def test_apply_delay_expires_without_a_request(batcher: ApplyBatcher, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_apply_batching_delay_ends_even_if_no_client_request_arrives(
+    batcher: ApplyBatcher, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Stale reads see new entries although nobody asks for them."""
     monkeypatch.setattr(PAUSE, 0.001)
     assert asyncio.run(asyncio.wait_for(batcher.pause_after(1), 60)) is None

@@ -10,7 +10,7 @@ from raftkv_consensus_sidecar_grpc.dry_run import try_members
 from raftkv_core.errors import ConfigError
 
 
-def test_crashing_binary_is_not_mistaken_for_one_without_dry_run(tmp_path: Path) -> None:
+def test_dry_run_reports_a_crashing_binary_but_skips_one_without_dry_run_support(tmp_path: Path) -> None:
     """An old binary cannot do a dry run, but would start."""
     program = tmp_path / "sidecar"
     program.write_text("#!/bin/sh\necho 'usage: raftkv-sidecar run | version' >&2; exit 2")

@@ -15,7 +15,7 @@ from tests.support.cluster import EtcdNode
 SOURCE = Path(__file__).parents[1] / "sidecar" / "internal" / "entries" / "validation.go"
 
 
-def test_go_source_declares_the_newest_command_format() -> None:
+def test_maximum_command_format_is_the_same_in_go_and_python() -> None:
     """Otherwise the newest commands would work with every engine but this one."""
     assert re.findall(r"FormatMax += (\d+)", SOURCE.read_text("utf-8")) == [str(max(FORMATS_REPORTED))]
 

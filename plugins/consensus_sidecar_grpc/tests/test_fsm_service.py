@@ -68,7 +68,7 @@ def test_entry_with_a_conflicting_term_is_refused(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_membership_is_stored_as_engine_state(place: OneNode) -> None:
+def test_membership_entry_is_saved_as_the_state_machines_engine_state(place: OneNode) -> None:
     """Storage keeps it with the entry that brought it."""
 
     async def scenario() -> None:

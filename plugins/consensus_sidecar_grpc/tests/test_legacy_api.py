@@ -173,7 +173,7 @@ async def _outcome(answer: Outcome | Exception, left_s: float | None = None) -> 
     return await propose(send, pb.Command(op="SET", key="a", value="b"), left_s), given[0]
 
 
-def test_legacy_api_reports_each_outcome() -> None:
+def test_legacy_api_distinguishes_applied_not_applied_and_unknown_outcomes() -> None:
     """A command can be applied, refused by the state machine, refused earlier, or have an unknown outcome."""
     for answer, outcome, error in (
         (Outcome(0, 7), pb.OUTCOME_DONE, ""),

@@ -266,7 +266,9 @@ def test_restart_is_retried_while_the_port_is_in_use(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_full_disk_raises_directory_full(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bootstrap_on_a_full_disk_raises_a_directory_full_error(
+    place: OneNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The core then serves what it has, and restarts once there is room."""
     place.plan(exits=[[74, "no space left on device"]])
     monkeypatch.setattr(supervisor, "free_bytes", lambda _directory: (16 << 20) - 1)
@@ -283,7 +285,7 @@ def test_full_disk_raises_directory_full(place: OneNode, monkeypatch: pytest.Mon
 
 
 @pytest.mark.long
-def test_state_mismatch_after_startup_stops_the_node(place: OneNode) -> None:
+def test_node_stops_if_the_restarted_process_reports_a_lost_raft_log_tail(place: OneNode) -> None:
     """Another sidecar would fail in the same way."""
 
     async def scenario() -> None:
@@ -401,7 +403,7 @@ def test_unrunnable_binary_stops_the_node(place: OneNode, monkeypatch: pytest.Mo
 
 
 @pytest.mark.long
-def test_binary_replaced_by_an_upgrade_is_not_started(place: OneNode) -> None:
+def test_node_stops_instead_of_restarting_a_binary_that_was_replaced_on_disk(place: OneNode) -> None:
     """It would run beside a node of the old release, so the node stops."""
 
     def upgrade() -> None:
@@ -418,7 +420,7 @@ def test_binary_replaced_by_an_upgrade_is_not_started(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_binary_of_another_release_reports_the_build_command(place: OneNode) -> None:
+def test_error_for_a_binary_from_a_different_release_shows_the_build_command(place: OneNode) -> None:
     """The program does not know one of this node's settings."""
     place.plan(exits=[[64, 'the configuration: json: unknown field "new"']])
 

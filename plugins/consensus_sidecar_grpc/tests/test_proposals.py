@@ -125,7 +125,7 @@ def test_proposal_in_flight_at_stop_has_an_unknown_outcome(place: OneNode) -> No
     asyncio.run(scenario())
 
 
-def test_proposal_unanswered_by_the_leader_reports_its_term(place: OneNode) -> None:
+def test_proposal_without_a_leader_response_returns_its_term_but_no_index(place: OneNode) -> None:
     """The sidecar answers UNKNOWN, with the only term that the entry can have in a log."""
 
     async def scenario() -> None:

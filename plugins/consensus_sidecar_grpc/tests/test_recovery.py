@@ -54,7 +54,9 @@ def test_interrupted_recovery_can_be_finished(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.long
-def test_gap_between_store_and_log_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recovery_is_refused_if_entries_are_missing_between_the_store_and_the_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Whatever the engine reports, the entries in between would be lost unnoticed."""
     config = make_config(tmp_path / "data", "sidecar")
     asyncio.run(fill(config))

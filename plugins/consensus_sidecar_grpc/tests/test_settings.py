@@ -136,7 +136,7 @@ def test_non_default_settings_reach_the_sidecar(context: ConsensusContext) -> No
         ({"leader_lease_timeout_ms": 20, "commit_timeout_ms": 7}, 7),
     ],
 )
-def test_default_commit_timeout_shrinks_with_the_leader_lease(
+def test_default_commit_timeout_is_lowered_for_a_short_leader_lease(
     context: ConsensusContext, table: dict[str, int], sent_ms: int
 ) -> None:
     """An idle leader with a short lease would otherwise step down between two heartbeats."""

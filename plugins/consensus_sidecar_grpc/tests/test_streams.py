@@ -224,7 +224,7 @@ def test_outgoing_snapshot_of_the_wrong_length_is_an_error(length_bytes: int) ->
     asyncio.run(scenario())
 
 
-def test_interrupted_and_cancelled_transfer_fails_the_restore() -> None:
+def test_restore_fails_if_the_snapshot_stream_ends_early_and_is_then_cancelled() -> None:
     """gRPC does both, one after the other, and the machine may be slow."""
 
     async def scenario() -> None:

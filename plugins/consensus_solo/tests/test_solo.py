@@ -26,7 +26,7 @@ async def submit_many(cluster: ClusterUnderTest, solo: ClusterMember, count: int
         await solo.submit(cluster.new_entry(solo, size))
 
 
-def test_solo_node_leads_at_once_and_assigns_log_positions_before_fsync() -> None:
+def test_solo_node_assigns_a_log_position_before_fsync_but_applies_the_entry_after_it() -> None:
     """Solo needs no election and contacts no peer; only the outcome waits for the disk."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:

@@ -64,7 +64,7 @@ def test_overview_shows_a_healthy_cluster(open_tab: Callable[[str], Tab], cluste
         tab.inspect("cluster")
 
 
-def test_backup_command_shows_the_nodes_management_port(tab: Tab, store: Store) -> None:
+def test_suggested_backup_command_contains_the_management_url(tab: Tab, store: Store) -> None:
     """Another address may be typed."""
     tab.shows(f"--url http://127.0.0.1:{store.node.management_port} --token-file")
     tab.field("Management listener of any node").fill("https://kv1:6000")
@@ -73,7 +73,7 @@ def test_backup_command_shows_the_nodes_management_port(tab: Tab, store: Store) 
     assert tab.clipboard() == f'raftkv backup "$(date +%F).backup" --url https://kv1:6000 {files}'
 
 
-def test_overview_shows_findings_and_snapshot_transfers(tab: Tab, store: Store) -> None:
+def test_overview_shows_node_warnings_and_snapshot_transfer_progress(tab: Tab, store: Store) -> None:
     """The node's own answer gets a finding and copies, which would take a large, slow cluster to bring about."""
     cluster = store.ask("GET", "/v1/cluster?statuses=true").json()
     status = cluster["statuses"]["node1"]
@@ -133,7 +133,7 @@ def test_overview_reports_lost_nodes_and_recovers(open_tab: Callable[[str], Tab]
     expect(tab.main.get_by_role("table").or_(tab.main.get_by_text("No keys yet"))).to_be_visible()
 
 
-def test_backup_permission_shows_the_backup_command(open_tab: Callable[[str], Tab], store: Store) -> None:
+def test_user_with_backup_permission_sees_the_backup_command(open_tab: Callable[[str], Tab], store: Store) -> None:
     """Only admins learn the management listener's address, so this user types it."""
     store.add_name("archive", backup=True)
     tab = open_tab(store.url).sign_in(store.tokens["archive"])

@@ -215,7 +215,7 @@ def test_large_delete_continues_after_a_lost_response(tab: Tab, store: Store) ->
     assert folder(store, "big/") == before
 
 
-def test_console_import_matches_the_import_command(tab: Tab, store: Store, tmp_path: Path) -> None:
+def test_console_import_stores_the_same_values_as_the_cli_import(tab: Tab, store: Store, tmp_path: Path) -> None:
     """Plain or typed, with every digit. A bad file names its fault."""
     text = '{"db": {"port": 5432, "none": {}}, "v": 1.10, "gr\\u00fc\\u00df": "a \\"b\\"", "key": null,\n'
     text += '"list": [9223372036854775807,{"a":"\\u00fc"},[ ]]}'

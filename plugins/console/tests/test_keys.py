@@ -170,7 +170,7 @@ def test_long_search_shows_progress_and_can_be_stopped_and_resumed(tab: Tab, sto
     tab.shows("2 matches", "12,002 keys searched", "z/a-needle-b")
 
 
-def test_history_restores_a_key(tab: Tab, store: Store) -> None:
+def test_key_can_be_restored_from_the_history_page(tab: Tab, store: Store) -> None:
     """Each version shows who made it and what it changed."""
     first = store.put("past/database", json.dumps(DATABASE), **JSON)
     store.put("past/database", json.dumps(DATABASE | {"host": "db-2.internal"}), "ops", **JSON)
@@ -189,7 +189,7 @@ def test_history_restores_a_key(tab: Tab, store: Store) -> None:
     assert store.get("past/database") == json.dumps(DATABASE).encode()
 
 
-def test_history_restores_a_folder(tab: Tab, store: Store) -> None:
+def test_folder_can_be_restored_from_the_history_page(tab: Tab, store: Store) -> None:
     """It shows the folder at a time, says what will change, and refuses if somebody wrote meanwhile."""
     store.put("site/gone", "kept")
     good = store.put("site/theme", "dark")
@@ -230,7 +230,7 @@ def test_search_works_with_permission_on_part_of_a_folder(open_tab: Callable[[st
     tab.shows("No key matches")
 
 
-def test_conflict_shows_lease_and_content_type_differences(tab: Tab, store: Store) -> None:
+def test_edit_conflict_shows_differences_in_lease_and_content_type(tab: Tab, store: Store) -> None:
     """Insisting would make a key with a lease stay for ever, or the reverse, or undo a new content type."""
     lease = store.ask("PUT", "/v1/kv/alive?ttl_s=900", b"a").headers["raftkv-lease"]
     tab.go("edit?key=alive")
@@ -244,7 +244,7 @@ def test_conflict_shows_lease_and_content_type_differences(tab: Tab, store: Stor
     tab.shows(f"would expire with their lease {lease}", "text/csv")
 
 
-def test_renaming_a_new_key_clears_its_conflict(tab: Tab, store: Store) -> None:
+def test_conflict_warning_disappears_when_the_new_key_is_given_a_different_name(tab: Tab, store: Store) -> None:
     """Its button would otherwise replace a key that the form no longer names."""
     store.put("taken", "theirs")
     tab.go("edit")
@@ -255,7 +255,7 @@ def test_renaming_a_new_key_clears_its_conflict(tab: Tab, store: Store) -> None:
     assert "Replace theirs with mine" not in tab.main.text_content()
 
 
-def test_escaped_and_literal_keys_are_displayed_differently(tab: Tab, store: Store) -> None:
+def test_binary_key_is_displayed_differently_from_a_key_that_spells_its_escape(tab: Tab, store: Store) -> None:
     """A key that spells an escape does not pass for the key with that byte."""
     for key in (b"alike/\\xff", b"alike/\xff", b"alike/a\\b", b"alike/a b", b"alike/a  b"):
         store.put(key, "")

@@ -12,7 +12,9 @@ from raftkv_storage_lmdb.plugin import LmdbSettings
 from raftkv_testing.storage import contents, fill
 
 
-def test_read_does_not_begin_on_a_replaced_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_that_races_with_a_restore_returns_the_restored_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A thread that was preempted in `read` moves to the new store, because the writer may be closing the old one."""
     with closing(LmdbStorage(tmp_path, LmdbSettings(reserve_bytes=0))) as storage, storage.read():
         restore = storage.begin_restore()

@@ -28,7 +28,7 @@ def reads_ahead(directory: Path) -> bool:
 
 
 @pytest.mark.parametrize("map_size", [1 << 20, 1 << 30])
-def test_only_long_reads_read_ahead(
+def test_read_ahead_is_enabled_only_for_long_scans_and_large_values(
     opens: Opens, directory: Path, monkeypatch: pytest.MonkeyPatch, map_size: int
 ) -> None:
     """A cold get would otherwise read hundreds of pages. It holds after the map has moved, too."""
@@ -125,7 +125,7 @@ def test_key_count_from_btree_leaves_matches_the_keys_in_range(opens: Opens) -> 
                 )
 
 
-def test_key_count_works_if_a_second_mmap_fails(opens: Opens) -> None:
+def test_keys_can_be_counted_even_if_mmap_runs_out_of_memory(opens: Opens) -> None:
     """Under `ulimit -v`, LMDB's own map may have taken the address space."""
     storage = opens()
     fill(storage, {"kv": {b"key-%05d" % number: b"row" for number in range(2_000)}})

@@ -14,7 +14,7 @@ LAST_PAGE_OFFSET = 136
 
 
 @pytest.mark.parametrize("byte", [3, 5])
-def test_last_page_far_beyond_the_file_is_reported_as_corruption(tmp_path, byte):
+def test_header_with_a_page_number_beyond_the_file_end_is_reported_as_corruption(tmp_path, byte):
     """Whether or not the system can map that much. The file is not extended."""
     LmdbStorage(tmp_path, LmdbSettings()).close()
     (file,) = tmp_path.rglob("data.mdb")

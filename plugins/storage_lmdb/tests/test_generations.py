@@ -43,7 +43,7 @@ def test_files_are_accessible_only_to_their_owner(opens: Opens, directory: Path)
             assert not mode & 0o133, f"{path} has mode {mode:o}"
 
 
-def test_old_generations_are_removed(opens: Opens, directory: Path) -> None:
+def test_old_store_directory_is_removed_after_a_restore(opens: Opens, directory: Path) -> None:
     """After a switch, only the new store is in the directory, even while an old snapshot is still read."""
     storage = opens()
     fill(storage, ROWS)
@@ -70,7 +70,9 @@ def test_crash_leftovers_are_removed_on_open(opens: Opens, directory: Path) -> N
 
 
 @pytest.mark.usefixtures("filled")
-def test_single_generation_opens_without_a_current_file(opens: Opens, directory: Path) -> None:
+def test_store_opens_without_the_current_file_if_only_one_generation_directory_exists(
+    opens: Opens, directory: Path
+) -> None:
     """A single generation without CURRENT is used with its rows. Readers wait until the writer has confirmed it."""
     (directory / "CURRENT").unlink()
     with pytest.raises(StorageError):
@@ -79,7 +81,9 @@ def test_single_generation_opens_without_a_current_file(opens: Opens, directory:
 
 
 @pytest.mark.usefixtures("filled")
-def test_several_generations_without_a_current_file_are_refused(opens: Opens, directory: Path) -> None:
+def test_open_fails_without_the_current_file_if_several_generation_directories_exist(
+    opens: Opens, directory: Path
+) -> None:
     """The engine does not guess which store is valid, and removes nothing."""
     shutil.copytree(directory / "generation-1", directory / "generation-2")
     (directory / "CURRENT").unlink()
@@ -105,7 +109,7 @@ def test_corrupt_current_file_is_refused(opens: Opens, directory: Path, current:
 
 
 @pytest.mark.usefixtures("filled")
-def test_first_sync_after_open_forces_a_commit(opens: Opens) -> None:
+def test_only_the_first_sync_after_open_forces_an_lmdb_commit(opens: Opens) -> None:
     """Data that an earlier process failed to sync looks synced, and only another commit writes it to the disk."""
     storage = opens()
     commits = storage.figures()["commits"]
@@ -137,7 +141,7 @@ def test_reader_does_not_create_missing_files(directory: Path, name: str) -> Non
 
 
 @pytest.mark.usefixtures("filled")
-def test_another_lmdb_version_is_refused(opens: Opens, directory: Path) -> None:
+def test_store_created_by_a_different_lmdb_version_is_refused(opens: Opens, directory: Path) -> None:
     """A store only works with the LMDB version that created it. The error names both versions."""
     for opening in (opens, lambda **settings: LmdbReader(directory, LmdbSettings(**settings))):
         with pytest.raises(StorageError, match=r"'0\.9'.*'1\.0'"):

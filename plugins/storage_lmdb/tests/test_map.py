@@ -47,7 +47,7 @@ def test_a_map_that_fills_up_is_enlarged(opens: Opens, directory: Path) -> None:
     _grow(storage, 4, first=40)
 
 
-def test_snapshots_of_the_newest_commit_survive_map_growth(opens: Opens) -> None:
+def test_up_to_date_read_transaction_stays_usable_after_the_map_is_resized(opens: Opens) -> None:
     """A snapshot of the newest commit, and a scan in it, continue in the new map."""
     storage = opens(map_size=MIB)
     fill(storage, {"meta": {b"%03d" % number: b"old" for number in range(100)}})
@@ -66,7 +66,7 @@ def test_snapshots_of_the_newest_commit_survive_map_growth(opens: Opens) -> None
     raise AssertionError("the map was never enlarged")
 
 
-def test_old_snapshot_delays_growth_until_the_map_is_nearly_full(opens: Opens) -> None:
+def test_old_read_transaction_delays_a_map_resize_until_the_map_is_nearly_full(opens: Opens) -> None:
     """A backup's snapshot delays the growth. Before the map is full, it is ended, and its reader gets an error."""
     storage = opens(map_size=8 * MIB)
     with storage.read() as old:
@@ -117,7 +117,7 @@ def test_a_commit_larger_than_the_map_is_stored(opens: Opens, map_size: int) -> 
     assert contents(storage) == {"kv": wanted, "meta": {b"kept": b"3"}}
 
 
-def test_the_first_commit_after_a_start_may_enlarge_the_map(opens: Opens) -> None:
+def test_first_storage_commit_after_startup_succeeds_even_if_it_exceeds_the_map_size(opens: Opens) -> None:
     """Open snapshots stay readable, although the start made a commit."""
     machine = StateMachine(opens(map_size=MIB))
     history, cluster = b"h" * 16, b"c" * 16
@@ -163,7 +163,7 @@ def test_an_aborted_transaction_does_not_wait_for_readers(opens: Opens) -> None:
 
 
 @pytest.mark.long
-def test_readers_in_other_processes_follow_map_growth(opens: Opens, directory: Path) -> None:
+def test_reader_in_another_process_sees_new_rows_after_the_map_is_resized(opens: Opens, directory: Path) -> None:
     """A reader with a small map can read rows stored beyond it. Only its older snapshot is ended."""
     storage = opens(map_size=MIB)
     _grow(storage, 1)

@@ -53,7 +53,7 @@ def test_wrong_settings_are_refused(settings: dict[str, object]) -> None:
         msgspec.convert(settings, LmdbSettings)
 
 
-def test_commits_at_risk_is_zero_only_with_metasync(opens: Opens) -> None:
+def test_storage_reports_zero_commits_at_risk_only_if_metasync_is_enabled(opens: Opens) -> None:
     """The core uses this number to trim its log."""
     storage = opens(metasync=False)
     assert storage.commits_at_risk == 1

@@ -73,7 +73,9 @@ print("lost", lost)
 @pytest.mark.parametrize(
     "mode", ["commit", "sync", *(pytest.param(each, marks=pytest.mark.long) for each in ("activate", "create"))]
 )
-def test_power_loss_loses_at_most_the_commits_at_risk(tmp_path: Path, mode: str, metasync: bool) -> None:
+def test_power_failure_loses_no_more_commits_than_the_storage_reports_at_risk(
+    tmp_path: Path, mode: str, metasync: bool
+) -> None:
     """After a commit, at most `commits_at_risk` commits are lost; after sync, activate and create, nothing is."""
     program = [sys.executable, "-c", PROGRAM, str(tmp_path), mode, str(metasync)]
     done = subprocess.run(["unshare", "--mount", *program], capture_output=True, text=True, timeout=100, check=False)

@@ -72,7 +72,7 @@ def test_full_store_can_be_emptied_by_deletes(opens: Opens) -> None:
     assert contents(storage) == {}
 
 
-def test_released_reserve_lets_a_full_store_accept_puts(opens: Opens) -> None:
+def test_full_store_accepts_puts_after_its_reserved_space_is_released(opens: Opens) -> None:
     """Once the reserve is released, refused puts succeed; once it is restored, they are refused again."""
     storage = opens(size_max=16 * MIB, reserve_bytes=2 * MIB)
     rows = _fill_up(storage)
@@ -150,7 +150,7 @@ def test_oversized_transaction_changes_nothing(opens: Opens, directory: Path) ->
     fill(storage, {"kv": {b"next": b"2"}})
 
 
-def test_exceed_limit_lets_one_commit_pass_the_size_limit(opens: Opens) -> None:
+def test_exceed_limit_method_allows_only_one_transaction_over_the_size_limit(opens: Opens) -> None:
     """The file grows only as far as that commit needs, and reopens with the same limit."""
     storage, rows = opens(size_max=8 * MIB), {b"%06d" % number: bytes(10_000) for number in range(1_000)}
     storage.exceed_limit()

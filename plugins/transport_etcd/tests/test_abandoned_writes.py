@@ -41,7 +41,7 @@ def test_a_put_whose_connection_was_closed_is_dropped(server, etcd, resets):
     assert server.grpc()("KV/Range", key=b"old").count == 0
 
 
-def test_connection_delayed_in_the_accept_queue_has_early_writes_refused(server, monkeypatch):
+def test_first_writes_are_refused_on_a_connection_that_waited_in_the_accept_queue(server, monkeypatch):
     """Reads are served. Early writes may be older than the store promises, as after a worker was replaced."""
     monkeypatch.setattr(accepting, "PAUSE_MIN_S", -1.0)
     monkeypatch.setattr(client_socket, "DISTRUST_S", 3_600.0)

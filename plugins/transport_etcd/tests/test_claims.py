@@ -42,7 +42,7 @@ def test_uncontended_lock_takes_one_write_and_no_read(server, etcd):
     assert (asked.count("propose"), asked.count("range")) == (1, 0)
 
 
-def test_reading_lock_claims_has_a_size_limit(server, etcd, monkeypatch):
+def test_election_leader_call_fails_if_the_candidate_keys_exceed_the_size_limit(server, etcd, monkeypatch):
     """Large claims need a second page. Beyond the limit the call fails, as the oldest claim may be missing."""
     for lease in (3, 2, 1):
         server.apply(commands.txn([], [commands.op_put(b"x/%d" % lease, bytes(600_000), lease=lease)]))
@@ -73,7 +73,7 @@ def test_cancelled_waiter_leaves_the_queue(server, etcd):
     assert next(staying).header.revision == released
 
 
-def test_cancelling_a_lock_call_keeps_the_claim_of_its_retry(server, etcd):
+def test_retried_lock_call_gets_the_lock_after_the_original_call_is_cancelled(server, etcd):
     """Cancelling the first call does not remove the claim that its retry depends on."""
     etcd("Lock/Lock", name=b"locks/x", lease=1)
     first, again = wait(server, etcd, 2), wait(server, etcd, 2)

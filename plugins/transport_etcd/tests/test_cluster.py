@@ -55,7 +55,7 @@ def test_advertised_client_url_is_never_a_wildcard_address(monkeypatch, settings
     assert EtcdSettings(**settings).client_url == url
 
 
-def test_cluster_id_changes_when_terms_restart(server, etcd):
+def test_cluster_id_changes_when_a_new_epoch_resets_the_raft_term(server, etcd):
     """The cluster id changes when terms start again, because Patroni refuses a lower term from the same cluster."""
     before = etcd("KV/Put", key=b"a").header
     server.store.standing = lambda: Standing(1, b"n" * 16, 0)

@@ -15,7 +15,7 @@ from raftkv_transport_etcd.migration.cutover_decision import Activity, Verdict, 
         (Activity(9, "7", "1 at a"), Verdict.SETTLING, Verdict.STILL_WRITTEN),
     ],
 )
-def test_client_activity_prevents_the_cutover(activity, at_first, later):
+def test_migration_cutover_is_refused_while_etcd_has_active_clients(activity, at_first, later):
     """The refusal that can be overridden is given only if streams are the only sign."""
     assert decide_cut(activity, has_settled=False) is at_first
     assert decide_cut(activity, has_settled=True) is later

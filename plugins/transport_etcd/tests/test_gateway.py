@@ -78,7 +78,7 @@ def test_field_of_the_wrong_type_is_rejected(document, said):
         message_of(pb.TxnRequest, document)
 
 
-def test_lenient_json_of_real_clients_is_accepted():
+def test_gateway_accepts_unquoted_numbers_nulls_unknown_fields_and_url_safe_base64():
     """The gateway accepts unquoted numbers, null, unknown fields, and base64 that is URL-safe or has line breaks."""
     document = {"key": "-_8=", "value": "YW\nJj\n", "lease": 5, "prev_kv": None, "newer": 1}
     assert message_of(pb.PutRequest, document) == pb.PutRequest(key=b"\xfb\xff", value=b"abc", lease=5)

@@ -106,7 +106,7 @@ def test_client_without_a_dynamic_header_table_is_served(etcd):
     assert [etcd("KV/Put", key=b"a").header.revision for _ in range(2)] == [1, 2]
 
 
-def test_cancellation_stops_a_read_but_not_a_write(server, etcd):
+def test_cancelled_read_is_aborted_but_cancelled_write_is_still_applied(server, etcd):
     """Whether a write that was sent is applied must not depend on when its client left."""
     server.put(b"a")
     server.call(server.store.hold)

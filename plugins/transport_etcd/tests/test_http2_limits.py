@@ -129,7 +129,7 @@ def test_protocol_error_closes_only_its_connection(server, etcd, monkeypatch, na
     assert etcd("KV/Put", key=b"a").header.revision == 1
 
 
-def test_ping_after_each_response_is_not_a_flood(server, monkeypatch):
+def test_ping_after_each_response_does_not_trigger_flood_protection(server, monkeypatch):
     """Go's client sends a ping and a window update for each answer, which must not count as a flood."""
     monkeypatch.setattr(http2, "CREDIT_PER_S", 0)
     monkeypatch.setattr(http2, "CREDIT_MAX", 200)
@@ -141,7 +141,7 @@ def test_ping_after_each_response_is_not_a_flood(server, monkeypatch):
     assert etcd.farewell is None
 
 
-def test_control_frames_after_errors_are_not_a_flood(serve, monkeypatch):
+def test_control_frames_after_error_responses_do_not_trigger_flood_protection(serve, monkeypatch):
     """A client may follow each error with control frames, and may still be sending a request that was refused."""
     monkeypatch.setattr(http2, "CREDIT_PER_S", 0)
     monkeypatch.setattr(http2, "CREDIT_MAX", 150)
@@ -208,7 +208,7 @@ def test_random_frames_cause_no_exception_or_leak(server, caplog):
 
 
 @pytest.mark.long
-def test_streams_beyond_the_worker_limit_are_refused(serve):
+def test_requests_are_refused_while_the_worker_is_at_its_stream_limit(serve):
     """Requests beyond the worker's limit are told to retry, and succeed once other streams have ended."""
     server = serve(streams_max=2 * http2.STREAMS_MAX)
     idle = [server.keep(open_socket(server.address)) for _ in range(2)]
@@ -293,7 +293,7 @@ def test_fast_senders_get_backpressure_instead_of_an_error(serve):
         assert all(next(stream).created for _ in range(count + 1))
 
 
-def test_stalled_flow_control_window_closes_the_stream_with_an_error(server):
+def test_stream_is_closed_with_an_error_if_the_client_stops_reading(server):
     """The client gets the reason in the trailers, which flow control does not hold back."""
     etcd = server.grpc(reads=False)
     watch = etcd.responses("Watch/Watch", create_request={"key": b"a"})

@@ -122,7 +122,7 @@ def test_first_transaction_on_an_empty_store_writes_revision_two(etcd):
     assert etcd("KV/Txn", success=[{"request_put": {"key": b"a"}}]).header.revision == 2
 
 
-def test_compaction_is_visible_after_its_response(server, etcd):
+def test_compact_performs_a_linearizable_read_before_it_responds(server, etcd):
     """A linearizable read follows it, so a watch that begins afterwards cannot get the old history."""
     server.put(b"a", b"a")
     etcd("KV/Compact", revision=2)
@@ -132,7 +132,7 @@ def test_compaction_is_visible_after_its_response(server, etcd):
     ]
 
 
-def test_lagging_member_refuses_a_repeated_compaction(server, etcd, monkeypatch):
+def test_repeated_compaction_returns_the_compacted_error_even_on_a_lagging_member(server, etcd, monkeypatch):
     """A member that learns of an acknowledged compaction only when it contacts the leader responds "compacted"."""
     server.put(b"a", b"a")
     store, enter = server.store, server.store._enter
@@ -163,7 +163,7 @@ def test_a_serializable_read_sees_this_clients_write(server, etcd):
     assert (options["level"], options["min_revision"]) == ("stale", revision)
 
 
-def test_a_put_can_keep_the_value_or_the_lease(etcd):
+def test_put_with_ignore_value_or_ignore_lease_keeps_the_existing_value_or_lease(etcd):
     """`ignore_value` and `ignore_lease` keep that part, and `prev_kv` returns the previous record."""
     lease = etcd("Lease/LeaseGrant", TTL=60).ID
     etcd("KV/Put", key=b"a", value=b"1")

@@ -60,7 +60,7 @@ def test_long_range_bounds_select_exactly_their_keys(server, etcd, needs, stored
     assert any(needs) == (stored != SHORT)
 
 
-def test_long_range_bounds_include_new_and_deleted_long_keys(server, etcd):
+def test_transaction_finds_a_long_key_that_it_just_put_or_that_was_since_deleted(server, etcd):
     server.put(b"a")
     key = STEM + b"m"
     read = {"request_range": {"key": key}}
@@ -74,7 +74,7 @@ def test_long_range_bounds_include_new_and_deleted_long_keys(server, etcd):
 @pytest.mark.parametrize(
     ("rule", "key", "end"), [("*", STEM + b"m", b""), ("", STEM, STEM + b"\0")], ids=["prefix", "key"]
 )
-def test_permission_with_the_longest_prefix_covers_its_keys(serve, rule, key, end):
+def test_permission_on_a_maximum_length_key_or_prefix_is_enforced(serve, rule, key, end):
     server = serve(access="names")
     names, run = Administration(server.store), server.host.loop.run
     run(names.add("boss", admin=True))

@@ -73,7 +73,7 @@ def test_range_larger_than_the_memory_limit_is_returned_whole(server, way):
     assert (found.more, found.count, found.header.revision) == (True, 24, 24)
 
 
-def test_slow_range_reader_gets_one_revision_with_bounded_memory(server):
+def test_range_response_to_a_slow_client_is_consistent_and_uses_bounded_memory(server):
     """The rest is read only when the client has room, and later writes do not show in it."""
     call = stalled_range(server)
     before = reads(server)
@@ -238,7 +238,7 @@ def test_single_page_range_is_encoded_only_once(serve, monkeypatch, limit, rows,
     assert ([each.key for each in found.kvs], found.more, found.count) == (KEYS[:rows], more, 3)
 
 
-def test_compaction_between_page_and_count_is_a_retryable_error(serve, monkeypatch):
+def test_range_fails_with_a_retryable_error_if_compaction_interrupts_its_key_count(serve, monkeypatch):
     """The client named no revision, so none of its own was compacted."""
     server, count_rest = serve(), paging.Pages._count_rest
     server.put(*KEYS[:3])

@@ -92,7 +92,7 @@ def test_observer_reports_as_learner_and_passes_readyz(serve):
     assert get(server, "/readyz") == (200, "ok\n")
 
 
-def test_grpc_health_follows_the_node_process(server, etcd, monkeypatch):
+def test_grpc_health_reports_not_serving_while_the_node_process_is_down(server, etcd, monkeypatch):
     """A watch gets each change once. Only the whole server has a status."""
     monkeypatch.setattr(health, "WATCH_INTERVAL_S", 0.005)
     watch = etcd.responses("Health/Watch")
@@ -107,7 +107,7 @@ def test_grpc_health_follows_the_node_process(server, etcd, monkeypatch):
         etcd("Health/Check", service="other")
 
 
-def test_health_watches_cannot_exhaust_streams_of_authenticated_callers(serve):
+def test_health_watch_streams_are_limited_to_a_fraction_of_all_streams(serve):
     server = serve(streams_max=20)
     etcd = server.grpc()
     assert [next(etcd.responses("Health/Watch")).status for _ in range(2)] == [SERVING] * 2
@@ -153,7 +153,7 @@ def test_metrics_for_etcds_standard_alerts_are_exported(serve):
     assert found["etcd_disk_wal_fsync_duration_seconds_bucket", "+Inf"] == 3
 
 
-def test_dashboard_series_count_calls_streams_bytes_and_memory(serve):
+def test_metrics_report_grpc_calls_open_streams_traffic_and_memory(serve):
     """Started minus handled is the number of open streams, also after a client has cancelled one."""
     etcd = (server := serve()).grpc()
 

@@ -25,7 +25,7 @@ PLAIN, MUTUAL = Port(has_tls=False), Port(needs_certificate=True)
         (MUTUAL, MUTUAL._replace(takes_certificate=False), ["refuses the client certificate"]),
     ],
 )
-def test_certificate_differences_are_reported(etcd, raftkv, expected):
+def test_migration_check_reports_tls_differences_between_etcd_and_raftkv(etcd, raftkv, expected):
     """The hosts of etcd's own members are no difference."""
     for line, part in zip(compare_ports(etcd, raftkv, {"etcd1"}), expected, strict=True):
         assert part in line
@@ -42,7 +42,7 @@ def test_certificate_differences_are_reported(etcd, raftkv, expected):
         (None, False, ["cannot tell"]),
     ],
 )
-def test_check_reports_mismatched_certificate_authentication(are_users, with_subjects, expected):
+def test_migration_check_reports_if_the_certificates_option_does_not_match_etcd(are_users, with_subjects, expected):
     """The check is clean only if --certificates is known to fit etcd."""
     for line, part in zip(check_subjects(are_users=are_users, with_subjects=with_subjects), expected, strict=True):
         assert part in line

@@ -20,7 +20,7 @@ WRITES = {
     [(AWAY, "there is no connection available"), (OutcomeUnknown("cut off"), "etcdserver: request timed out")],
     ids=["not applied", "unknown"],
 )
-def test_only_unsent_writes_get_the_error_that_clients_retry(server, etcd, error, text):
+def test_failed_write_gets_etcds_retryable_error_only_if_it_was_not_applied(server, etcd, error, text):
     server.store.error = error
     for method, request in WRITES.items():
         with pytest.raises(Failed, match=f"14: {text}$") as failed:

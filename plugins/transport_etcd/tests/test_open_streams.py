@@ -35,7 +35,7 @@ def etcd():
     return connected_clients.Streams(MEMBERS, [urlsplit("http://given:2379")], Credentials())
 
 
-def test_etcd_members_open_streams_are_counted_until_it_reports_zero(pages, etcd):
+def test_unreachable_etcd_member_keeps_its_last_known_open_stream_count(pages, etcd):
     """Watches and keep-alives count at a member that --from lacks, also while that member is unreachable."""
     pages["b"] = metrics("b", watches=2, renewals=1)
     assert etcd.find_open() == "3 at b"

@@ -128,7 +128,7 @@ def add_random_login(server):
     return token.decode()
 
 
-def test_full_user_table_evicts_only_unused_random_tokens(server, monkeypatch):
+def test_login_evicts_only_unused_tokens_when_the_user_table_is_full(server, monkeypatch):
     """Another name's old token makes room for root. A further login fails rather than evict a token in use."""
     names = [MovedName(name, ["app/*"], password_hash=HASH) for name in ("ann", "bob", "root")]
     server.apply(commands.move_names("etcd", names, 1))
@@ -171,7 +171,7 @@ def test_repeated_wrong_password_fails_without_queueing(server, monkeypatch):
     server.host.loop.run(scenario())
 
 
-def test_rejected_password_works_once_it_is_set(server):
+def test_previously_rejected_password_is_accepted_after_it_becomes_the_users_password(server):
     """A client that got the new password too early logs in once the store has it."""
     with pytest.raises(Failed, match="authentication failed"):
         log_in(server, "new")
@@ -180,7 +180,7 @@ def test_rejected_password_works_once_it_is_set(server):
 
 
 @pytest.mark.parametrize("password", [b"correct", b"wrong"])
-def test_password_check_is_cached_after_the_client_disconnects(server, monkeypatch, password):
+def test_login_retry_reuses_the_password_check_of_a_cancelled_login(server, monkeypatch, password):
     """The next attempt needs no hashing, so a crowd of clients with short timeouts gets in one by one."""
     door, derive = server.host._transport._access._passwords, passwords._derive_secret
     checked, has_given_up = [], threading.Event()

@@ -51,7 +51,7 @@ def test_new_stream_waits_for_a_running_election_to_finish(server, etcd, monkeyp
 
 
 @pytest.mark.parametrize("error", [node_stopping(), Unavailable("the node did not answer in time; retry")], ids=str)
-def test_no_leader_error_is_returned_only_for_leader_loss(server, etcd, error):
+def test_node_shutdown_and_timeouts_are_not_reported_as_no_leader_errors(server, etcd, error):
     """Clients resume watches and keep-alives at another node after any other text."""
     server.store.error = error
     for method, request in CALLS.items():

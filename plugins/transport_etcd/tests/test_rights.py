@@ -229,7 +229,7 @@ def test_login_accepts_only_that_users_token_as_the_password(teams, server):
     assert [each("Auth/AuthStatus").enabled for each in (teams.client("no token"), server.grpc())] == [True, False]
 
 
-def test_audit_log_records_only_failed_logins_as_refusals(teams):
+def test_audit_log_records_a_failed_login_but_not_allowed_anonymous_calls_as_refused(teams):
     """Clients list the members and log in before they have a token."""
     client, audited = teams.client("no token"), teams.server.store.audited
     client("Cluster/MemberList")
@@ -289,7 +289,7 @@ def test_revoked_permission_closes_dependent_streams(teams):
         list(kept)
 
 
-def test_token_expires_by_the_listeners_clock(teams, monkeypatch):
+def test_expired_token_is_rejected_even_before_it_is_removed_from_the_store(teams, monkeypatch):
     """No command has removed it. It is no token and no password any more, and its watch ends."""
     token = teams.tokens["ending"] = teams.add("reader", ttl_s=3_600)
     watch = teams.client("ending").responses("Watch/Watch", create_request=MINE)

@@ -11,7 +11,7 @@ from raftkv_server._util.slow_log import SlowLog
 from raftkv_testing.waiting import wait_for
 
 
-def test_slow_calls_are_logged_except_waits(server, etcd, monkeypatch):
+def test_slow_request_log_includes_puts_but_not_lock_calls(server, etcd, monkeypatch):
     """With a threshold that every call exceeds, puts are logged with their outcome and no value; a lock is not."""
     lines = []
     monkeypatch.setattr(rpc_dispatch, "slow_requests", SlowLog(lambda **line: lines.append(line), time.monotonic, 0))

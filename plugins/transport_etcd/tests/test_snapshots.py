@@ -103,7 +103,7 @@ def test_roles_are_converted_with_exact_ranges(tmp_path, release, widens):
 
 
 @pytest.mark.parametrize(("count", "expected"), [(4, []), (5, ["later logins will fail"])])
-def test_user_size_check_includes_space_for_login_tokens(monkeypatch, count, expected):
+def test_conversion_warns_if_the_user_table_has_no_space_for_login_tokens(monkeypatch, count, expected):
     """Five users would fit into 900 bytes, but not with their logins."""
     monkeypatch.setattr("raftkv_transport_etcd.migration.users.VALUE_BYTES_MAX", 900)
     users = [pb.StoredUser(name=b"user%d" % number, password=b"$2a$04$" + b"." * 53) for number in range(count)]
@@ -122,7 +122,7 @@ def plan_name(user, *roles):
 @pytest.mark.parametrize(
     ("key", "end", "rules"), [(b"", b"\0", []), (b"", b"m", []), (b"", b"", []), (b"\0", b"\0", ["*"])]
 )
-def test_permission_starting_at_the_empty_key_grants_no_access(key, end, rules):
+def test_etcd_permission_with_an_empty_start_key_is_converted_to_no_access(key, end, rules):
     """Even with --accept, only a right from the zero byte on covers all keys."""
     role = pb.StoredRole(name=b"odd", keyPermission=[{"permType": "READWRITE", "key": key, "range_end": end}])
     name = plan_name(pb.StoredUser(name=b"ann", roles=[b"odd"]), role)
@@ -138,7 +138,7 @@ def test_passwordless_user_is_converted_without_a_password(tmp_path, release):
     assert plan_name(users[b"svc"]).password_hash == ""
 
 
-def test_bumped_revision_is_not_reported_as_corruption(tmp_path, monkeypatch):
+def test_snapshot_restored_with_bump_revision_is_not_reported_as_corrupt(tmp_path, monkeypatch):
     """`etcdutl snapshot restore --bump-revision` leaves a row without a key."""
     rows, bump = Bolt.rows, Row((5_000).to_bytes(8, "big") + b"_" + bytes(8), b"", 0)
     monkeypatch.setattr(Bolt, "rows", lambda bolt, bucket: [*rows(bolt, bucket), *[bump] * (bucket == b"key")])

@@ -55,7 +55,7 @@ def test_client_certificate_authenticates_its_user(serve):
         etcd("KV/Put", key=b"other")
 
 
-def test_certificate_of_a_user_with_a_password_is_refused_with_the_remedy(serve, caplog):
+def test_client_certificate_is_refused_for_a_password_user_and_the_fix_is_logged(serve, caplog):
     """Clients get etcd's text, after which they log in. The log has the remedy once, and the remedy works."""
     server = serve(**TLS, tls_client_ca_file=CLIENTS, access="names")
     server.apply(commands.user_create("app.example", "$2a$04$" + "x" * 53, 1))
@@ -83,7 +83,7 @@ def test_failed_handshake_sends_an_alert_and_logs_the_reason(serve, caplog):
     assert "the client sent no certificate" in caplog.text
 
 
-def test_a_handshake_counts_as_a_connection_and_times_out(serve):
+def test_unfinished_tls_handshake_counts_towards_the_connection_limit_and_times_out(serve):
     """Clients that never finish the handshake cannot hold unlimited sockets."""
     server = serve(**TLS, connections_max=1, request_timeout_s=1.0)
     silent = server.keep(open_socket(server.address))

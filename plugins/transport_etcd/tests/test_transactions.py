@@ -42,7 +42,7 @@ def test_compares_follow_etcds_rules(server, etcd):
         assert etcd("KV/Txn", compare=[Compare(**compare)]).succeeded == holds, compare
 
 
-def test_nested_branches_are_one_command_and_one_revision(server, etcd):
+def test_nested_transaction_is_applied_as_one_command_in_one_revision(server, etcd):
     """Compares see the state before the transaction, and reads see its earlier operations."""
     server.put(b"a")
     inner = nested(compare=[Compare(key=b"b", version=1)], success=[put(b"no")], failure=[put(b"c"), get(b"b")])
@@ -55,7 +55,7 @@ def test_nested_branches_are_one_command_and_one_revision(server, etcd):
     assert (len(server.store.commands), server.store.revision) == (1, 2)
 
 
-def test_each_operation_reports_the_revision_at_its_execution(server, etcd):
+def test_transaction_operations_before_the_first_write_report_the_previous_revision(server, etcd):
     """Operations before the first change report the old revision. python-etcd3's locks use their put's revision."""
     server.put(b"a")
     done = etcd("KV/Txn", success=[get(b"a"), delete(b"x"), put(b"a", prev_kv=True), get(b"a"), delete(b"y")])
@@ -108,7 +108,7 @@ def test_read_only_transaction_is_not_proposed(server, etcd):
     assert (answer.header.revision, server.store.commands) == (2, [])
 
 
-def test_plain_transaction_has_the_48_mib_size_limit(server, etcd):
+def test_transaction_may_read_and_delete_up_to_48_mib(server, etcd):
     """It may compare, read and delete more than 16 MiB, in one revision; beyond 48 MiB it is refused."""
     keys = [b"%02d" % number for number in range(51)]
     server.put(*keys, value=bytes(1_000_000))

@@ -119,7 +119,7 @@ def test_auth_enable_requires_the_root_role(boss):
     boss("Auth/AuthEnable")
 
 
-def test_user_table_reserves_space_for_every_users_login(server, boss, monkeypatch):
+def test_every_user_can_still_log_in_when_the_user_table_is_full(server, boss, monkeypatch):
     """Once `user add` is refused, every user can still log in, also after a change of its password."""
     monkeypatch.setattr("raftkv_server.fsm.users.USERS_BYTES_MAX", 1_000)
 
@@ -136,7 +136,7 @@ def test_user_table_reserves_space_for_every_users_login(server, boss, monkeypat
     log_in(server, "second")
 
 
-def test_direct_user_permissions_are_listed_as_virtual_roles(server, boss):
+def test_permissions_granted_directly_to_a_user_are_listed_as_read_only_roles(server, boss):
     """Only the user and admins can read these roles. Revoking one fails with the command that works."""
     add_token(server, "ann", write=["pay/*"], read=["motd"], backup=True)
     bob = server.grpc(token=add_token(server, "bob", read=["*"]))

@@ -176,7 +176,7 @@ def test_a_watch_may_begin_at_the_compacted_revision_but_not_before(server, stre
     assert revisions(gather(stream, 2)[1]) == [3, 4]
 
 
-def test_watch_from_the_compacted_revision_gets_its_deletes_or_an_error(server, stream):
+def test_watch_from_the_compacted_revision_delivers_delete_events_or_is_cancelled(server, stream):
     """A node that lacks them names the first revision that it can serve."""
     server.put(b"a")
     server.apply(commands.delete(b"a"))
@@ -204,7 +204,7 @@ def test_compaction_below_the_start_revision_does_not_cancel_a_watch(server, str
     assert (response.canceled, revisions(response.events)) == (False, [5, 6])
 
 
-def test_progress_response_is_ordered_within_a_steady_flow_of_events(server, etcd, stream):
+def test_progress_response_matches_the_events_delivered_so_far_during_concurrent_writes(server, etcd, stream):
     """Each answer lies between the events before it and those after it, for two busy watches beside a quiet one."""
     for key in b"a", b"b", b"quiet":
         create(stream, key=key)
@@ -218,7 +218,7 @@ def test_progress_response_is_ordered_within_a_steady_flow_of_events(server, etc
         assert sorted(seen) == [*range(2, response.header.revision + 1)]
 
 
-def test_large_revision_is_encoded_once_and_incrementally(server, stream, monkeypatch):
+def test_events_of_a_large_revision_are_encoded_once_without_blocking_the_event_loop(server, stream, monkeypatch):
     """Other clients of the worker get their turn meanwhile."""
     for _ in range(3):
         create(stream, **ALL)
@@ -263,7 +263,7 @@ def test_concurrent_write_loses_no_event_during_encoding(server, stream, monkeyp
     assert seen == [2] * 50 + [3]
 
 
-def test_progress_comes_after_all_events_up_to_its_revision(server, stream):
+def test_progress_response_is_sent_after_all_events_up_to_its_revision(server, stream):
     """Clients resume all watches of the stream from it."""
     server.put(*[b"a"] * 250, b"other")
     server.call(lambda: stream.send(create_request={"key": b"a", "start_revision": 1}).send(progress_request={}))
@@ -360,7 +360,7 @@ def await_polls(monkeypatch):
 
 
 @pytest.mark.parametrize("limit", [{"history_revisions": 20}, {"history_bytes": 200_000}], ids=str)
-def test_idle_watch_gets_a_progress_notification_before_compaction(server, stream, await_polls, limit):
+def test_idle_watch_gets_a_progress_notification_before_its_revision_is_compacted(server, stream, await_polls, limit):
     """It gets one notification for each half. A watch with recent events, or from a future revision, gets none."""
     value = bytes(10_000)
     server.apply(commands.settings(limit))
@@ -377,7 +377,7 @@ def test_idle_watch_gets_a_progress_notification_before_compaction(server, strea
     assert [(each.watch_id, each.header.revision) for each in responses] == [(0, 12), (0, 22)]
 
 
-def test_progress_notifications_never_precede_earlier_events(server, stream, await_polls):
+def test_progress_notification_is_sent_after_all_events_up_to_its_revision(server, stream, await_polls):
     """A client that resumes from any notification has all earlier events."""
     server.apply(commands.settings({"history_revisions": 8}))
     create(stream, key=b"rare")
@@ -391,7 +391,7 @@ def test_progress_notifications_never_precede_earlier_events(server, stream, awa
 
 
 @pytest.mark.parametrize("is_left_to_clients", [False, True])
-def test_idle_watch_gets_a_progress_notification_after_early_compaction(
+def test_compaction_triggers_a_progress_notification_unless_history_is_unlimited(
     server, stream, await_polls, is_left_to_clients
 ):
     """The watch is notified unless the history limits are lifted."""

@@ -82,7 +82,9 @@ def test_documented_example_returns_the_documented_responses(
         assert answer.headers["content-type"] == "application/json"
 
 
-def test_route_header_replaces_the_default_header(served: Any, install: Any, example: PluginEntryPoint) -> None:
+def test_header_set_by_a_plugin_route_overrides_the_default_header(
+    served: Any, install: Any, example: PluginEntryPoint
+) -> None:
     """A header that a route sets is sent once, and the other standard headers remain."""
     install(example)
     with served.connect() as connection:
@@ -108,7 +110,7 @@ def test_added_routes_appear_in_openapi_and_in_404_responses(
     assert route_labels(["/visits/{page}"])[-1] == "http:/visits/{page}"
 
 
-def test_added_routes_share_origin_checks_and_error_handling(
+def test_plugin_routes_refuse_cross_origin_posts_and_return_standard_errors(
     served: Any, install: Any, example: PluginEntryPoint
 ) -> None:
     """Cross-site POSTs of browsers are refused, and errors of the store become problem documents."""
@@ -189,7 +191,7 @@ class TestFalconFeatures:
         assert b"content-type: text/event-stream" in received
         wait_for(lambda: Features.happened == ["ended"], "the end of the generator")
 
-    def test_failed_stream_ends_without_the_last_chunk(self, served: Any) -> None:
+    def test_response_that_fails_mid_stream_omits_the_terminating_chunk(self, served: Any) -> None:
         """The client sees that the last chunk is missing."""
         with served.connect() as connection:
             connection.sendall(b"GET /features/broken HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")

@@ -79,7 +79,7 @@ class TestExport:
         assert [row["key"] for row in rows] == expected
         assert last["rows"] == len(expected)
 
-    def test_error_before_the_first_line_sets_the_status(self, served: Any) -> None:
+    def test_export_that_fails_before_streaming_returns_an_http_error_status(self, served: Any) -> None:
         """Errors before the first line are reported by the status."""
         served.get("/v1/export?limit=1").assert_problem(400, "unknown_parameter")
         served.get("/v1/export?revision=9").assert_problem(400, "future_revision")
@@ -122,7 +122,7 @@ class TestExport:
 
     @pytest.mark.parametrize("version", [b"1.1", b"1.0"])
     @pytest.mark.parametrize("event", ["half-closed at once", "half-closed later", "the node stops"])
-    def test_export_completes_after_a_half_close_or_shutdown(
+    def test_export_completes_even_if_the_client_half_closes_or_the_server_shuts_down(
         self, serve: Callable[..., Any], version: bytes, event: str
     ) -> None:
         """A client that closes its sending side gets the whole export, and so does one whose node stops."""
@@ -176,7 +176,7 @@ class TestLoad:
         largest = max(map(len, served.store.commands))
         assert 256 << 10 < largest < 300 << 10, "transactions are bounded, and not tiny"
 
-    def test_import_accepts_a_byte_order_mark_and_skips_leased_keys(self, served: Any) -> None:
+    def test_import_of_a_file_with_a_byte_order_mark_writes_only_keys_without_a_lease(self, served: Any) -> None:
         """Editors on Windows add the mark. The response counts the skipped keys."""
         body = b'\xef\xbb\xbf{"key":"a","value":"1"}\n{"key":"b","value":"2","lease":"5d"}\n'
         assert load(served, body).json() == {"revision": 1, "written": 1, "skipped": 1}
@@ -278,7 +278,7 @@ class TestLoad:
             client.sendall(line(1))
             assert read_all(client).startswith(b"HTTP/1.1 200 ")
 
-    def test_requests_pipelined_around_an_import_stay_in_order(self, served: Any) -> None:
+    def test_requests_pipelined_before_and_after_an_import_are_answered_in_order(self, served: Any) -> None:
         """Pipelined requests around an import are answered in order."""
         get = b"GET /v1/kv/k000001 HTTP/1.1\r\nHost: localhost\r\n%b\r\n"
         head = b"POST /v1/import HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n"

@@ -37,7 +37,7 @@ def test_waiter_gets_the_released_lock_with_a_higher_token(served: Any, kind: st
     served.request("DELETE", f"/v1/{kind}/a%2Fb?lease={first['lease']}").assert_problem(404, "claim_not_found")
 
 
-def test_disconnected_waiter_loses_its_claim(served: Any) -> None:
+def test_lock_waiter_is_removed_from_the_queue_when_it_disconnects(served: Any) -> None:
     """If a waiter disconnects, its claim is removed. Otherwise it would get the lock later, and block the others."""
     first = served.request("POST", "/v1/locks/a?ttl_s=600").json()
     with served.connect() as connection:
@@ -49,7 +49,7 @@ def test_disconnected_waiter_loses_its_claim(served: Any) -> None:
     assert served.request("POST", f"/v1/locks/a?wait_s={DEADLINE_S / 2}").status == 200
 
 
-def test_waiter_with_an_idempotency_key_keeps_its_claim_at_shutdown(served: Any) -> None:
+def test_lock_waiter_with_an_idempotency_key_keeps_its_queue_position_at_shutdown(served: Any) -> None:
     """With an idempotency key, the client can continue elsewhere. Other claims are removed."""
     first = served.request("POST", "/v1/locks/a?ttl_s=600").json()
 
@@ -117,7 +117,7 @@ def apply(served: Any, command: bytes) -> None:
     assert not served.call(lambda: served.store.apply(command)).status
 
 
-def test_lock_with_too_many_keys_does_not_hide_other_locks(served: Any) -> None:
+def test_lock_list_is_complete_even_if_one_lock_has_too_many_keys(served: Any) -> None:
     """Whoever may take a lock may write keys below its name. The list reports that name, and goes on."""
     keys = [b"locks/m/%d" % number for number in range(CLAIMS_MAX + 1)]
     for at in range(0, len(keys), 1_000):

@@ -77,7 +77,7 @@ def test_unsupported_requests_get_a_specific_status_and_code(
     assert_goes_on(served)
 
 
-def test_raw_utf_8_in_a_target_equals_percent_encoding(served: Any) -> None:
+def test_unencoded_utf_8_in_a_url_is_treated_like_its_percent_encoded_form(served: Any) -> None:
     """curl sends a query unencoded, which means the same as percent-encoded."""
     served.request("PUT", "/v1/kv/gr%C3%BCn", b"1")
     request = "GET /v1/kv?prefix=grü HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()
@@ -88,7 +88,7 @@ def test_raw_utf_8_in_a_target_equals_percent_encoding(served: Any) -> None:
     assert answers(served.raw("GET /v1/kv/grün HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()))[0][2] == b"1"
 
 
-def test_raw_utf_8_target_may_be_split_across_reads(served: Any) -> None:
+def test_url_with_unencoded_utf_8_is_parsed_when_split_across_socket_reads(served: Any) -> None:
     """The request line can be split anywhere, and other requests may come before it."""
     served.request("PUT", "/v1/kv/gr%C3%BCn", b"1")
     request = "GET /v1/kv?prefix=grü HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()
@@ -116,14 +116,14 @@ OFFER = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings:
         (HOST, 400, "bad_host"),
     ],
 )
-def test_error_status_is_unchanged_when_a_request_is_parsed_twice(
+def test_upgrade_header_or_utf_8_query_does_not_change_the_error_status(
     served: Any, query: bytes, offer: bytes, header: bytes, status: int, code: str
 ) -> None:
     """The status is the same if an upgrade offer or UTF-8 in the query makes the server parse the request twice."""
     assert_refused(served.raw(b"PUT /v1/kv/a%b HTTP/1.1\r\n%b\r\n" % (query, HOST + header + offer)), status, code)
 
 
-def test_pipelined_upgrade_offers_are_parsed_without_recursion(served: Any) -> None:
+def test_many_pipelined_upgrade_requests_cause_no_recursion_error(served: Any) -> None:
     """The server parses each request twice, without recursion."""
     taken: list[Any] = []
     reader = Reader(SimpleNamespace(take=lambda scope, *_, **__: taken.append(scope)), served.state, served.loop, {})
@@ -393,7 +393,7 @@ class TestBodies:
             good = {"Authorization": "Bearer good"}
             assert served.request("PUT", "/v1/kv/a", b"x" * 1_000_000, good).status == 204
 
-    def test_expect_header_gets_100_continue_or_an_early_refusal(self, served: Any) -> None:
+    def test_expect_100_continue_is_honoured_unless_the_body_is_too_large(self, served: Any) -> None:
         """The client is told to continue, or refused before it sends the body."""
         with served.connect() as connection:
             connection.sendall(
@@ -469,7 +469,7 @@ class TestConnections:
         assert [status for status, _, _ in answers(received)] == [204]
         assert len(served.store.commands) == 1
 
-    def test_requests_after_a_closing_request_are_not_executed(self, served: Any) -> None:
+    def test_requests_pipelined_after_an_http_1_0_request_are_not_executed(self, served: Any) -> None:
         """This includes HTTP/1.0 requests, after which the connection always closes."""
         put = b"PUT /v1/kv/%b HTTP/1.0\r\nHost: 127.0.0.1\r\nConnection: keep-alive\r\nContent-Length: 1\r\n\r\nx"
         get = b"GET /livez HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
@@ -538,7 +538,9 @@ class TestConnections:
                 served.call(end_timeouts)
         assert len(json.loads(body)["rows"]) == 6
 
-    def test_pipelining_without_reading_is_bounded(self, serve: Callable[..., Any]) -> None:
+    def test_client_that_pipelines_requests_without_reading_responses_is_disconnected(
+        self, serve: Callable[..., Any]
+    ) -> None:
         """A client that sends requests but never reads is disconnected, and uses little memory until then."""
         served = serve(write_timeout_s=0.3)
         served.request("PUT", "/v1/kv/a", b"v" * 1_000_000)
@@ -569,7 +571,7 @@ class TestConnections:
         wait_for(lambda: served.connections() == 0, "its end")
         assert served.store.commands == []
 
-    def test_connection_delayed_in_the_accept_queue_has_its_writes_refused(
+    def test_writes_are_refused_on_a_connection_that_waited_in_the_accept_queue(
         self, served: Any, monkeypatch: Any
     ) -> None:
         """Its writes may be older than the store promises, as after a worker was replaced. Reads are served."""
@@ -582,7 +584,7 @@ class TestConnections:
         assert (served.store.commands, served.call(lambda: served.state.bodies_bytes)) == ([], 0)
 
     @pytest.mark.parametrize(("closes", "statuses"), [(False, [404, 204]), (True, [404, 503])])
-    def test_delayed_pipelined_write_is_dropped_if_the_client_has_closed(
+    def test_queued_pipelined_write_gets_503_if_the_client_has_half_closed(
         self, served: Any, monkeypatch: Any, closes: bool, statuses: list[int]
     ) -> None:
         """A client that has closed may have given up, and written something newer elsewhere."""
@@ -618,7 +620,7 @@ class TestConnections:
             connection.sendall(b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + offer + b"\r\n")
             assert connection.recv(65_536).endswith(b"value")
 
-    def test_connection_close_is_honoured_beside_an_upgrade_offer(self, served: Any) -> None:
+    def test_connection_close_header_is_honoured_in_an_upgrade_request(self, served: Any) -> None:
         """After `Connection: close, Upgrade`, the connection closes. HTTP/1.0 requests stay HTTP/1.0."""
         for line, offer in (
             (b"GET /livez HTTP/1.1\r\n" + HOST, b"Connection: close, Upgrade\r\nUpgrade: h2c\r\n\r\n"),
@@ -679,7 +681,9 @@ class TestConnections:
         assert not caplog.records
 
     @pytest.mark.long
-    def test_connection_without_a_tls_handshake_counts_and_times_out(self, serve: Callable[..., Any]) -> None:
+    def test_unfinished_tls_handshake_counts_towards_the_connection_limit_and_times_out(
+        self, serve: Callable[..., Any]
+    ) -> None:
         """A connection counts before its TLS handshake, and closes in time without one."""
         tls = {"tls_cert_file": CERTIFICATE, "tls_key_file": CERTIFICATE}
         served = serve(**tls, connections_max=5, header_timeout_s=2.0)

@@ -16,7 +16,7 @@ def set_state(served: Any, state: LeaderState) -> None:
     served.call(lambda: served.store.set_leader_state(state))
 
 
-def test_stream_survives_an_election_but_not_a_partition(served: Any) -> None:
+def test_watch_stays_open_during_an_election_but_closes_when_the_node_is_partitioned(served: Any) -> None:
     """Its last event tells the client to retry."""
     with watching(served, "/v1/watch") as stream:
         set_state(served, LeaderState.ELECTION)

@@ -21,7 +21,7 @@ def parameters(method: str, path: str) -> set[str]:
     return set(next(route for route in ROUTES if route.path == path).methods[method].limits)
 
 
-def test_every_parameter_is_described() -> None:
+def test_key_range_and_watch_query_parameters_are_documented() -> None:
     """The reference has all parameters, and no others."""
     for known, title in (
         (parameters("GET", "/v1/kv/{key}"), "One key"),
@@ -37,7 +37,7 @@ def test_every_parameter_is_described() -> None:
     assert named == parameters("GET", "/v1/kv")
 
 
-def test_every_header_is_described() -> None:
+def test_raftkv_response_headers_are_documented() -> None:
     """The reference has all of our own headers."""
     code = "".join(source.read_text() for source in SOURCES)
     found = set(
@@ -50,7 +50,7 @@ def test_every_header_is_described() -> None:
     assert found == documented
 
 
-def test_every_status_is_described() -> None:
+def test_every_error_status_code_is_documented() -> None:
     """The table of errors has every status of a problem document."""
     code = "".join(source.read_text() for source in SOURCES)
     used = {int(number) for number in re.findall(r"(?:Problem|_refuse)\(\s*(\d{3}),", code)}

@@ -65,7 +65,7 @@ def test_valid_gunicorn_config_file_causes_no_warning(tmp_path: Path) -> None:
         ("async def process_request", "def process_request", 2, "middleware 'hello' cannot be used"),
     ],
 )
-def test_plugin_mistakes_are_reported_as_errors_or_warnings(
+def test_dry_run_reports_an_invalid_plugin_as_an_error_or_warning(
     tmp_path: Path, right: str, wrong: str, status: int, message: str
 ) -> None:
     """A mistake that stops the node is an error, and any other a warning."""

@@ -35,7 +35,7 @@ def test_store_errors_map_to_the_same_status_for_reads_and_writes(
         assert ("retry-after" in answer.headers) == (status in (429, 503))
 
 
-def test_every_request_error_is_mapped() -> None:
+def test_every_request_error_class_has_an_http_status_test_case() -> None:
     """No known error ends as a 500."""
     kinds = {
         kind

@@ -57,7 +57,7 @@ def test_delimiter_lists_each_folder_once_in_order(
 
 
 @pytest.mark.parametrize("flags", ["", "&keys_only", "&reverse", "&level=stale"])
-def test_folder_pages_share_one_revision(tree: Any, flags: str) -> None:
+def test_all_pages_of_a_folder_listing_are_read_at_the_same_revision(tree: Any, flags: str) -> None:
     """`limit` counts keys and folders, `next` continues after either, and all pages show one revision."""
     document = tree.get(f"/v1/kv?prefix=app/&delimiter=/&limit=1{flags}").json()
     tree.request("DELETE", "/v1/kv?prefix=app/")
@@ -78,7 +78,7 @@ def test_folder_listing_reads_only_the_first_key_of_each_folder(served: Any) -> 
     assert sum(options["limit"] for what, options in served.store.asked if what == "range") <= 4
 
 
-def test_large_values_end_a_page_of_folders(serve: Callable[..., Any]) -> None:
+def test_folder_listing_page_is_cut_at_the_byte_limit(serve: Callable[..., Any]) -> None:
     """The size limit works as for lists without folders."""
     served = serve(page_bytes_max=1 << 20)
     served.call(lambda: served.store.set_up(**{f"k{number:02}": b"v" * 100_000 for number in range(20)}, z_=b""))

@@ -166,7 +166,7 @@ def test_every_socket_is_served_after_a_reload(gunicorn: Start) -> None:
 
 
 @pytest.mark.long
-def test_sigttou_and_sigttin_remove_and_add_a_worker_with_its_socket(gunicorn: Start) -> None:
+def test_sigttou_removes_a_worker_and_sigttin_adds_a_worker(gunicorn: Start) -> None:
     """SIGTTOU removes a worker with its socket, and SIGTTIN adds one with a new socket."""
     server = gunicorn(workers=2)
     wait_for(lambda: len(workers(server)) == 2, "both workers")
@@ -376,7 +376,9 @@ class TestRefusals:
 
 
 @pytest.mark.long
-def test_config_file_hooks_run_beside_the_builtin_hooks(gunicorn: Start, tmp_path: Path) -> None:
+def test_user_hooks_in_the_gunicorn_config_run_in_addition_to_the_builtin_hooks(
+    gunicorn: Start, tmp_path: Path
+) -> None:
     """Each hook runs once, `raw_env` is set, and our own hooks still work."""
     hooks = ["on_starting(s)", "when_ready(s)", "pre_fork(s, w)", "post_fork(s, w)", "post_worker_init(w)"]
     hooks += ["worker_exit(s, w)", "child_exit(s, w)", "on_exit(s)"]
@@ -389,7 +391,7 @@ def test_config_file_hooks_run_beside_the_builtin_hooks(gunicorn: Start, tmp_pat
 
 
 @pytest.mark.long
-def test_info_lines_of_hooks_are_logged(gunicorn: Start, tmp_path: Path) -> None:
+def test_info_messages_from_gunicorn_hooks_appear_in_the_log(gunicorn: Start, tmp_path: Path) -> None:
     """The log has the hooks' info lines and a warning about `on_reload`, but not gunicorn's own steps."""
     (file := tmp_path / "gunicorn.conf.py").write_text(
         "def when_ready(server): server.log.info('hook of the %s', 'master')\n"

@@ -97,7 +97,7 @@ def test_missing_key_returns_404_with_a_revision(served: Any) -> None:
     assert (answer.headers["raftkv-revision"], answer.headers["raftkv-level"]) == ("1", "linearizable")
 
 
-def test_head_is_get_without_the_value(served: Any) -> None:
+def test_head_request_returns_the_headers_of_get_without_a_body(served: Any) -> None:
     """HEAD has the headers of GET, including the length, and no body."""
     served.request("PUT", "/v1/kv/a", b"12345")
     answer = served.request("HEAD", "/v1/kv/a")
@@ -147,13 +147,13 @@ class TestConditions:
         served.request("PUT", "/v1/kv/a", b"1")
         assert served.request("PUT", "/v1/kv/a", b"2", {"If-Match": "*"}).status == 204
 
-    def test_if_none_match_star_only_creates(self, served: Any) -> None:
+    def test_put_with_if_none_match_star_gets_412_if_the_key_exists(self, served: Any) -> None:
         """`If-None-Match: *` creates keys and never replaces one."""
         assert served.request("PUT", "/v1/kv/a", b"1", {"If-None-Match": "*"}).status == 204
         served.request("PUT", "/v1/kv/a", b"2", {"If-None-Match": "*"}).assert_problem(412, "precondition_failed")
         assert served.get("/v1/kv/a").body == b"1"
 
-    def test_if_none_match_with_an_etag_excludes_that_revision(self, served: Any) -> None:
+    def test_put_with_if_none_match_gets_412_if_the_etag_is_current(self, served: Any) -> None:
         """A PUT can exclude a certain revision."""
         served.request("PUT", "/v1/kv/a", b"1")
         served.request("PUT", "/v1/kv/a", b"2", {"If-None-Match": '"1"'}).assert_problem(412, "precondition_failed")
@@ -181,7 +181,7 @@ class TestConditions:
         assert answer.assert_problem(412, "precondition_failed")["detail"] == "the key does not exist"
         assert "etag" not in answer.headers
 
-    def test_replayed_412_response_has_the_current_etag(self, served: Any) -> None:
+    def test_retry_of_a_failed_conditional_put_returns_the_current_etag(self, served: Any) -> None:
         """Storage may show the first attempt's revision and still lack writes that were acknowledged since."""
         headers = {"If-Match": '"99"', "Idempotency-Key": "once"}
         served.request("PUT", "/v1/kv/a", b"1")
@@ -232,7 +232,7 @@ def test_content_type_is_returned(served: Any) -> None:
         served.request("PUT", "/v1/kv/c", b"x", {"Content-Type": bad}).assert_problem(400, "bad_content_type")
 
 
-def test_a_stored_content_type_cannot_split_the_response(served: Any) -> None:
+def test_stored_content_type_with_a_line_break_cannot_inject_a_header(served: Any) -> None:
     """Other transports may store any text as content type. An invalid one is not sent."""
     evil = {"content_type": "text/plain\r\nSet-Cookie: a=b"}
     served.call(lambda: served.store.apply(commands.put(b"a", b"x", attributes=evil)))
@@ -248,7 +248,7 @@ def test_compressed_bodies_are_refused(served: Any) -> None:
     assert served.request("PUT", "/v1/kv/a", b"x", {"Content-Encoding": "identity"}).status == 204
 
 
-def test_retry_of_the_latest_sequenced_write_returns_the_same_response(served: Any) -> None:
+def test_retry_replays_the_response_only_for_the_latest_sequence_number(served: Any) -> None:
     """The response is replayed only until the next write."""
 
     def add(turn: int) -> Any:
@@ -381,7 +381,7 @@ def test_staleness_bound_reaches_the_store(served: Any) -> None:
         served.get(f"/v1/kv/a?{query}").assert_problem(400, "bad_parameter")
 
 
-def test_weak_etag_gets_412_that_blames_a_compressing_proxy(served: Any) -> None:
+def test_weak_etag_gets_412_with_a_hint_about_compressing_proxies(served: Any) -> None:
     """nginx with `gzip on` weakens ETags."""
     etag = served.request("PUT", "/v1/kv/a", b"1").headers["etag"]
     refused = served.request("PUT", "/v1/kv/a", b"2", {"If-Match": f"W/{etag}"})

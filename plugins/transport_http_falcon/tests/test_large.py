@@ -28,7 +28,7 @@ GETS = b'{"then": [{"op": "get", "key": "a", "end": "z"}, {"op": "get", "key": "
 @pytest.mark.parametrize(
     ("path", "body"), [("/v1/kv", None), ("/v1/changes?after=0&previous=true", None), ("/v1/txn", GETS)]
 )
-def test_large_document_is_identical_whether_chunked_or_not(
+def test_response_body_is_the_same_with_and_without_chunked_encoding(
     served: Any, monkeypatch: pytest.MonkeyPatch, path: str, body: bytes | None, accept: str
 ) -> None:
     """It has a Content-Length if it fits into one part, and is chunked otherwise."""
@@ -46,7 +46,9 @@ def test_large_document_is_identical_whether_chunked_or_not(
     assert ask() == (small[0], accept, False)
 
 
-def test_large_revision_is_encoded_once_and_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_events_of_a_large_revision_are_encoded_once_without_blocking_the_event_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The revision is too large for the cache, and one of its watchers disconnects meanwhile."""
     page = ChangesPage([Change(7, sub, b"key%d" % sub, None, None) for sub in range(10_000)], 7)
     turns: list[int] = [0]

@@ -56,7 +56,7 @@ def test_retried_lease_grant_is_applied_once(served: Any, method: str, path: str
     assert len(served.get("/v1/leases").json()["leases"]) == ("counters" not in path)
 
 
-def test_batch_keepalive_marks_missing_leases(served: Any) -> None:
+def test_batch_keepalive_returns_a_zero_ttl_for_missing_leases(served: Any) -> None:
     """The answer marks leases that no longer exist."""
     leases = [grant(served) for _ in range(3)]
     served.request("DELETE", f"/v1/leases/{leases[1]}")
@@ -102,7 +102,7 @@ def test_transactions_support_leases_and_counters(served: Any) -> None:
     assert served.request("POST", "/v1/txn", json.dumps(compare).encode(), JSON).json()["succeeded"]
 
 
-def test_retried_addition_returns_the_original_sum(served: Any) -> None:
+def test_retried_counter_increment_returns_the_original_result(served: Any) -> None:
     """This works even if the store keeps no results, as long as its history goes back far enough."""
     settings = b'{"dedupe_outcome_bytes": 0}'
     assert served.management.request("PUT", "/v1/settings", settings, JSON).status == 204

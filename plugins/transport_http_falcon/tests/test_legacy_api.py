@@ -101,7 +101,7 @@ def test_unknown_legacy_request_returns_404(served: Any, method: str, path: str,
     assert answer.body == (b"" if method == "HEAD" else b"404 Not Found")
 
 
-def test_media_type_parameters_do_not_matter(served: Any) -> None:
+def test_content_type_is_matched_ignoring_case_and_parameters(served: Any) -> None:
     """Media types are compared without case and parameters."""
     body = msgpack.packb({"op": "SET", "key": "a", "value": "1"})
     answer = served.request("POST", "/insert-val", body, {"Content-Type": "Application/MsgPack; x=y"})

@@ -164,7 +164,7 @@ def test_unsupported_accept_header_gets_406(served: Any) -> None:
     served.get("/v1/kv", Accept="image/png").assert_problem(406, "not_acceptable")
 
 
-def test_count_covers_the_whole_remaining_range(filled: Any) -> None:
+def test_count_parameter_counts_all_remaining_keys_regardless_of_the_limit(filled: Any) -> None:
     """`count` covers the whole range, or the part after `after`. With limit=0, the answer has only the count."""
     document = filled.get("/v1/kv?prefix=a&limit=1&count").json()
     assert (document["count"], keys(document), document["more"]) == (3, ["a1"], True)
@@ -217,7 +217,7 @@ def test_small_rows_read_in_several_chunks_form_one_page(
     assert (document["count"], document["more"]) == (700, True)
 
 
-def test_compaction_during_a_read_fails_only_an_explicit_revision(
+def test_compaction_during_a_list_returns_410_only_if_a_revision_was_requested(
     serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node low on space compacts all history. A client that wanted the newest page gets a newer one. Only a client

@@ -62,7 +62,7 @@ def test_join_accepts_query_or_form_parameters(served: Any) -> None:
     assert (answer.status, served.joined) == (200, Member("node3", "node3:8088"))
 
 
-def test_join_returns_the_cluster_id_and_refuses_another_cluster(served: Any) -> None:
+def test_join_refuses_a_mismatched_cluster_id_and_returns_the_id_on_success(served: Any) -> None:
     """The answer has the cluster's id. A node of another cluster is refused before the engine is called."""
 
     async def add(_member: Any, *, timeout_s: float | None = None) -> None:
@@ -166,7 +166,7 @@ def test_each_listener_serves_only_its_own_routes(served: Any) -> None:
         (("::", 6000), ("fe80::1", 6000, 0, 0), True),
     ],
 )
-def test_local_address_identifies_the_listener(
+def test_connection_is_routed_to_the_data_or_management_app_by_its_local_address(
     management_at: tuple[str, int], server: tuple[Any, ...], is_management: bool
 ) -> None:
     """The connection's local address decides. Wildcards match every address."""

@@ -25,6 +25,6 @@ CASES = {
 
 
 @pytest.mark.parametrize(("members", "role", "plan"), CASES.values(), ids=CASES)
-def test_join_plan_replaces_only_members_at_the_same_address(members, role, plan):
+def test_joining_node_replaces_only_members_that_have_its_address(members, role, plan):
     """A node replaces only members at its own address, and one address changes hands at a time."""
     assert plan_join(members, "new", "here", role) == plan

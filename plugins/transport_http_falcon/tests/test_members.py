@@ -128,7 +128,7 @@ def test_adding_at_an_existing_member_address_suggests_a_replacement(served: Any
         ("node2:1", True, []),
     ],
 )
-def test_replacing_join_is_blocked_only_by_a_reachable_learner(
+def test_join_with_replace_is_blocked_by_a_reachable_learner_but_not_an_unreachable_one(
     served: Any, address: str, is_reachable: bool, asked: list[str]
 ) -> None:
     """A learner that was lost while it joined is removed with the member at its address."""
@@ -211,7 +211,7 @@ def test_removal_that_would_lose_the_quorum_requires_force(served: Any) -> None:
         ("POST", "/v1/leader"),
     ],
 )
-def test_change_without_a_quorum_fails_early_with_a_remedy(
+def test_membership_change_without_a_quorum_fails_fast_and_suggests_raftkv_recover(
     served: Any, monkeypatch: pytest.MonkeyPatch, method: str, path: str
 ) -> None:
     """The error comes soon, not after the timeout of a change."""
@@ -268,7 +268,7 @@ def test_cross_origin_request_cannot_change_members(served: Any) -> None:
     assert served.store.asked == []
 
 
-def test_replacement_of_a_promoted_observer_is_a_voter(served: Any) -> None:
+def test_node_joining_as_an_observer_becomes_a_voter_if_it_replaces_a_voter(served: Any) -> None:
     """The predecessor's role counts, although the node's file still asks to observe."""
     _changeable(served, "node1 node2 node3", away="node3")
     added = []

@@ -166,7 +166,7 @@ class Cache:
 
 
 @pytest.mark.parametrize("hook", ["request", "resource", "response"])
-def test_cached_middleware_response_requires_authorization(serve: Any, hook: str) -> None:
+def test_response_from_caching_middleware_is_sent_only_to_authorized_callers(serve: Any, hook: str) -> None:
     """Whichever hook supplies it, only a caller with the permission gets its body and headers."""
     served = serve(Cache(hook), access="names")
     reader, auditor = served.add_name("reader", read=["a"]), served.add_name("auditor", read=["*"])
@@ -187,14 +187,14 @@ def test_cached_middleware_response_requires_authorization(serve: Any, hook: str
     assert (preflight.body, "secret" in str(preflight)) == (b"", False)
 
 
-def test_middleware_can_authorize_its_own_response(serve: Any) -> None:
+def test_middleware_response_needs_no_token_if_it_sets_raftkv_authorized(serve: Any) -> None:
     """With `raftkv_authorized`, it needs no token. Otherwise, outer middleware sees the refusal."""
     served = serve(recorder := Recorder(), Cache("request"), access="names")
     assert served.get("/public").body == b"secret"
     assert (served.get("/private").status, recorder.calls[-1]) == (401, "a 401 False")
 
 
-def test_path_rewrite_applies_if_middleware_also_updates_the_asgi_scope(serve: Any) -> None:
+def test_middleware_path_rewrite_works_when_it_sets_both_req_path_and_the_asgi_scope(serve: Any) -> None:
     """The request is routed by the final path."""
 
     class Tenant:
@@ -244,7 +244,7 @@ def test_watches_and_exports_stream_through_middleware(serve: Any) -> None:
     assert b"streamed" in export.body
 
 
-def test_a_cancelled_request_reaches_process_response(serve: Any) -> None:
+def test_process_response_hook_sees_status_499_when_the_client_disconnects(serve: Any) -> None:
     """When a waiting client disconnects, middleware sees status 499."""
     served = serve(recorder := Recorder())
     assert served.request("POST", "/v1/locks/a?ttl_s=600", b"").status == 200
@@ -318,7 +318,7 @@ class Refuser:
         (falcon.HTTPUnauthorized(), {}, "www-authenticate", "Bearer"),
     ],
 )
-def test_error_response_headers_override_other_headers(
+def test_headers_of_a_raised_error_override_response_and_default_headers(
     serve: Any, error: Exception, headers: Any, name: str, value: str
 ) -> None:
     """A header of the error wins over one of the response, and both win over the default."""
@@ -375,7 +375,7 @@ def test_middleware_error_after_a_write_reports_an_unknown_outcome(
 
 
 @pytest.mark.parametrize("status", [408, 429, 502, 503, 504])
-def test_client_retries_a_transient_status_after_a_write(serve: Any, status: int) -> None:
+def test_write_is_retried_and_applied_once_if_middleware_returns_a_transient_error(serve: Any, status: int) -> None:
     """The retry returns the result of the first attempt."""
     failures = [status]
 

@@ -128,7 +128,7 @@ def test_users_do_not_share_idempotency_keys(served: Any, target: str) -> None:
     assert leases[0] == leases[2] != leases[1]
 
 
-def test_open_listener_ignores_users_and_tokens(serve: Callable[..., Any]) -> None:
+def test_listener_without_authentication_accepts_writes_with_or_without_a_token(serve: Callable[..., Any]) -> None:
     """Names can be prepared before `access = "names"` is set; until then, tokens are ignored."""
     served = serve()
     token = bearer(add(served, "deploy"))

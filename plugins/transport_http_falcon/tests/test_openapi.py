@@ -29,7 +29,7 @@ NEVER_SENT = {"connection_closing"}
 OPERATIONS = [(route, method) for route in ROUTES for method in route.methods if method != "HEAD"]
 
 
-def test_every_mutating_method_is_marked_as_mutating() -> None:
+def test_every_non_get_operation_is_marked_as_mutating() -> None:
     """The guards against other sites' pages depend on it."""
     assert all(route.methods[method].changes for route, method in OPERATIONS if method != "GET")
 

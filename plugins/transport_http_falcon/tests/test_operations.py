@@ -95,7 +95,9 @@ class TestMetrics:
         assert "raftkv_http_connections" in text
 
     @pytest.mark.parametrize("version", ["x", "1.x.0", "", ".", "1.0.\xff", "9" * 400])
-    def test_invalid_version_in_accept_is_ignored(self, served: Any, version: str) -> None:
+    def test_metrics_endpoint_ignores_an_invalid_version_in_the_accept_header(
+        self, served: Any, version: str
+    ) -> None:
         """An invalid version in Accept is ignored."""
         answer = served.get("/metrics", Accept=f"application/openmetrics-text; version={version}")
         assert answer.status == 200
@@ -111,7 +113,7 @@ class TestMetrics:
 class TestCounters:
     """Counters cover all workers, including those that have ended."""
 
-    def test_totals_sum_the_counters_of_all_workers(self) -> None:
+    def test_metric_totals_are_the_sum_of_all_workers_counters(self) -> None:
         """Each worker has its own counters, and the totals add them up."""
         counters = Counters(["none", "a"], 2)
         one, other = counters.of(counters.acquire(1)), counters.of(counters.acquire(2))
@@ -136,7 +138,7 @@ class TestCounters:
         assert counters.acquire(3) == slot
         assert sum(counters.totals()) == 2
 
-    def test_surplus_workers_share_a_metrics_slot(self) -> None:
+    def test_workers_share_metrics_slots_if_there_are_more_workers_than_slots(self) -> None:
         """Workers beyond the number of slots share an array of counters."""
         counters = Counters(["none"], 1)
         slots = [counters.acquire(age) for age in range(1, 6)]

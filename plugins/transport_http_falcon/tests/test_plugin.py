@@ -55,7 +55,7 @@ def test_commands_can_be_loaded() -> None:
         assert callable(registry.load(command))
 
 
-def test_command_line_uses_this_interpreter() -> None:
+def test_transport_is_started_with_the_current_python_interpreter() -> None:
     """The command line only depends on the settings."""
     transport = registered(plugin.raftkv_register_transport)[0]
     assert isinstance(transport, TransportPlugin)
@@ -73,7 +73,7 @@ def test_command_line_uses_this_interpreter() -> None:
         ({"management_bind": ""}, [("http", False)]),
     ],
 )
-def test_listeners_report_their_address_and_protection(
+def test_plugin_reports_listener_addresses_and_whether_they_require_authentication(
     settings: dict[str, Any], expected: list[tuple[str, bool]]
 ) -> None:
     """Each listener has its address, and whether it is protected."""
@@ -124,7 +124,7 @@ def test_two_listeners_on_port_zero_do_not_conflict() -> None:
     assert msgspec.convert({"bind": "127.0.0.1:0", "management_bind": "127.0.0.1:0"}, HttpSettings)
 
 
-def test_default_worker_count_follows_the_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_worker_count_is_one_per_cpu_core_up_to_eight(monkeypatch: pytest.MonkeyPatch) -> None:
     """By default, there is one for each available core, up to 8."""
     for cores, workers in ((1, 1), (2, 2), (8, 8), (9, 8)):
         monkeypatch.setattr("os.sched_getaffinity", lambda _pid, cores=cores: set(range(cores)))

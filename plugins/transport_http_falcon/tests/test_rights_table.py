@@ -75,7 +75,7 @@ def test_every_route_is_in_the_permission_table() -> None:
 
 
 @pytest.mark.parametrize("name", ROWS)
-def test_minimal_permission_is_sufficient(fresh: Teams, name: str) -> None:
+def test_every_route_succeeds_with_the_minimum_required_permission(fresh: Teams, name: str) -> None:
     """The control: each row succeeds for the caller with the fewest rights that allow it."""
     row = ROWS[name]
     callers = {"token": "nobody", "read": "reader", "metrics": "monitor", "backup": "archive", "admin": "boss"}

@@ -36,14 +36,14 @@ def test_single_key_range_works_for_the_longest_key(served: Any) -> None:
     served.get(f"/v1/changes?{query}%00").assert_problem(400, "key_too_long")
 
 
-def test_next_page_includes_keys_prefixed_by_the_previous_last_key(served: Any) -> None:
+def test_listing_after_a_long_key_includes_keys_that_have_it_as_a_prefix(served: Any) -> None:
     """A key of 480 bytes was the longest, so that the next key could not begin with it."""
     last = b"k" * KEY_BYTES_MAX
     put(served, last + b"\0", b"next")
     assert [row["value"] for row in served.get(f"/v1/kv?after={quote(last)}").json()["rows"]] == ["next"]
 
 
-def test_batched_delete_does_not_raise_the_key_size_limit(served: Any) -> None:
+def test_batched_delete_of_maximum_length_keys_leaves_the_key_size_limit_unchanged(served: Any) -> None:
     """This holds even if a batch ends with the longest key that every store accepts."""
     stored = [b"a" * KEY_BYTES_MAX, b"b" * KEY_BYTES_MAX, b"c"]
     for key in stored:
@@ -64,7 +64,7 @@ def test_an_export_of_the_largest_row_can_be_imported(served: Any, byte: bytes) 
     assert served.get(f"/v1/kv/{quote(STEM)}").body == byte * LARGE_VALUE_BYTES_MAX
 
 
-def test_revert_of_maximum_size_values_restores_one_per_batch(served: Any) -> None:
+def test_revert_restores_maximum_size_values_one_key_per_request(served: Any) -> None:
     """Each batch makes progress, although one such value exceeds what a batch usually writes."""
     stored = [STEM + b"1", STEM + b"2"]
     for value in (b"v" * LARGE_VALUE_BYTES_MAX, b""):

@@ -113,7 +113,9 @@ def test_tls_session_is_not_resumed_after_its_certificate_expires(
     assert ("certificate has expired" in caplog.text) == (version == ssl.TLSVersion.TLSv1_2)
 
 
-def test_valid_clients_and_port_checks_are_not_logged(serve: Callable[..., Any], caplog: Any) -> None:
+def test_successful_handshakes_and_tcp_port_probes_are_not_logged_as_failures(
+    serve: Callable[..., Any], caplog: Any
+) -> None:
     """Port checks that connect, and then close or reset, leave neither a line in the log nor a connection."""
     served = serve(**TLS, tls_client_ca_file=CLIENT_CERTIFICATE, header_timeout_s=3_600.0)
     assert served.raw() == b""
@@ -141,7 +143,7 @@ def test_plain_http_and_clients_that_reject_the_certificate_are_logged(
     assert "alert 'unknown ca'" in caplog.messages[1]
 
 
-def test_next_log_line_counts_suppressed_failures(caplog: Any) -> None:
+def test_tls_failure_log_reports_how_many_repeats_were_suppressed(caplog: Any) -> None:
     """An operator sees how often a failure happens."""
     log, error = FailureLog(), ssl.SSLError()
     error.reason = "NO_SHARED_CIPHER"

@@ -40,7 +40,9 @@ with Client(sys.argv[1]) as db, trace.get_tracer("shop").start_as_current_span("
 """
 
 
-def test_both_clients_continue_the_applications_trace(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_and_async_clients_propagate_the_trace_context_to_the_server(
+    serve: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Spans nest from application to client to node, without key or value. Outside a span, the client adds none."""
     provider, exporter = TracerProvider(shutdown_on_exit=False), InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))

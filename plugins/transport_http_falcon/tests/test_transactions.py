@@ -171,7 +171,9 @@ MILLION = b"\xdd" + (1_000_000).to_bytes(4, "big")
     ],
     ids=["JSON maps", "JSON lists", "msgpack maps", "msgpack lists"],
 )
-def test_flood_of_empty_containers_is_refused_early(decode: Any, document: bytes, refusal: type[Exception]) -> None:
+def test_body_with_a_million_empty_lists_or_maps_is_refused_with_bounded_memory(
+    decode: Any, document: bytes, refusal: type[Exception]
+) -> None:
     """Creating many empty maps or lists would take much time and memory."""
     tracemalloc.start()
     try:
@@ -182,7 +184,7 @@ def test_flood_of_empty_containers_is_refused_early(decode: Any, document: bytes
         tracemalloc.stop()
 
 
-def test_brackets_in_strings_do_not_count_as_containers(served: Any) -> None:
+def test_brackets_inside_json_strings_do_not_count_towards_the_element_limit(served: Any) -> None:
     """Brackets in strings do not count as lists and maps."""
     value = '\\"[{' * 100_000
     assert send(served, {"then": [{"op": "put", "key": "a", "value": value}]}).status == 200

@@ -81,7 +81,7 @@ def test_only_the_last_event_of_a_transaction_has_an_id(served: Any) -> None:
     ]
 
 
-def test_previous_parameter_adds_the_old_row(served: Any) -> None:
+def test_watch_with_the_previous_parameter_includes_the_old_value(served: Any) -> None:
     """`previous` adds the replaced or removed row."""
     served.request("PUT", "/v1/kv/a", b"old")
     with watching(served, "/v1/watch?after=1&previous") as stream:
@@ -135,7 +135,9 @@ def test_progress_events_continue_while_other_keys_change(serve: Callable[..., A
             assert set(stream.block()) == {"id"}
 
 
-def test_sparse_changes_cause_no_empty_page(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changes_page_is_not_empty_if_a_match_follows_many_unrelated_changes(
+    served: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A page is only empty at the end, although a read covers a part of the history."""
     monkeypatch.setattr(reads, "_EXAMINED_MAX", 3)
     served.call(lambda: served.store.set_up(**{f"b{number}": b"" for number in range(10)}, a=b"1", c=b"2"))
@@ -184,7 +186,7 @@ def test_watch_on_a_lagging_node_waits_for_its_revision(
         assert stream.event()[1]["key"] == "c"
 
 
-def test_event_source_gets_temporary_failures_as_events(served: Any) -> None:
+def test_eventsource_client_gets_a_temporary_failure_as_an_error_event_with_status_200(served: Any) -> None:
     """An EventSource stops for good at any status but 200, so an event reports the temporary failure."""
     served.store.error = Unavailable("no leader")
     answer = served.get("/v1/watch", Accept="text/event-stream")
@@ -272,7 +274,7 @@ def test_stalled_watchers_share_one_buffer_limit(serve: Callable[..., Any]) -> N
         assert served.call(lambda: len(served.state.unread.behind)) == 4
 
 
-def test_one_large_event_for_many_watchers_drops_none(serve: Callable[..., Any]) -> None:
+def test_large_event_reaches_all_watchers_despite_the_shared_buffer_limit(serve: Callable[..., Any]) -> None:
     """It is queued for all before any can read, and together they get several times the limit."""
     served = serve(answers_bytes_max=4 << 20)
     value = Random(1).randbytes(500_000).hex()
@@ -315,7 +317,7 @@ class TestChanges:
         assert served.get("/v1/changes?after=3").json() == {"revision": 3, "changes": []}
         assert served.get("/v1/changes").json() == {"revision": 3, "changes": []}
 
-    def test_long_poll_returns_at_a_change_or_the_timeout(self, served: Any) -> None:
+    def test_long_poll_returns_when_a_matching_key_changes_or_the_timeout_expires(self, served: Any) -> None:
         """`wait_s` answers as soon as there is a change, or when the time is over."""
         assert served.get("/v1/changes?after=0&wait_s=0.05").json() == {"revision": 0, "changes": []}
         served.loop.call_soon_threadsafe(served.loop.call_later, 0.1, lambda: served.store.set_up(b=b"1", a=b"2"))
@@ -333,7 +335,7 @@ class TestChanges:
             page = served.get(f"/v1/changes?after=0&wait_s=20&limit={limit}").json()
             assert (len(page["changes"]), page["revision"]) == expected
 
-    def test_changes_page_includes_events_already_sent_to_watchers(
+    def test_changes_request_waits_for_storage_to_catch_up_unless_it_is_a_long_poll(
         self, served: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """It waits for storage to show them. A long poll does not, because it continues with a watch."""

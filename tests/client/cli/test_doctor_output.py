@@ -61,7 +61,7 @@ def test_findings_are_sorted_by_severity_and_grouped_by_remedy(served: Any) -> N
     assert json.loads(cluster.run("status", "--json")[1])["cluster"]["state"] == "critical"
 
 
-def test_digests_are_compared_only_at_equal_applied_indexes(served: Any) -> None:
+def test_doctor_compares_digests_only_between_members_at_the_same_applied_index(served: Any) -> None:
     """A member that is one entry ahead is fine. Of two that differ, neither is to be replaced."""
     cluster = Cluster(served)
     cluster.statuses["node3"].update(applied_index=10, digest="later")
@@ -104,7 +104,7 @@ def test_low_disk_alarm_is_not_attributed_to_the_member_that_relays_it(served: A
     assert cluster.findings() == [("disk_space", "critical", "node2")]
 
 
-def test_plugin_disk_finding_stays_attributed_to_its_node(served: Any) -> None:
+def test_doctor_names_the_node_whose_plugin_reported_a_disk_space_warning(served: Any) -> None:
     cluster = Cluster(served)
     finding = Finding("disk_space", "warning", "the archive is nearly full", "Delete old files")
     cluster.statuses["node1"].update(findings=[finding._asdict()])
@@ -115,7 +115,7 @@ def test_plugin_disk_finding_stays_attributed_to_its_node(served: Any) -> None:
 
 
 @pytest.mark.parametrize(("count", "code", "severities"), [(1, 0, ["note"]), (2, 1, ["warning"]), (4, 0, ["note"])])
-def test_finding_severity_depends_on_the_member_count(
+def test_doctor_warns_about_two_members_but_only_notes_one_or_four(
     served: Any, count: int, code: int, severities: list[str]
 ) -> None:
     """Notes do not fail the command."""
@@ -164,7 +164,7 @@ def test_doctor_fails_without_permission_to_see_the_full_status(served: Any) -> 
     assert json.loads(cluster.run("status", "--json")[1])["cluster"]["state"] == "ok"
 
 
-def test_error_of_a_responding_node_is_preferred_when_no_status_is_available(served: Any) -> None:
+def test_doctor_reports_a_reachable_nodes_error_in_preference_to_a_connection_error(served: Any) -> None:
     """If none answers, the error says that all were tried, and that they may be starting."""
     away = "http://127.0.0.1:1"
     ended = run_here("doctor", environ={"RAFTKV_URL": f"{away},http://127.0.0.1:{served.management.port}"})
@@ -199,7 +199,7 @@ def test_url_of_the_wrong_listener_yields_one_warning(served: Any) -> None:
     assert cluster.findings() == [("url", "warning", None)]
 
 
-def test_status_shows_backups_and_doctor_reports_members_without_them(served: Any) -> None:
+def test_status_shows_backup_age_and_doctor_warns_of_members_without_the_backup_service(served: Any) -> None:
     """`status` has the leader's figures. A member that has only just started may not have told its own yet."""
     cluster = Cluster(served)
     assert "backups" not in cluster.run("status")[1]
@@ -261,7 +261,7 @@ def test_token_file_mismatch_is_not_reported_as_a_node_failure(serve: Any, tmp_p
     assert (b"may still accept the old one" in ended.stdout, b"repair its listener" in ended.stdout) == (True, False)
 
 
-def test_removed_nodes_stale_member_list_is_ignored(served: Any) -> None:
+def test_doctor_reports_a_removed_node_as_removed_rather_than_leaderless(served: Any) -> None:
     """Its list of members is out of date, so the doctor reports the removal and no lost majority."""
     cluster = Cluster(served)
     removed = {

@@ -25,7 +25,7 @@ def export(count: int, revision: int = 502, indent: int | None = None) -> bytes:
 
 
 @pytest.mark.parametrize("options", [(), ("--prefix", "")])
-def test_continue_revisions_option_starts_above_the_etcd_revision(
+def test_import_with_continue_revisions_starts_above_etcds_last_revision(
     run: Run, db: Client, options: tuple[str, ...]
 ) -> None:
     """The option needs an empty store, but the same import may be repeated. Leased keys are reported."""

@@ -57,7 +57,7 @@ def test_lock_runs_the_command_and_returns_its_exit_status(run: Run, tmp_path: P
     assert run("lock", "job").returncode == ExitCode.ERROR, "nobody has it"
 
 
-def test_readers_share_a_lock(run: Run, served: Any) -> None:
+def test_shared_lock_admits_other_shared_holders_but_no_exclusive_holder(run: Run, served: Any) -> None:
     """While a reader holds it, only commands with --shared run."""
     with Client(f"http://127.0.0.1:{served.port}") as db, db.lock("job", shared=True):
         assert run("lock", "job", "--wait", "0", "--shared", "--", "true").returncode == 0
@@ -275,7 +275,7 @@ def test_command_gets_ctrl_c_once_from_the_terminal(served: Any) -> None:
     assert b"got 1 " in shown
 
 
-def test_lease_keeps_its_key_until_the_command_exits(
+def test_lease_command_keeps_its_key_registered_until_the_child_process_exits(
     run: Run, served: Any, started: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The key is set again if its lease was lost. The command's exit status is passed on."""
@@ -296,7 +296,9 @@ def test_lease_keeps_its_key_until_the_command_exits(
     assert not Path(f"{started}.never").exists()
 
 
-def test_lease_restores_its_key_after_a_second_instance_exits(db: Client, served: Any, monkeypatch: Any) -> None:
+def test_lease_command_rewrites_its_key_after_a_second_instance_exits(
+    db: Client, served: Any, monkeypatch: Any
+) -> None:
     """The key is left to the second instance while that runs, and stays removed after a deliberate delete."""
     monkeypatch.setattr(cli_lease, "_POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(cli_lease, "_CHECK_INTERVAL_MAX_S", 0.0)
@@ -326,7 +328,7 @@ def test_lease_restores_its_key_after_a_second_instance_exits(db: Client, served
 
 
 @pytest.mark.parametrize("keeps_lease", [False, True])
-def test_lease_does_not_restore_a_key_that_was_edited_and_deleted(db: Client, keeps_lease: bool) -> None:
+def test_lease_command_does_not_recreate_a_key_that_a_user_edited_and_deleted(db: Client, keeps_lease: bool) -> None:
     """An operator who drains a service and then deletes its key is not mistaken for a second instance."""
     with db.lease(600) as held:
         db.put("web", "up", lease=held)

@@ -152,7 +152,9 @@ def test_typed_import_round_trips_through_view_and_export(run: Run, db: Client) 
     assert b"has no types" in run("import", "--typed", stdin=b'{"key":"a","value":"1"}\n').stderr
 
 
-def test_single_line_settings_are_not_parsed_as_ndjson_rows(run: Run, db: Client, tmp_path: Path) -> None:
+def test_one_line_json_file_with_a_field_named_key_is_not_mistaken_for_ndjson(
+    run: Run, db: Client, tmp_path: Path
+) -> None:
     """Settings on one line are none, whatever their names, and the node reads joined files."""
     (tmp_path / "a.json").write_text('{"key":"abc","region":"eu"}\n')
     run("import", str(tmp_path / "a.json"))
@@ -288,7 +290,9 @@ def test_documented_recipe_copies_keys_from_a_live_etcd(run: Run, db: Client, tm
 
 
 @pytest.mark.parametrize(("kind", "key"), [("ndjson", "prod/staging/db/port"), ("json", "prod/db/port")])
-def test_import_warns_if_it_nests_an_exported_folder(run: Run, db: Client, kind: str, key: str) -> None:
+def test_import_warns_if_the_prefix_is_prepended_to_already_prefixed_keys(
+    run: Run, db: Client, kind: str, key: str
+) -> None:
     """The format that the warning recommends promotes the folder, without a warning."""
     db.put_many({"staging/db/port": "1", "prod/old": "2"})
     exported = run("export", "staging/", "--format", kind).stdout

@@ -31,7 +31,7 @@ from raftkv_testing.deployment import wait_for
 from tests.support.commands import RAFTKV, run_here
 
 
-def test_put_get_delete(run: Run) -> None:
+def test_put_and_delete_print_the_revision_and_get_prints_the_value(run: Run) -> None:
     """Each change prints its revision."""
     result = run("put", "greeting", "hello")
     assert (result.returncode, result.stdout) == (0, b"revision 1\n")
@@ -152,7 +152,7 @@ def test_unresolvable_host_is_named_in_the_error(
         (("settings",), {"RAFTKV_URL": "http://127.0.0.1:1"}, False),
     ],
 )
-def test_raftkv_up_is_suggested_only_without_an_address(
+def test_connection_error_suggests_raftkv_up_only_if_no_url_is_configured(
     words: tuple[str, ...], environ: dict[str, str], is_new: bool
 ) -> None:
     """A user who has set an address has a cluster, which may still be starting."""
@@ -199,7 +199,7 @@ def test_put_stores_the_content_type(run: Run, served: Any) -> None:
     assert served.get("/v1/kv/a").headers["content-type"] == "application/json"
 
 
-def test_revision_and_level_options_are_forwarded(run: Run) -> None:
+def test_get_accepts_revision_and_consistency_level_options(run: Run) -> None:
     """`--revision` and `--level` are passed on."""
     run("put", "a", "1")
     run("put", "a", "2")

@@ -309,7 +309,7 @@ def test_exit_codes_distinguish_not_applied_from_unknown(
     assert (result.returncode, result.stderr) == (code, f"raftkv: {error}\n")
 
 
-def test_change_on_the_client_port_fails_and_suggests_the_management_port(served: Any) -> None:
+def test_membership_change_on_the_client_port_fails_and_suggests_the_management_port(served: Any) -> None:
     """The clients' listener lists members but cannot change them. The error names the right one."""
     assert run_at(served.port, "list").returncode == 0
     for words in (("add", "n", "a:1"), ("transfer",)):

@@ -30,7 +30,7 @@ http {
 
 @pytest.mark.long
 @pytest.mark.needs("nginx")
-def test_nginx_follows_leased_keys(served, db, tmp_path):
+def test_nginx_routes_to_a_backend_only_while_its_leased_key_exists(served, db, tmp_path):
     """A backend gets requests while it is registered, and a value that is no address is left out."""
     front, back = free_ports(2)
     nginx = f"nginx -p {tmp_path} -c nginx.conf -e error.log"

@@ -64,7 +64,7 @@ def test_failed_usage_read_does_not_fail_quota_set(cluster: Cluster) -> None:
     assert (status, "the quota was set" in error) == (ExitCode.ERROR, True)
 
 
-def test_sizes_have_binary_and_decimal_units() -> None:
+def test_parse_size_accepts_binary_and_decimal_units() -> None:
     """Fractions are exact."""
     assert [*map(parse_size, ("0", "12B", "1.5KiB", "1.1 GB", "2gib"))] == [0, 12, 1_536, 1_100_000_000, 2 << 30]
 

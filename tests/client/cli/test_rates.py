@@ -113,7 +113,9 @@ def test_du_and_revert_wait_when_rate_limited(cluster: Cluster) -> None:
         assert db.get("red/0/a").value == b""
 
 
-def test_view_polls_when_its_watch_is_refused(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_client_view_falls_back_to_polling_when_its_watch_is_refused(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     """It learns of changes once in each interval, and reports no loss."""
     with Client(**limit(cluster, "--watches", "0")) as db, db.view("red/", interval=0.05) as view:
         wait_for(

@@ -85,7 +85,7 @@ def test_keys_unusable_as_environment_variables_are_rejected(run, db, execute, p
 
 
 @pytest.mark.long
-def test_command_replaces_the_process(db, served):
+def test_run_execs_the_command_instead_of_spawning_a_child_process(db, served):
     """The command is the caller's direct child, with default signal handling and unexpanded values."""
     db.put("a/text", "$(false) `x`\n*")
     words = ("run", "--url", f"127.0.0.1:{served.port}", "--env", "a/", "--")

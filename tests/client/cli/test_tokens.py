@@ -44,7 +44,7 @@ def test_a_token_is_added_rotated_and_removed(cluster: Cluster) -> None:
     assert cluster.run("get", "app/a", caller="deploy")[0] == ExitCode.CONFIGURATION
 
 
-def test_token_can_reports_access_by_exit_code(cluster: Cluster) -> None:
+def test_token_can_command_exits_with_0_if_allowed_and_1_if_denied(cluster: Cluster) -> None:
     """`token can` exits with 0 or 1, and names the rule that allows the access."""
     cluster.add("deploy", "--write", "app/*", "--metrics")
     assert cluster.run("token", "can", "deploy", "read", "app/a") == (0, "yes, by the permission 'app/*'\n", "")
@@ -54,7 +54,7 @@ def test_token_can_reports_access_by_exit_code(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("option", ["--id", "--read", "--write"])
-def test_empty_option_does_not_remove_the_user(cluster: Cluster, option: str) -> None:
+def test_token_remove_rejects_an_empty_option_value_and_keeps_the_user(cluster: Cluster, option: str) -> None:
     """An empty option is refused, because without it the command would remove the whole name."""
     cluster.add("deploy", "--admin")
     assert cluster.run("token", "remove", "deploy", option, "")[0] == ExitCode.CONFIGURATION
@@ -101,7 +101,7 @@ def test_permission_error_suggests_no_wildcard_for_a_key_with_a_star(cluster: Cl
     assert "token add" not in cluster.run("put", "a*", "1", caller="deploy")[2]
 
 
-def test_client_exposes_forbidden_details_and_the_last_writer(cluster: Cluster) -> None:
+def test_client_reports_the_missing_permission_on_errors_and_the_last_writer_on_reads(cluster: Cluster) -> None:
     """The error has name, right and key. Every kind of read says which name wrote last."""
     cluster.add("deploy", "--write", "app/*")
     with Client(cluster.url, token_file=str(cluster.folder / "deploy")) as db:
@@ -219,7 +219,7 @@ def test_backup_permission_allows_backups_but_no_reads(cluster: Cluster, tmp_pat
     ("options", "left"),
     [(["--issuer=ci"], ["03"]), (["--person=ada l"], ["02"]), (["--issuer=ci", "--person=ada l"], ["02", "03"])],
 )
-def test_the_tokens_of_an_issuer_or_a_person_are_revoked(
+def test_token_revoke_removes_only_the_tokens_of_the_given_issuer_or_person(
     cluster: Cluster, options: list[str], left: list[str]
 ) -> None:
     """One command covers all names and leaves other tokens. An empty or unknown choice removes nothing."""

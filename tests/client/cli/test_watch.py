@@ -54,7 +54,7 @@ def test_key_with_a_nul_byte_is_passed_as_base64(run: Run, served: Any, tmp_path
 
 
 @pytest.mark.usefixtures("changes")
-def test_failed_command_skips_no_change(run: Run) -> None:
+def test_watch_exits_when_its_command_fails_and_prints_how_to_resume(run: Run) -> None:
     """The watch ends with the command's status, and prints how to continue with the same change."""
     result = run("watch", "", "--after", "1", "--", "sh", "-c", "exit 9")
     assert result.returncode == 9
@@ -95,7 +95,7 @@ def test_state_option_retries_a_failed_command(run: Run, db: Client, tmp_path: P
     assert (tmp_path / "out").read_text() == '1 {"a": "1"}\n' * 2
 
 
-def test_state_delivers_whole_transactions_across_an_outage(
+def test_state_option_prints_whole_transactions_and_resumes_after_an_outage(
     run: Run, db: Client, served: Any, monkeypatch: Any
 ) -> None:
     """Ten keys of one transaction are one delivery, and so are the changes that were compacted during an outage."""

@@ -130,7 +130,7 @@ def test_replace_existing_keeps_the_next_run_time(start: Start) -> None:
     assert later.get_job("job").next_run_time > now() + HOUR
 
 
-def test_update_concurrent_with_a_run_does_not_repeat_it(
+def test_job_modified_while_the_leader_runs_it_is_not_run_twice(
     start: Start, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader runs the job after another process has read it, and before that one writes it back."""
@@ -160,7 +160,7 @@ def test_unloadable_job_is_kept_and_blocks_no_other_job(
     assert "cannot load the job 'jobs/broken'" in caplog.text
 
 
-def test_calendar_interval_does_not_restart_each_day(start: Start) -> None:
+def test_re_adding_a_calendar_interval_job_keeps_its_next_run_time(start: Start) -> None:
     """Its `start_date` is by default the day on which the process started."""
     due = start().add_job(JOB, "calendarinterval", weeks=1, start_date=date(2100, 1, 1), id="job").next_run_time
     later = start()
@@ -208,7 +208,7 @@ def test_failure_to_record_one_job_stops_no_other_job(
     assert ([*runs.queue], "'jobs/a'" in caplog.text) == ([(scheduler, "b")], True)
 
 
-def test_started_runs_match_recorded_runs_despite_jitter(
+def test_jitter_does_not_start_more_runs_than_were_recorded(
     start: Start, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With jitter, a trigger may put a run into the future when it is asked first, and into the past after that."""
@@ -316,7 +316,7 @@ def test_the_command_lists_jobs(start: Start, db: Client, served: Any) -> None:
     assert "interval[1:00:00]" in said_here("jobs", "jobs/", url).stdout
 
 
-def test_job_is_offered_to_other_schedulers_again_if_its_offer_is_deleted(
+def test_job_is_handed_to_a_scheduler_with_its_executor_after_the_offer_key_is_deleted(
     start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A revert of the folder deletes the offer, for example."""
@@ -410,7 +410,7 @@ def test_scheduler_does_not_recreate_a_removed_directory(tmp_path: Path, caplog:
 
 
 @pytest.mark.parametrize("remedy", ["delete", "resume_job"])
-def test_last_run_in_the_future_logs_a_working_remedy(start, db, store_url, caplog, remedy) -> None:
+def test_last_run_time_in_the_future_logs_instructions_that_fix_it(start, db, store_url, caplog, remedy) -> None:
     """A clock was eight hours ahead for one run. Only the user moves the next run back."""
     scheduler = start()
     job = scheduler.add_job(JOB, "interval", hours=1, id="job", next_run_time=now() + 9 * HOUR)

@@ -79,7 +79,7 @@ def test_leader_failover_neither_delays_nor_repeats_a_run(hosts: Hosts, schedule
     }
 
 
-def test_takeover_keeps_the_time_zone_of_an_entry(hosts: Hosts) -> None:
+def test_task_with_its_own_time_zone_is_sent_once_across_a_failover(hosts: Hosts) -> None:
     """`nowfun` gives it another than the app's. Celery 5.4 reads the hour in that zone, later ones in the app's."""
 
     def schedule() -> Any:
@@ -182,7 +182,7 @@ def test_records_of_the_previous_release_are_used(hosts: Hosts) -> None:
 
 
 @pytest.mark.parametrize("handover", [40, 61], ids=["before the run", "after the run"])
-def test_interim_leader_with_old_code_causes_no_lost_or_duplicate_run(hosts: Hosts, handover: int) -> None:
+def test_task_is_sent_once_even_if_a_temporary_leader_lacks_it_in_its_schedule(hosts: Hosts, handover: int) -> None:
     """The schedule of the interim leader lacks the task."""
     first, old = hosts.start(), hosts.start(86_400, task="other")
     hosts.tick(0, first)
@@ -204,7 +204,9 @@ def test_unnamed_apps_do_not_delete_each_others_records(hosts: Hosts) -> None:
     assert hosts.sent == [beat]
 
 
-def test_unrecordable_task_does_not_affect_other_tasks(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
+def test_task_with_an_oversized_name_is_skipped_and_other_tasks_are_still_sent(
+    hosts: Hosts, caplog: pytest.LogCaptureFixture
+) -> None:
     """A task whose name is too long for a key is logged and never sent, and the others go on."""
     beat, sent = hosts.start(task="long" * 2_000), []
     beat.add(name="report", task="report", schedule=3_600)
@@ -279,7 +281,7 @@ def test_beat_does_not_recreate_a_removed_directory(tmp_path: Path, caplog: pyte
 
 
 @pytest.mark.parametrize("fails_over", [False, True])
-def test_last_run_in_the_future_logs_a_working_remedy(hosts, store_url, caplog, fails_over) -> None:
+def test_last_run_time_in_the_future_logs_instructions_that_fix_it(hosts, store_url, caplog, fails_over) -> None:
     """A clock was ten hours ahead for one run. The task waits until the user deletes its record."""
     beat = hosts.start()
     hosts.tick(0, beat)

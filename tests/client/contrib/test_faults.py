@@ -224,7 +224,9 @@ def test_worker_forked_during_a_request_can_add_jobs(store: LocalCluster, tmp_pa
         assert wait_for(lambda: runs_in(tmp_path), "a run") == [(parent.pid, parent.pid)]
 
 
-def test_exiting_process_resigns_while_it_waits_for_a_job(store: LocalCluster, tmp_path: Path) -> None:
+def test_exiting_process_gives_up_leadership_before_its_running_job_finishes(
+    store: LocalCluster, tmp_path: Path
+) -> None:
     """Its executor takes no more jobs, so each run that it recorded would be lost."""
     with program(store, tmp_path, EXITING, "shop.py") as process:
         wait_for(lambda: runs_in(tmp_path), "a run")

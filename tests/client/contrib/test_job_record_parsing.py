@@ -16,7 +16,7 @@ from tests.support.commands import said_here
     ],
     ids=["apscheduler", "celery"],
 )
-def test_job_leader_is_read_only_from_its_own_election(db, served, record):
+def test_jobs_command_ignores_leaders_of_parent_and_child_folder_elections(db, served, record):
     """Elections that are named like a folder above or below the scheduler's are not shown."""
 
     def leaders():

@@ -35,7 +35,7 @@ def test_model_with_a_masked_secret_field_is_refused():
 
 
 @pytest.mark.parametrize("way", ["serialization_alias", "validation_alias"])
-def test_field_with_a_one_way_alias_is_not_silently_reset(way):
+def test_reading_a_model_with_mismatched_read_and_write_aliases_raises(way):
     """pydantic would skip the stored value, and take the default."""
 
     class Stock(BaseModel):

@@ -167,7 +167,9 @@ def test_invalid_initial_settings_raise(
 
 
 @pytest.mark.parametrize("typed", [False, True])
-def test_keys_without_a_field_are_reported(db: Client, caplog: pytest.LogCaptureFixture, typed: bool) -> None:
+def test_stored_keys_that_match_no_settings_field_log_a_warning(
+    db: Client, caplog: pytest.LogCaptureFixture, typed: bool
+) -> None:
     """They stop no start, even if they are not JSON."""
     _warn_once.cache_clear()  # this process may have run the test on the other kind of store
     name = f"typed-{typed}"
@@ -178,7 +180,7 @@ def test_keys_without_a_field_are_reported(db: Client, caplog: pytest.LogCapture
     assert f"Did you mean the prefix '{name}/'" in caplog.text
 
 
-def test_untyped_import_over_typed_values_warns(db: Client, served: Any) -> None:
+def test_import_without_the_typed_option_warns_when_it_overwrites_json_values(db: Client, served: Any) -> None:
     """The next start of the program would fail."""
     db.put("shop/banner", json="old")
     done = run_here(
@@ -213,7 +215,7 @@ def test_startup_validation_error_hides_values(db: Client, build: Any) -> None:
     assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
 
-def test_model_with_local_types_still_loads(db: Client) -> None:
+def test_settings_model_with_types_defined_inside_a_function_loads(db: Client) -> None:
     """Hiding its values needs a rebuild, which cannot see the local types."""
 
     class Settings(settings_of(db, "shop/")):
@@ -259,7 +261,7 @@ def test_settings_created_at_import_time_work_under_pytest(tmp_path: Path) -> No
     subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, check=True)
 
 
-def test_live_settings_follow_the_clients_namespace(db: Client, store_url: str) -> None:
+def test_live_settings_are_read_from_the_clients_namespace(db: Client, store_url: str) -> None:
     """The same prefix in a second namespace is refused, instead of being read from the first."""
     with Client(store_url, namespace="staging") as staging:
         db.put_many({"shop/pool_size": "1", "staging/shop/pool_size": "2"})

@@ -133,7 +133,7 @@ def test_unknown_key_error_suggests_the_nearest_key() -> None:
         convert_table(Example, {"workers": "x"}, "storage.x")
 
 
-def test_leaves_lists_nested_keys_with_their_full_paths() -> None:
+def test_nested_schema_fields_are_listed_with_their_full_paths() -> None:
     """Nested tables come after the keys of their parent table."""
     paths = [".".join(path) for path, _field in leaves(Example, ("transport", "x"))]
     assert paths[0] == "transport.x.map_size"

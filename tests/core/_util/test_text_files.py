@@ -42,7 +42,7 @@ def test_non_utf_8_file_is_refused_with_a_remedy(tmp_path: Path, content: bytes 
     assert str(file) in str(refused.value)
 
 
-def test_first_token_is_read_after_a_byte_order_mark(tmp_path: Path) -> None:
+def test_token_file_with_a_byte_order_mark_is_parsed_correctly(tmp_path: Path) -> None:
     """Windows editors save a token file with a byte-order mark."""
     (tmp_path / "tokens").write_bytes(MARK + b"first \r\n\r\n# mine\r\n\tsecond")
     assert read_tokens(tmp_path / "tokens") == [b"first", b"second"]

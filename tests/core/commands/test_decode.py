@@ -258,7 +258,7 @@ def decoded(command: bytes) -> list:
     return msgpack.unpackb(command)
 
 
-def test_put_with_a_ttl_derives_its_own_lease() -> None:
+def test_each_put_with_a_ttl_gets_a_new_lease_id_that_a_retry_reuses() -> None:
     """Each key gets its own lease, and a retry names the same one."""
     leases = [decoded(commands.put(b"k", b"", ttl_ms=9))[4] for _ in range(2)]
     assert 0 not in leases
@@ -269,7 +269,7 @@ def test_put_with_a_ttl_derives_its_own_lease() -> None:
     assert decoded(commands.txn([], [commands.op_put(b"k", b"", ttl_ms=9)]))[3][0][3] > 0
 
 
-def test_builders_encode_each_argument() -> None:
+def test_command_builders_encode_their_arguments_in_the_expected_order() -> None:
     """One example of each, argument by argument."""
     assert decoded(commands.put(b"k", b"v", attributes={"t": "x"}, want_previous=True, idempotency_key=b"i")) == [
         Op.PUT,

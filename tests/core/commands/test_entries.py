@@ -138,7 +138,7 @@ def test_checksum_mismatch_stops_the_node(begun: Node) -> None:
     unchanged_by(begun, entry._replace(data=b""))
 
 
-def test_entry_of_another_epoch_stops_the_node(begun: Node) -> None:
+def test_entry_from_a_different_cluster_epoch_is_a_fatal_error(begun: Node) -> None:
     """Nodes of another history cannot mix in."""
     unchanged_by(begun, begun.entry([commands.put(b"a", b"1")], history=b"another-history!"))
 
@@ -158,7 +158,7 @@ def test_an_entry_without_commands_stops_the_node(begun: Node) -> None:
 
 
 @pytest.mark.parametrize("first", [b"", b"\x98", b"\x97\x01"])
-def test_command_before_genesis_is_a_machine_fault(node: Node, first: bytes) -> None:
+def test_command_before_the_genesis_command_is_a_fatal_error(node: Node, first: bytes) -> None:
     """Any other command before the genesis is a MachineFault, even one shorter than two bytes."""
     unchanged_by(node, node.entry([first]))
     unchanged_by(node, node.entry([commands.put(b"a", b"1"), genesis()]))
@@ -195,7 +195,9 @@ def test_entry_result_has_the_proposal_id_and_outcomes(begun: Node) -> None:
 
 @given(long_lists(actions, 30))
 @examples(60)
-def test_command_weight_bounds_the_number_of_replaced_records(storages: Storages, plan: list) -> None:
+def test_command_below_the_maximum_weight_replaces_no_more_records_than_its_weight(
+    storages: Storages, plan: list
+) -> None:
     """Below the heaviest class, a command replaces at most as many records as it weighs."""
     sender = Sender(small_model())
     with small_bounds(keys=1_024, size=16 << 20), Node(storages) as node:
@@ -236,11 +238,11 @@ def test_command_weight_bounds_the_number_of_replaced_records(storages: Storages
         (commands.txn([], [commands.op_put(b"a", b""), commands.op_delete(b"", b"")]), 16),
     ],
 )
-def test_weight_counts_the_records_a_command_may_replace(command: bytes, weight: int) -> None:
+def test_command_weight_is_the_number_of_records_it_may_replace(command: bytes, weight: int) -> None:
     """Each named key may replace one record, and a range any number."""
     assert decode_command(command).operation.weight() == entries.command_weight(msgpack.unpackb(command)) == weight
 
 
-def test_heaviest_command_fits_into_an_entry() -> None:
+def test_entry_weight_limit_is_at_least_16() -> None:
     """No command weighs more than an entry may, or it could never be proposed."""
     assert entries.ENTRY_WEIGHT_MAX >= 16

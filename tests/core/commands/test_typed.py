@@ -77,7 +77,7 @@ def test_two_operation_classes_cannot_share_an_opcode():
         ({"attributes": {"a": "b"}}, False),
     ],
 )
-def test_put_fast_paths_agree_with_the_operation_class(arguments, is_plain):
+def test_fast_put_decoders_give_the_same_result_as_the_general_decoder(arguments, is_plain):
     """They take only puts that the class accepts and that every store takes, and find the same key and value."""
     put = example_of(Put, **arguments)
     branch = [(1, KEY, b"", 0, None, False)] * 8 + [

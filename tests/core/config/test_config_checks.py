@@ -55,7 +55,7 @@ def test_auto_join_refuses_unsafe_options(tmp_path: Path, old: str, new: str, fa
     assert fault in refusal(tmp_path, RAFT + AUTO_JOIN.replace(old, new, 1))
 
 
-def test_auto_join_takes_the_id_from_the_data_directory(tmp_path: Path) -> None:
+def test_auto_join_reads_the_node_id_from_the_data_directory_or_generates_one(tmp_path: Path) -> None:
     """An empty directory gets a new one each time, named after the host."""
     text = RAFT + AUTO_JOIN + "node.raft_advertise = 'store-0.members:8088'\n"
     first, second = (resolve(tmp_path, text).config.node for _ in range(2))
@@ -223,7 +223,7 @@ def test_non_loopback_raft_port_needs_a_secret(tmp_path: Path) -> None:
     assert insecure_listeners(trusted.config, registry()) == ["raft (10.0.0.1:8088)"]
 
 
-def test_engine_certificates_can_replace_the_secret() -> None:
+def test_cluster_secret_is_not_required_if_the_engine_authenticates_its_peers() -> None:
     """An engine whose peers prove who they are in another way says so."""
     raft = ConsensusPlugin("raft", "a:B", lambda _: frozenset({"replicated"}), protected=lambda _settings: True)
     options = {"consensus.use": "raft", "node.raft_bind": "10.0.0.1:8088", "storage.use": "memory"}
@@ -256,7 +256,7 @@ TCP = {"consensus.use": "sidecar", "consensus.sidecar.tcp": True}
         (HTTP_TOKEN | ETCD_TOKEN | TCP | {"consensus.sidecar.token_file": "tokens"}, []),
     ],
 )
-def test_open_listener_beside_a_protected_one_causes_a_warning(
+def test_mixing_authenticated_and_unauthenticated_listeners_causes_a_warning(
     options: Mapping[str, Any], open_tables: list[str]
 ) -> None:
     """Each table that lets everybody in while another asks for a credential is named, with the key to set."""
@@ -266,7 +266,7 @@ def test_open_listener_beside_a_protected_one_causes_a_warning(
         assert re.fullmatch(rf"{table} gives EVERYBODY admin access at 127.*; set {table}.token_file, .*", warning)
 
 
-def test_transport_with_custom_settings_is_checked_by_its_listeners() -> None:
+def test_unauthenticated_listener_of_a_third_party_transport_causes_a_warning() -> None:
     """A plugin need not have `access` or `token_file`."""
 
     def transport(name: str, bind: str, *, protected: bool) -> TransportPlugin:
@@ -282,7 +282,7 @@ def test_transport_with_custom_settings_is_checked_by_its_listeners() -> None:
     ]
 
 
-def test_open_listeners_are_listed() -> None:
+def test_insecure_listeners_are_listed_with_their_addresses() -> None:
     """The status shows them."""
     bound = (Listener("main", "0.0.0.0:80", insecure=True), Listener("admin", "127.0.0.1:81"))
     config = load_config(None, environ={}, options={}, registry=registry(*bound)).config
@@ -299,7 +299,9 @@ def test_open_listeners_are_listed() -> None:
         ({"consensus.use": "raft"}, {"durable", "shared_readers", "replicated", "membership"}),
     ],
 )
-def test_capabilities_depend_on_the_whole_configuration(options: Mapping[str, Any], delivered: set[str]) -> None:
+def test_node_capabilities_reflect_both_the_storage_and_the_log_settings(
+    options: Mapping[str, Any], delivered: set[str]
+) -> None:
     """A durable storage gives no durability if the log does not sync."""
     known = registry()
     config = load_config(None, environ={}, options=options, registry=known).config
@@ -323,7 +325,7 @@ def test_join_without_an_advertised_address_is_refused(tmp_path: Path) -> None:
     assert not any("cannot connect" in each for each in resolve(tmp_path, joining).warnings)
 
 
-def test_config_check_does_not_build_a_missing_program(tmp_path: Path) -> None:
+def test_config_check_reports_a_missing_engine_binary_without_building_it(tmp_path: Path) -> None:
     """An engine that can build its program does so before a node starts; a check only reports that it is missing."""
     program = tmp_path / "program"
 
@@ -398,7 +400,9 @@ def test_sidecar_ports_are_checked_for_authentication_and_conflicts() -> None:
         ("cluster.secret_file = 'good'\ncluster.previous_secret_file = 'lost'", "^cluster.previous_secret_file: "),
     ],
 )
-def test_invalid_previous_secret_is_refused(tmp_path: Path, text: str, said: str) -> None:
+def test_previous_secret_file_is_refused_if_missing_or_set_without_secret_file(
+    tmp_path: Path, text: str, said: str
+) -> None:
     """Alone, it would look like a protection while everybody is let in."""
     (tmp_path / "good").write_text("a secret that is long enough")
     with pytest.raises(ConfigError, match=said):

@@ -47,7 +47,9 @@ def test_file_and_environment_select_and_configure_an_extension(
 
 
 @each_kind
-def test_unselected_extension_is_not_imported_and_leaves_no_table(descriptor: type[ExtensionPlugin]) -> None:
+def test_unselected_extension_is_not_imported_and_its_config_table_is_commented_out(
+    descriptor: type[ExtensionPlugin],
+) -> None:
     """Release 0.1.3 would refuse a file with the new tables."""
     registry = registry_of(descriptor("mine", "no_such_module:B"))
     config = resolve(registry)
@@ -83,7 +85,7 @@ def test_extension_is_validated_before_the_start(plugin: ExtensionPlugin, fault:
 
 
 @pytest.mark.parametrize("protected", [False, True])
-def test_sign_in_with_open_listeners_causes_a_warning(protected: bool) -> None:
+def test_sign_in_plugin_causes_a_warning_if_no_listener_requires_authentication(protected: bool) -> None:
     """An open listener ignores credentials, so selecting a sign-in alone protects nothing."""
     bound = [Listener("main", "127.0.0.1:8080", protected)]
     registry = registry_of(

@@ -84,7 +84,7 @@ def test_config_show_masks_secrets(tmp_path: Path, table: str) -> None:
         assert "hunter2" not in toml_editing.describe(key, value), "as `raftkv deploy` lists a change"
 
 
-def test_members_may_have_different_paths(tmp_path: Path) -> None:
+def test_path_options_under_different_directories_do_not_count_as_config_drift(tmp_path: Path) -> None:
     """The doctor does not report `Path` options just because the members' files are in different directories."""
     text = 'spare = "a"\ninputs = ["b"]\ntargets = [{folder = "c"}]'
     checksums = []
@@ -120,7 +120,7 @@ def test_the_printed_schema_accepts_the_sample_files() -> None:
         jsonschema_rs.validate(schema, tomlkit.parse(sample.read_text()).unwrap())
 
 
-def test_missing_part_of_a_namespace_package_is_detected() -> None:
+def test_missing_dependency_is_detected_inside_an_installed_namespace_package() -> None:
     """OpenTelemetry's API alone does not count as its other distributions."""
     requires = {"opentelemetry.trace": "present", "opentelemetry.nothing": "absent"}
     assert (

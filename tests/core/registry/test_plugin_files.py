@@ -102,7 +102,9 @@ def test_cli_finds_a_plugin_file(
     ],
     ids=["raises", "syntax", "import", "no hook", "hides", "dash", "suffix"],
 )
-def test_a_broken_file_stops_the_start(name: str, code: str, reason: str, tmp_path: Path) -> None:
+def test_broken_plugin_file_raises_a_config_error_with_its_location(
+    name: str, code: str, reason: str, tmp_path: Path
+) -> None:
     """The error names the configuration's line, the file and the fault."""
     file = configured(tmp_path, f'plugins = ["{name}"]', code, name)
     with pytest.raises(ConfigError) as caught:
@@ -145,7 +147,7 @@ def test_every_process_of_a_node_loads_the_plugin_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("named", "message"), [("my_plugin.py", "next to the plugin.*PYTHONPATH"), (".", "is a directory")]
 )
-def test_sibling_import_or_directory_as_plugin_gets_a_specific_error(
+def test_plugin_path_that_is_a_directory_or_imports_a_sibling_gets_a_clear_error(
     tmp_path: Path, named: str, message: str
 ) -> None:
     """Neither the sibling module nor the directory is reported as missing."""

@@ -204,7 +204,7 @@ def test_wrong_descriptor_type_is_reported() -> None:
     assert "raftkv_register_storage registers StoragePlugin, not ConsensusPlugin" in row.reason
 
 
-def test_partly_loaded_plugin_is_not_used() -> None:
+def test_plugin_that_raises_during_registration_cannot_be_used() -> None:
     """A partly loaded plugin is not used, and the rows of its names give the reason."""
 
     @hookimpl
@@ -247,7 +247,7 @@ def test_invalid_descriptor_is_refused_at_registration(descriptor: Any, reason: 
     assert reason in row.reason
 
 
-def test_other_api_version_is_detected_without_an_import() -> None:
+def test_plugin_for_an_unsupported_api_version_is_rejected_without_being_imported() -> None:
     """A plugin for v2 is a row that says so; nothing of it runs."""
     entry = PluginEntryPoint("lmdb", "raftkv-fake", "9.0", lambda: pytest.fail("imported"), api_version="2")
     row = only_row(entry)
@@ -314,7 +314,7 @@ def test_a_disabled_plugin_is_not_imported(name: str) -> None:
     assert row.status == "disabled"
 
 
-def test_a_plugin_is_disabled_by_its_own_name_too() -> None:
+def test_disabling_a_plugin_by_name_keeps_the_rest_of_its_distribution() -> None:
     """Its siblings in the same distribution stay."""
     registry = registry_of(storage(), storage("other"))
     registry.disable(["lmdb"])
@@ -337,7 +337,7 @@ def test_bundled_plugin_can_be_disabled_by_its_package_name() -> None:
     assert {row.name for row in registry.rows if row.status == "disabled"} == {"lmdb"}
 
 
-def test_capabilities_are_unknown_without_required_settings() -> None:
+def test_plugin_with_required_settings_is_listed_without_capabilities() -> None:
     """Capabilities that depend on required settings are unknown until those are given."""
     registry = registry_of(storage(settings=PathSettings, capabilities=lambda settings: {settings.path}))
     assert registry.rows[-1].status == "ok"

@@ -13,7 +13,7 @@ from raftkv_server.cli.plugins import _checked
 from raftkv_testing.registry import registry_of
 
 
-def test_wrapper_queries_engine_capabilities_without_recursion() -> None:
+def test_storage_wrapper_can_query_the_registry_without_infinite_recursion() -> None:
     """The registry that it makes for that lists the wrapper too, but does not ask it again."""
     calls = []
 

@@ -86,7 +86,7 @@ def test_bootstrap_waits_if_a_pod_or_backup_target_is_unreachable(site):
     assert not site.objects
 
 
-def test_refused_bootstrap_is_recorded(site):
+def test_job_does_not_bootstrap_after_a_previous_run_found_backups(site):
     """The admin may restore now, and no Job would see that cluster before its loss."""
     with pytest.raises(RaftkvError, match="it has backups, so the pods wait"):
         site.run_job(lambda: "it has backups")
@@ -94,7 +94,7 @@ def test_refused_bootstrap_is_recorded(site):
         site.run_job()
 
 
-def test_existing_cluster_gets_a_bootstrap_record(site):
+def test_job_records_an_existing_cluster_instead_of_bootstrapping_a_new_one(site):
     """One member is enough to show it, even while the first pod is empty."""
     site.pods[2].history = "an epoch"
     site.run_job()

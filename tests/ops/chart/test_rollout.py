@@ -107,7 +107,7 @@ def test_scale_down_removes_an_observer_before_its_pod(run_job):
     assert site.members == ["c-0", "c-1", "c-2"]
 
 
-def test_empty_member_list_of_a_restarting_node_deletes_no_pod(run_job, monkeypatch):
+def test_scale_down_retries_if_a_restarting_node_returns_an_empty_member_list(run_job, monkeypatch):
     """The Job asks again, and removes the surplus members first."""
     site, answers = Site(members=5, pods=5), [b"[]"]
     change_members = site.change_members

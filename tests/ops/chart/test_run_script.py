@@ -37,7 +37,7 @@ def held(tmp_path):
             shell.terminate()
 
 
-def test_container_on_debug_hold_starts_the_node_once_the_hold_is_removed(held, tmp_path):
+def test_container_starts_the_node_once_its_debug_hold_file_is_removed(held, tmp_path):
     """The container forwards SIGTERM, waits for the node, and exits with its status."""
     (tmp_path / "hold").rename(tmp_path / "mended")
     assert held.stdout.readline() == "serving\n"

@@ -123,7 +123,7 @@ def test_pod_labels_and_platform_settings_can_be_customized():
 
 
 @needs_helm
-def test_values_of_an_older_chart_give_the_same_pods():
+def test_values_reused_from_an_older_chart_render_the_same_pod_template():
     """`--reuse-values` leaves the newer ones out."""
     newer = (
         "commonLabels podLabels extraEnv priorityClassName podSecurityContext securityContext serviceAccount service"

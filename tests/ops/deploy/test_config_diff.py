@@ -31,7 +31,7 @@ def having(files: Files, text: str) -> Files:
     return files | {"raftkv.toml": edit(files["raftkv.toml"], parse(text.encode(), ""))}
 
 
-def test_only_documented_config_transitions_are_allowed(folder: Path) -> None:
+def test_unsafe_rolling_config_change_is_refused_with_the_procedure_to_use(folder: Path) -> None:
     """Each refusal names its recipe."""
     old = contents(folder / "node1")
     for text, recipe in [('consensus.use = "pysyncobj"', "raftkv migrate"), ('storage.use = "memory"', "--add")]:
@@ -56,7 +56,9 @@ def test_only_documented_config_transitions_are_allowed(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])
-def test_host_side_config_edit_is_merged_or_aborts_the_deploy(folder: Path, *, is_recorded: bool) -> None:
+def test_config_edited_on_the_host_is_merged_unless_it_conflicts_with_local_edits(
+    folder: Path, *, is_recorded: bool
+) -> None:
     """Without a record, nobody knows on which side a file was changed."""
     cluster, deployed = Cluster.read(folder), contents(folder / "node1")
 

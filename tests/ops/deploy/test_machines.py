@@ -110,7 +110,7 @@ def test_member_is_not_removed_while_its_replacement_is_unreachable(
 
 
 @pytest.mark.long
-def test_deploy_skips_a_new_host_that_hangs_after_locking(
+def test_deploy_skips_a_new_host_that_hangs_after_the_deploy_lock_is_taken(
     plan: Plan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only its data disk hangs, so the lock succeeds."""
@@ -127,7 +127,7 @@ def test_deploy_skips_a_new_host_that_hangs_after_locking(
     assert "node4 on kv4: it cannot be read" in plan(3, DEPLOYED)
 
 
-def test_node_removal_skips_the_stop_if_its_host_hangs(
+def test_removed_node_is_reported_as_not_stopped_if_its_host_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`deploy` advises to remove such a host, and then tries to stop its node."""
@@ -138,7 +138,7 @@ def test_node_removal_skips_the_stop_if_its_host_hangs(
     assert "node4: not stopped (the host does not answer over SSH)" in capsys.readouterr().out
 
 
-def test_options_in_table_arrays_resolve_files_and_hide_secrets(plan: Plan, tmp_path: Path) -> None:
+def test_plan_lists_files_and_hides_secrets_from_toml_arrays_of_tables(plan: Plan, tmp_path: Path) -> None:
     """As several issuers of JWTs do. The operator hears that git would take the secret."""
     (tmp_path / "raftkv.toml").write_text('[[sign_in.own.issuers]]\nkeys_file = "ci.pem"\nclient_secret = "hush"\n')
     (tmp_path / "ci.pem").touch()

@@ -63,7 +63,7 @@ def site(tmp_path, monkeypatch):
     return kubernetes, first, shutil.copytree(first, tmp_path / "second")
 
 
-def test_outdated_token_is_redeployed_only_on_explicit_request(site):
+def test_outdated_admin_token_is_deployed_only_if_explicitly_requested(site):
     """Kubernetes keeps the history, so even a copy that has not pulled is refused."""
     kubernetes, first, second = site
     (first / "admin.token").write_bytes(new := b"the-new-token-of-the-admin\n")
@@ -110,7 +110,7 @@ def test_stale_certificates_are_refused_with_a_remedy_that_works(site):
     assert kubernetes.file("tls", "node.pem") == renewed
 
 
-def test_deploy_refuses_a_folder_that_lacks_a_pods_config(site):
+def test_deploy_is_refused_if_the_local_folder_lacks_the_config_of_a_pod(site):
     """It would take that pod's file away, and the pod could not start again."""
     kubernetes, first, _second = site
     files = kubernetes.objects["configmap/c-nodes"]["data"]

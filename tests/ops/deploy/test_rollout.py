@@ -61,7 +61,7 @@ def planned(states: str) -> tuple[Rollout, list[Member], list[str]]:
 
 
 @pytest.mark.parametrize(("states", "order"), [("+++", "231"), ("++-", "321"), ("-+-", "132"), ("---", "123")])
-def test_down_members_are_deployed_first_and_the_leader_last(states: str, order: str) -> None:
+def test_rollout_updates_stopped_members_first_and_the_leader_last(states: str, order: str) -> None:
     """Also without a majority, and however long a node makes progress."""
     plan, nodes, events = planned(states)
     nodes[2].entries = 50
@@ -146,7 +146,7 @@ def two_sites() -> tuple[list[Site], list[str]]:
     return nodes, events
 
 
-def test_promotions_come_before_demotions() -> None:
+def test_rollout_promotes_observers_before_it_demotes_voters() -> None:
     """The leader loses its vote last, so that it hands over to the new site."""
     nodes, events = two_sites()
     for node in nodes:
@@ -180,7 +180,7 @@ def test_a_voter_is_not_removed_before_its_successor_can_join() -> None:
     assert events == []
 
 
-def test_removed_member_is_recognized_while_nodes_still_list_it() -> None:
+def test_rollout_records_a_member_as_removed_even_if_nodes_still_list_it() -> None:
     """Its host must be told to stop it, also if no node answered when the plan was made."""
     nodes, events = two_sites()
     for node in nodes:
@@ -190,7 +190,7 @@ def test_removed_member_is_recognized_while_nodes_still_list_it() -> None:
     assert (events, plan.removed, plan.leaving) == (["node1", "remove node6"], {"node6": "node6"}, [])
 
 
-def test_removed_member_is_recognized_after_ctrl_c() -> None:
+def test_rollout_records_a_member_as_removed_even_if_interrupted_by_ctrl_c() -> None:
     """The next deployment would not find it among the members, so this one must stop it."""
     nodes, events = two_sites()
     for node in nodes:

@@ -145,7 +145,7 @@ def test_previously_recovered_node_is_recovered_again_in_a_new_failover(sites: S
 
 
 @pytest.mark.long
-def test_partly_recorded_recovery_choice_does_not_recover_a_second_node(sites: Sites) -> None:
+def test_failover_recovers_no_second_node_if_hosts_disagree_on_the_chosen_node(sites: Sites) -> None:
     """The first run recorded node2 on one host. The second did not reach that host, and recovered node3."""
     sites.records = {"kv2": b"old node2", "kv3": b"old node3", "kv4": b"old node3"}
     sites.recovered, sites.running = ["node3"], set()
@@ -161,7 +161,7 @@ def test_partly_recorded_recovery_choice_does_not_recover_a_second_node(sites: S
 
 
 @pytest.mark.long
-def test_record_of_an_earlier_failover_is_ignored(sites: Sites) -> None:
+def test_new_failover_ignores_the_record_of_a_completed_failover(sites: Sites) -> None:
     """The zone took over once, and has given the votes back since."""
     sites.records = dict.fromkeys(("kv2", "kv3", "kv4"), b"older node2")
     init(sites.folder, "--remove", "kv1")
@@ -170,7 +170,7 @@ def test_record_of_an_earlier_failover_is_ignored(sites: Sites) -> None:
 
 
 @pytest.mark.long
-def test_choice_of_an_aborted_failover_does_not_override_a_newer_log(sites: Sites) -> None:
+def test_failover_recovers_the_newest_log_rather_than_an_aborted_runs_choice(sites: Sites) -> None:
     """A run chose node2 and was interrupted. The voters returned, and node3 is ahead at the next disaster."""
     sites.records = dict.fromkeys(("kv2", "kv3", "kv4"), b"old node2")
     sites.take_over()
@@ -245,7 +245,7 @@ def test_admin_env_points_to_the_new_site_after_a_failover(sites: Sites) -> None
 
 
 @pytest.mark.long
-def test_added_node_does_not_inherit_the_failover_zone(sites: Sites) -> None:
+def test_node_added_after_a_failover_has_no_zone_by_default(sites: Sites) -> None:
     """All nodes are in one zone after a take-over, but the next may stand elsewhere."""
     sites.take_over()
     init(sites.folder, "--update")

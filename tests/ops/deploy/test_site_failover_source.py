@@ -33,7 +33,7 @@ PROGRESS = {
 
 
 @pytest.mark.parametrize("case", PROGRESS.values(), ids=PROGRESS)
-def test_take_over_resumes_only_if_no_other_cluster_can_exist(case):
+def test_interrupted_failover_resumes_only_if_no_second_cluster_can_exist(case):
     """A run finishes an earlier one only if no other cluster can exist."""
     choices, away, kept, led, recovered, expected = case
     assert find_progress(Records(choices, 3, away), {*kept}, {*led}, recovered) == expected
@@ -60,7 +60,7 @@ DATA = {
 
 
 @pytest.mark.parametrize("case", DATA.values(), ids=DATA)
-def test_newest_log_is_chosen_unless_an_earlier_choice_was_recovered(case):
+def test_failover_picks_the_newest_log_unless_a_prior_run_may_have_recovered_a_node(case):
     """The newest log wins only if no earlier choice can have been recovered."""
     choices, away, nodes, *expected = case
     assert [*choose_data(Records(choices, 3, away), nodes, None)] == expected
@@ -79,7 +79,7 @@ SUSPECTS = {
 
 
 @pytest.mark.parametrize("case", SUSPECTS.values(), ids=SUSPECTS)
-def test_stopped_node_is_started_only_if_its_recovery_is_unknown(case):
+def test_failover_starts_a_stopped_node_only_to_check_whether_it_was_recovered(case):
     """A stopped node is started only if nothing else tells whether it was recovered."""
     choices, nodes, expected = case
     assert find_suspects(Records(choices, 3, 0), nodes) == {*expected}

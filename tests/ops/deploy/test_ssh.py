@@ -15,7 +15,7 @@ from raftkv_testing.waiting import wait_for
 
 
 @pytest.mark.long
-def test_silent_holder_loses_the_deploy_lock_once_its_installer_exits(tmp_path, monkeypatch):
+def test_deploy_lock_expires_without_heartbeats_once_the_installer_has_exited(tmp_path, monkeypatch):
     """Until then the refusal names the holder. If the holder returns, it can run nothing."""
 
     def command(_ssh, script):
@@ -58,7 +58,7 @@ def test_hung_host_times_out(monkeypatch):
             host.run("true")
 
 
-def test_hung_host_stays_excluded_after_an_ignored_error(monkeypatch):
+def test_ssh_timeout_is_still_raised_if_the_caller_suppressed_the_command_error(monkeypatch):
     """`Node.ask` takes any failure for a node that does not run, but the host's lock is gone by then."""
     commands = iter([["sh", "-c", "echo locked; exec tail -f /dev/null"], ["tail", "-f", "/dev/null"]])
     monkeypatch.setattr(ssh.Ssh, "_command", lambda _ssh, _script: next(commands))
@@ -70,7 +70,7 @@ def test_hung_host_stays_excluded_after_an_ignored_error(monkeypatch):
 
 
 @pytest.mark.parametrize("is_frozen", [True, False])
-def test_lock_stuck_on_a_frozen_disk_is_not_reported_as_a_deployment(tmp_path, monkeypatch, is_frozen):
+def test_deploy_lock_on_a_frozen_disk_is_reported_as_an_unresponsive_host(tmp_path, monkeypatch, is_frozen):
     """An earlier run gave the host up, and its script still has the lock. On a sound host, the holder is named."""
 
     def command(_ssh, script):

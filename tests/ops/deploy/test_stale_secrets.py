@@ -43,13 +43,13 @@ def site(tmp_path):
 @pytest.mark.parametrize(
     "content", [OLD, OLD.strip() + b"\r\n", OLD + b"another-token\n", NEW + OLD, b"\xef\xbb\xbf" + OLD, b""]
 )
-def test_a_stale_file_is_refused_even_after_an_edit(site, content):
+def test_outdated_token_file_is_refused_even_after_an_edit(site, content):
     """A really new file still passes."""
     site.refuses(content)
     site.deploy(NEW + b"another-token\n")
 
 
-def test_stale_secret_is_detected_from_either_host_or_local_history(site):
+def test_outdated_secret_is_detected_from_either_the_hosts_or_the_local_record(site):
     """The folder protects new hosts after a total loss, and the hosts protect against a folder without the record."""
     site.refuses(OLD, ["node4"])
     site.record.unlink()
@@ -78,7 +78,7 @@ def test_secret_history_survives_a_cluster_secret_rotation(site):
         site.deploy(NEW, ["node4"])
 
 
-def test_fingerprints_are_cluster_specific_and_not_duplicated_on_redeploy(site, tmp_path):
+def test_secret_fingerprints_differ_between_clusters_and_are_recorded_once(site, tmp_path):
     """Another cluster with the same token has no line in common with it."""
     before, other = site.record.read_text(), Site(tmp_path / "other")
     for content in (OLD, NEW):
@@ -111,7 +111,7 @@ def test_a_secret_may_begin_with_a_hash_sign(site):
 
 
 @pytest.mark.parametrize("form", [b'{\n"region": "%s",\n"key": "%d"\n}', b"-----BEGIN %s KEY-----\n%d"])
-def test_new_key_file_sharing_a_line_with_an_old_one_is_not_stale(site, form):
+def test_new_key_file_is_accepted_even_if_it_shares_a_line_with_a_replaced_one(site, form):
     """A new key in JSON or PEM passes, although it shares a line with one that was replaced."""
     for number, kind in enumerate((b"RSA", b"EC", b"RSA")):
         site.deploy(form % (kind, number), name="bucket.key")

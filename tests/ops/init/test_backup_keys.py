@@ -29,7 +29,7 @@ def recipients(node: Path) -> list[str]:
 
 @pytest.mark.parametrize("has_second", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.long
-def test_key_rotation_reaches_existing_added_and_restored_nodes(tmp_path: Path, has_second: bool) -> None:
+def test_rotated_backup_key_is_used_by_existing_added_and_restored_nodes(tmp_path: Path, has_second: bool) -> None:
     """The old key stays in the file for as long as `keep` says, and a colleague's key stays a recipient."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     [old], others = recipients(folder / "node1"), [cli_operations.make_key()[1]] * has_second
@@ -56,7 +56,9 @@ def test_key_rotation_removes_the_old_key_from_kubernetes_manifests(tmp_path: Pa
 @pytest.mark.parametrize("is_lost", [False, True])
 @pytest.mark.parametrize("place", [("--hosts", "kv1,kv2"), ("--kubernetes",)], ids=["machines", "kubernetes"])
 @pytest.mark.long
-def test_per_node_recipients_block_a_key_rotation(tmp_path: Path, place: tuple[str, ...], is_lost: bool) -> None:
+def test_key_rotation_is_refused_if_a_node_overrides_the_backup_recipients(
+    tmp_path: Path, place: tuple[str, ...], is_lost: bool
+) -> None:
     """It would go on with another key. Nothing is changed."""
     init(folder := tmp_path / "c", *place, "--backup", "/mnt/backups")
     [key] = cli_operations.public_keys(folder / "backup.key")
@@ -89,7 +91,7 @@ def test_init_warns_if_the_key_file_lacks_the_current_key(tmp_path: Path, lack: 
 
 
 @pytest.mark.long
-def test_restore_keeps_the_key_from_the_given_key_file(tmp_path: Path) -> None:
+def test_restore_uses_the_key_file_option_instead_of_the_folders_backup_key(tmp_path: Path) -> None:
     """The folder's stale key file retires no key, and is not named as the one to keep."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     (folder / "backup.key").rename(vault := tmp_path / "vault.key")
@@ -102,7 +104,7 @@ def test_restore_keeps_the_key_from_the_given_key_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_rotation_retires_and_reports_a_second_recipient_in_the_key_file(tmp_path: Path) -> None:
+def test_rotation_drops_a_second_recipient_whose_key_is_in_the_key_file_and_warns(tmp_path: Path) -> None:
     """The owner of the retired key cannot bring it back in place of the new key."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     [first], (private_key, other), file = (
@@ -136,7 +138,7 @@ def test_a_key_can_be_appended_to_a_file_without_a_last_newline(tmp_path: Path) 
     assert cli_operations.public_keys(tmp_path / "key") == [first, second]
 
 
-def test_documented_drill_cluster_makes_no_backups(tmp_path: Path, monkeypatch: Any) -> None:
+def test_documented_restore_drill_creates_a_cluster_with_backups_disabled(tmp_path: Path, monkeypatch: Any) -> None:
     """It takes no folder of an existing cluster."""
 
     async def back_up() -> Rig:
@@ -175,7 +177,7 @@ def test_backup_key_can_be_read_from_a_pipe(tmp_path: Path, command: str) -> Non
 
 @pytest.mark.parametrize("order", ["old new", "new old", "expired new", "new old unused"])
 @pytest.mark.long
-def test_restore_into_a_new_folder_selects_no_retired_key(tmp_path: Path, order: str) -> None:
+def test_restore_into_a_new_folder_does_not_reuse_a_rotated_out_backup_key(tmp_path: Path, order: str) -> None:
     """The new nodes get the file's last key that the backups have not given up."""
     keys = {name: cli_operations.make_key() for name in ("old", "new", "expired", "unused")}
 
@@ -265,7 +267,7 @@ def test_key_stays_retired_after_the_cluster_is_renamed(
 
 
 @pytest.mark.long
-def test_restore_with_a_different_key_file_advises_keeping_both(tmp_path: Path) -> None:
+def test_restore_advises_keeping_both_key_files_if_they_differ(tmp_path: Path) -> None:
     """A copy of the folder's file must not replace the only key of the kept backups."""
 
     async def back_up() -> Rig:
@@ -304,7 +306,7 @@ def test_replacing_a_lost_key_keeps_other_recipients(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_lost_key_is_replaced_in_per_node_recipients(tmp_path: Path) -> None:
+def test_replacing_a_lost_key_updates_recipients_edited_in_a_nodes_config(tmp_path: Path) -> None:
     """That edit has not reached the shared file yet."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     [lost], other, (private_key, new) = (
@@ -320,7 +322,7 @@ def test_lost_key_is_replaced_in_per_node_recipients(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_plugin_removal_takes_effect_during_a_key_replacement(tmp_path: Path) -> None:
+def test_deleted_plugin_is_removed_from_nodes_when_the_backup_key_is_replaced(tmp_path: Path) -> None:
     """The nodes' folders lose their copies of it."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     (folder / "plugins/old.py").write_text("# a plugin")
@@ -344,7 +346,7 @@ def test_init_with_another_admins_key_file_keeps_all_recipients(tmp_path: Path) 
 
 
 @pytest.mark.long
-def test_restore_with_a_new_key_also_applies_the_storage_option(tmp_path: Path) -> None:
+def test_restore_applies_both_a_new_backup_key_and_the_storage_option(tmp_path: Path) -> None:
     """Both the key and `--storage` change the shared file."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     [lost], (private_key, new) = recipients(folder / "node1"), cli_operations.make_key()

@@ -72,7 +72,7 @@ def test_restore_warns_if_the_cluster_has_fewer_members_than_the_backup(tmp_path
     assert ((data / "identity.json").exists(), (data / "unrestored").exists()) == (True, False)
 
 
-def test_pending_restore_marker_survives_a_failed_restore(tmp_path: Path) -> None:
+def test_node_stays_marked_as_unrestored_after_a_failed_restore(tmp_path: Path) -> None:
     """Also after a failed restore. With that mark, a node that runs where it lies begins no empty cluster."""
     init(tmp_path / "c", "--restore", BACKUP, "--hosts", HOSTS)
     (tmp_path / "damaged").write_bytes(BACKUP.read_bytes()[:-1] + b"?")
@@ -175,7 +175,7 @@ def test_systemd_unit_escapes_special_characters_in_the_backup_path(tmp_path: Pa
     assert configuration(tmp_path / "c/node2").extensions["service"][0].settings["target"] == '/mnt/50% "a\\b"'
 
 
-def test_up_fresh_keeps_existing_data_if_the_backup_cannot_be_fetched(tmp_path: Path) -> None:
+def test_up_with_fresh_option_deletes_nothing_if_the_backup_cannot_be_fetched(tmp_path: Path) -> None:
     """`up` also refuses to run with settings that would upload backups."""
     init(tmp_path / "c", "--hosts", HOSTS, "--backup", tmp_path)
     (kept := tmp_path / "data/node1/raftkv.toml").parent.mkdir(parents=True)

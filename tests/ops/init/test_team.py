@@ -50,7 +50,7 @@ def test_rotation_is_refused_with_a_stale_or_missing_backup_key(folder):
 
 
 @pytest.mark.parametrize("table", ["[sign_in.jwt]", "[[sign_in.jwt.issuers]]"])
-def test_node_config_lists_keep_the_shared_files_order(folder, table):
+def test_generated_node_config_keeps_the_key_order_of_the_shared_config(folder, table):
     """Another order alone is a change to deploy."""
     for order in ("b", "ab", "ba", "cab"):
         before, names = contents(folder / "node1"), ", ".join(f'{each} = "user"' for each in order)
@@ -61,7 +61,7 @@ def test_node_config_lists_keep_the_shared_files_order(folder, table):
         assert [*describe_changes(before, after)]
 
 
-def test_doctor_suggests_init_and_deploy_commands_for_a_folder(folder, monkeypatch):
+def test_doctor_suggests_init_and_deploy_if_the_cluster_has_a_deployment_folder(folder, monkeypatch):
     """Only for the cluster that the folder describes."""
 
     def command(cluster_id, check, given):

@@ -49,7 +49,7 @@ def hours_left(db, key):
     return int(db.ttl(key) / HOUR_S)
 
 
-def test_time_while_the_store_is_closed_is_deducted_once_from_lease_ttls(db, pass_time):
+def test_lease_ttls_keep_running_while_the_store_is_closed(db, pass_time):
     """Expired leases are gone at once, the others have less time left, and the settings are unchanged."""
     db.put("long", "1", ttl=3 * DAY_S)
     with db.lock("job", ttl=HOUR_S) as lock:
@@ -65,7 +65,7 @@ def test_time_while_the_store_is_closed_is_deducted_once_from_lease_ttls(db, pas
 
 
 @pytest.mark.long
-def test_closed_time_before_a_lease_was_granted_does_not_reduce_its_ttl(db, pass_time):
+def test_new_lease_is_not_shortened_by_downtime_before_it_was_granted(db, pass_time):
     """An earlier lease has left its note's file."""
     db.put("a", "1", ttl=HOUR_S)
     db.delete("a")
@@ -76,7 +76,7 @@ def test_closed_time_before_a_lease_was_granted_does_not_reduce_its_ttl(db, pass
 
 
 @pytest.mark.long
-def test_outdated_clock_record_does_not_shorten_a_new_lease_after_a_kill(db, pass_time, tmp_path):
+def test_outdated_clock_file_does_not_expire_a_newer_lease(db, pass_time, tmp_path):
     """The store was open without leases since that note, so none of that time may age the new lease."""
     db.put("a", "1", ttl=HOUR_S)
     db.delete("a")
@@ -104,7 +104,7 @@ def other_boot(_old):
         pytest.param({"term": lambda old: old - 1}, 48, id="a server has used the folder"),
     ],
 )
-def test_only_a_trusted_clock_record_reduces_a_lease_ttl(db, pass_time, tmp_path, changes, hours):
+def test_downtime_is_deducted_from_ttls_only_if_the_clock_file_is_reliable(db, pass_time, tmp_path, changes, hours):
     """The wall clock counts only across a reboot, and an outdated note never ends a lease early."""
     db.put("a", "1", ttl=2 * DAY_S)
     pass_time(HOUR_S)

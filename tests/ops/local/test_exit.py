@@ -31,7 +31,7 @@ def test_slow_c_exit_handler_does_not_crash_the_process(tmp_path, address):
 
 
 @pytest.mark.long
-def test_an_exit_from_c_does_not_crash():
+def test_process_does_not_crash_when_c_code_exits_the_interpreter():
     """A library such as Qt ends Python while the program's functions are still on the stack."""
     program = SLOW_EXIT + "ctypes.pythonapi.PyRun_SimpleString(b'raise SystemExit')"
     for _attempt in range(3):

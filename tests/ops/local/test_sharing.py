@@ -78,7 +78,7 @@ def test_requests_survive_the_switch_to_a_background_server(tmp_path: Path) -> N
         assert [int(each.value) for each in islice(watch, len(sums))] == sums
 
 
-def test_paused_first_process_blocks_no_caller_once_a_server_took_over(tmp_path: Path) -> None:
+def test_paused_first_process_does_not_block_clients_after_handover_to_a_server(tmp_path: Path) -> None:
     """Before the handover, callers get an error with the process id. They succeed once it resumes."""
 
     async def add() -> int:
@@ -145,7 +145,7 @@ def test_fork_during_open_inherits_no_directory_lock(tmp_path: Path, step: str) 
     assert python("-W", "ignore:This process", "-c", code, f"file:{tmp_path}", step) == (0, "2\n", "")
 
 
-def test_forked_child_of_the_host_recreates_a_removed_store(tmp_path: Path) -> None:
+def test_forked_child_recreates_a_store_that_its_parent_deleted(tmp_path: Path) -> None:
     """It cannot be the host itself, so its server needs the folder that was removed."""
     code = """if True:
         import os, shutil, sys, raftkv_client
@@ -162,7 +162,7 @@ def test_forked_child_of_the_host_recreates_a_removed_store(tmp_path: Path) -> N
     assert (tmp_path / "store").stat().st_mode & 0o077 == 0
 
 
-def test_calls_with_short_timeouts_start_one_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_calls_that_time_out_launch_only_one_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each further server would slow down the first."""
     monkeypatch.setattr(stores, "launch_server", launch := Mock(return_value=Future()))
     with closing(DirectoryLock.acquire(StoreFolder(str(tmp_path)).host)), client(tmp_path) as db:
@@ -238,7 +238,7 @@ def test_server_exits_when_its_files_are_removed(removed: str, tmp_path: Path) -
         assert db.add("count") == (3 if removed else 1)
 
 
-def test_single_process_removes_the_socket_of_a_killed_server(tmp_path: Path) -> None:
+def test_reopening_the_store_removes_the_socket_left_by_a_killed_server(tmp_path: Path) -> None:
     """The process hosts the store itself, and leaves no socket that would fail a copy of the folder."""
     with other_program(tmp_path), other_program(tmp_path):
         (server := psutil.Process(server_pid(tmp_path))).kill()
@@ -275,7 +275,7 @@ def test_server_start_failure_is_reported(
             assert db.add("count") == 3
 
 
-def test_missing_plugin_fails_only_the_second_process(tmp_path: Path) -> None:
+def test_second_process_fails_on_a_missing_plugin_while_the_first_keeps_working(tmp_path: Path) -> None:
     """The second process is told what it lacks, and the first keeps the store."""
     with other_program(tmp_path) as first:
         file = tmp_path / "node1/raftkv.toml"
@@ -286,7 +286,7 @@ def test_missing_plugin_fails_only_the_second_process(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("root")
-def test_root_starts_the_server_as_the_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_started_by_root_runs_as_the_owner_of_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also when root is alone. The server has none of root's groups or variables, and every file is the owner's."""
     monkeypatch.setenv("SECRET_OF_ROOT", "1")
     folder = Path(tempfile.mkdtemp())  # pytest's own are closed to other users
@@ -345,7 +345,7 @@ def test_root_refuses_a_store_behind_another_users_symlink(tmp_path: Path) -> No
 
 
 @pytest.mark.needs("root")
-def test_sharing_directory_belongs_to_the_owner_of_the_data(tmp_path: Path) -> None:
+def test_directory_for_server_files_gets_the_owner_of_the_data_directory(tmp_path: Path) -> None:
     """If only the data belongs to a user, that user gets the folder for sharing."""
     (data := tmp_path / "node1" / "data").mkdir(parents=True)
     os.chown(data, NOBODY, NOBODY)
@@ -363,7 +363,7 @@ def test_store_creation_fails_on_a_dangling_symlink(tmp_path: Path) -> None:
 
 @pytest.mark.needs("root")
 @pytest.mark.parametrize(("maker", "user"), [(NOBODY, NOBODY), (0, NOBODY - 1)])
-def test_only_a_root_owned_symlink_selects_another_server_user(
+def test_server_runs_as_the_symlink_targets_owner_only_if_root_owns_the_symlink(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, maker: int, user: int
 ) -> None:
     """The folder's owner could otherwise choose any user, and point the server's log at that user's files."""
@@ -378,7 +378,7 @@ def test_only_a_root_owned_symlink_selects_another_server_user(
 
 
 @pytest.mark.needs("root")
-def test_root_follows_no_user_symlink_when_it_opens_a_store_itself(
+def test_root_does_not_follow_a_users_symlink_when_opening_a_store_in_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the owner cannot run the server, root opens the store itself, but follows none of the owner's links."""
@@ -403,7 +403,7 @@ def test_root_follows_no_user_symlink_when_it_opens_a_store_itself(
 @pytest.mark.parametrize(
     ("uid", "gid", "is_closed"), [(0, 0, True), (1234, 1234, True), (0, NOBODY, False), (NOBODY, 0, False)]
 )
-def test_private_parent_of_the_package_is_detected_as_inaccessible(
+def test_package_in_a_private_directory_counts_as_inaccessible_to_the_store_owner(
     monkeypatch: pytest.MonkeyPatch, uid: int, gid: int, is_closed: bool
 ) -> None:
     """As after `pip install --user`, by root or by the user of `sudo`. The owner's group is let in."""
@@ -416,7 +416,7 @@ def test_private_parent_of_the_package_is_detected_as_inaccessible(
 
 
 @pytest.mark.needs("root")
-def test_zipped_package_counts_as_accessible(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zipped_package_counts_as_accessible_to_the_store_owner(monkeypatch: pytest.MonkeyPatch) -> None:
     """The archive and the paths inside it are no folders."""
     with tempfile.TemporaryDirectory() as store, tempfile.NamedTemporaryFile(suffix=".zip") as archive:
         os.chown(store, NOBODY, NOBODY)
@@ -447,7 +447,7 @@ def test_root_preserves_user_access_in_a_world_writable_directory(tmp_path: Path
 
 
 @pytest.mark.needs("root")
-def test_private_store_folder_is_detected_as_inaccessible() -> None:
+def test_store_in_a_root_only_directory_counts_as_inaccessible_to_its_owner() -> None:
     """As after a user's store was copied into a private folder of root's."""
     with tempfile.TemporaryDirectory() as store:
         (folder := StoreFolder(store)).node.mkdir()
@@ -511,7 +511,7 @@ def test_server_with_outdated_code_is_replaced(
 
 
 @pytest.mark.parametrize("ending", ["close", "kill"])
-def test_replacement_server_stays_up_for_idle_clients(
+def test_replacement_server_keeps_running_for_idle_clients_of_the_old_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     """The new server outlasts the command that started it. The old process ends with the last client, or with the

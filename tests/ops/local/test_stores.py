@@ -75,7 +75,7 @@ def test_data_directory_of_a_cluster_node_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_schema_write_checks_apply_to_an_embedded_store(tmp_path: Path) -> None:
+def test_embedded_store_rejects_values_that_violate_a_schema(tmp_path: Path) -> None:
     """A folder's rules hold inside a program, as they do when it is served."""
     url = f"file:{tmp_path / 'store'}"
     [node] = lay_out(tmp_path / "store", ClusterOptions(nodes=1), Registry.discover(), {})
@@ -181,7 +181,7 @@ def test_store_works_with_a_frozen_clock(scheme: str, day: str, tmp_path: Path) 
     assert python("-c", code, f"{scheme}:{tmp_path / 'store'}", day) == (0, "1\n1\n2\n", "")
 
 
-def test_removed_directory_is_reported_once(tmp_path: Path) -> None:
+def test_call_after_the_directory_is_deleted_fails_and_the_next_creates_a_new_store(tmp_path: Path) -> None:
     """The very next call fails and is not applied; the one after it has a new store."""
     with Client(f"file:{tmp_path / 'store'}", timeout=DEADLINE_S) as db:
         db.add("count")
@@ -193,7 +193,7 @@ def test_removed_directory_is_reported_once(tmp_path: Path) -> None:
         assert db.add("count") == 1
 
 
-def test_copied_client_keeps_its_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pickled_client_keeps_its_store_path_after_chdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A relative path means the same after a change of the current folder."""
     monkeypatch.chdir(tmp_path)
     clients = [Client("file:./store"), AsyncClient("file:./store")]

@@ -117,7 +117,7 @@ def test_default_is_three_nodes_with_a_replicating_engine(tmp_path: Path, replic
     assert len({node.config.node.data_dir for node in nodes}) == 3
 
 
-def test_management_port_is_set_independently(tmp_path: Path, replicated: Registry) -> None:
+def test_changing_the_management_port_does_not_move_other_ports(tmp_path: Path, replicated: Registry) -> None:
     """It can be set at the first run or later, and no other port moves with it."""
     nodes = laid_out(tmp_path, replicated, http_port=9080, management_port=9180)
     there = ports_of(nodes, replicated)
@@ -184,7 +184,9 @@ def test_nodes_share_one_cluster_secret_with_mode_0600(tmp_path: Path, replicate
     assert not (laid_out(tmp_path / "alone", replicated, nodes=1)[0].directory / "cluster.secret").exists()
 
 
-def test_interrupted_first_run_starts_over(tmp_path: Path, replicated: Registry) -> None:
+def test_rerun_after_an_interrupted_first_run_creates_a_consistent_cluster(
+    tmp_path: Path, replicated: Registry
+) -> None:
     """After a crash between the secret and the configuration of the first node nothing has to be tidied up."""
     crashed = laid_out(tmp_path, replicated)
     (crashed[0].directory / "raftkv.toml").unlink()
@@ -193,7 +195,9 @@ def test_interrupted_first_run_starts_over(tmp_path: Path, replicated: Registry)
     assert {node.config.cluster.id for node in nodes} == {nodes[0].config.cluster.id}
 
 
-def test_restore_lays_out_a_new_cluster_and_refuses_existing_data(tmp_path: Path, replicated: Registry) -> None:
+def test_restore_configures_a_new_cluster_and_refuses_a_directory_with_data(
+    tmp_path: Path, replicated: Registry
+) -> None:
     """Its nodes name each other, as without a backup; one that holds data is not restored into."""
     nodes = laid_out(tmp_path, replicated, restored=True)
     assert all(node.config.cluster.members.keys() == {"node1", "node2", "node3"} for node in nodes)
@@ -203,7 +207,7 @@ def test_restore_lays_out_a_new_cluster_and_refuses_existing_data(tmp_path: Path
         laid_out(tmp_path, replicated, restored=True)
 
 
-def test_join_address_follows_a_port_change(tmp_path: Path, replicated: Registry) -> None:
+def test_join_address_is_updated_when_the_http_port_changes(tmp_path: Path, replicated: Registry) -> None:
     """An earlier release restored a backup like this: into the first node alone, which the others joined."""
     for node in laid_out(tmp_path, replicated, http_port=9080)[1:]:
         text = node.config_file.read_text()
@@ -245,7 +249,7 @@ def test_an_unknown_engine_is_refused(tmp_path: Path, alone: Registry) -> None:
         laid_out(tmp_path, alone, consensus="sole")
 
 
-def test_generated_file_gives_serve_the_same_configuration(tmp_path: Path, alone: Registry) -> None:
+def test_generated_config_file_loads_to_the_configuration_that_up_uses(tmp_path: Path, alone: Registry) -> None:
     """`raftkv serve` with the file resolves to the very configuration that `up` runs; the file explains itself."""
     [node] = laid_out(tmp_path, alone, storage="memory", http_port=9080)
     alike = load_config(node.config_file, environ={}, options={}, registry=alone).config
@@ -322,7 +326,7 @@ def test_existing_single_node_cluster_is_not_expanded(tmp_path: Path, alone: Reg
     )
 
 
-def test_unoptimized_python_is_reported_once(
+def test_startup_message_has_one_hint_if_python_is_an_unoptimized_build(
     tmp_path: Path, replicated: Registry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The note appears once, with the remedy, and not at all for an optimised build."""
@@ -387,7 +391,7 @@ def test_environment_cannot_override_per_node_options(tmp_path: Path, replicated
     assert {node.config.limits.request_timeout_s for node in nodes} == {2.5}
 
 
-def test_foreign_directory_is_not_used_for_a_node(tmp_path: Path, alone: Registry) -> None:
+def test_directory_with_unrelated_files_is_refused_as_a_node_directory(tmp_path: Path, alone: Registry) -> None:
     """An unrelated folder called node1 is left alone."""
     (tmp_path / "node1").mkdir()
     (tmp_path / "node1" / "thesis.txt").write_text("years of work")
@@ -546,7 +550,7 @@ def test_port_check_skips_unix_socket_addresses() -> None:
 
 
 @pytest.mark.sidecar
-def test_port_change_adds_joined_observers_to_the_member_list(tmp_path: Path) -> None:
+def test_observers_that_have_joined_are_added_to_the_member_list_on_a_port_change(tmp_path: Path) -> None:
     """Observers are unlisted until they have joined, as they would otherwise bootstrap as voters."""
     registry = Registry.discover()
     nodes = laid_out(tmp_path, registry, nodes=1, observers=1, consensus="sidecar")
@@ -571,7 +575,7 @@ class FakeLines(msgspec.Struct, forbid_unknown_fields=True):
         ({"nodes": 1, "http_port": 9080}, {}, [8082]),
     ],
 )
-def test_transport_from_the_environment_gets_a_port_on_each_node(
+def test_transport_enabled_by_environment_variable_gets_a_port_on_each_node(
     tmp_path: Path, wanted: dict[str, int], variables: dict[str, str], expected: list[int]
 ) -> None:
     """The ports avoid those of HTTP and stay the same, and the selection is not saved."""

@@ -187,7 +187,7 @@ def test_killed_node_is_restarted_while_output_is_blocked(
 
 @pytest.mark.usefixtures("core_alone")
 @pytest.mark.long
-def test_second_up_is_refused_and_a_kill_leaves_no_process(up: Callable[..., Up]) -> None:
+def test_up_locks_its_directory_and_leaves_no_node_running_when_killed(up: Callable[..., Up]) -> None:
     """A folder has one run at a time. After kill -9 of the run, its node is gone and the next run continues."""
     running = up("--storage", "memory")
     running.said(r"^node1: ready")

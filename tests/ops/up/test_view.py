@@ -215,7 +215,7 @@ def compared(*places: Mapping[int, str]) -> list[str]:
     return [row.digest for row in compare([Row(name, "ready") for name in digests], digests)]
 
 
-def test_digests_are_compared_at_one_index() -> None:
+def test_node_digests_are_compared_at_the_newest_common_index() -> None:
     """Nodes are compared at the newest shared index. One against two differs; of two that disagree, both do."""
     assert compared({5: "a"}, {5: "a"}, {5: "a"}) == ["same"] * 3
     assert compared({5: "a"}, {5: "a"}, {5: "b"}) == ["same", "same", "DIFFERS"]
@@ -225,6 +225,6 @@ def test_digests_are_compared_at_one_index() -> None:
     assert compared({5: "a", 6: "x"}, {5: "a", 6: "y"}, {6: "y"}) == ["DIFFERS", "same", "same"]
 
 
-def test_all_nodes_are_polled_together() -> None:
+def test_status_polls_are_aligned_to_the_next_whole_second() -> None:
     """Nodes are polled together, whenever each started; otherwise their answers could not be compared."""
     assert {next_round(now) for now in (7.0, 7.2, 7.999)} == {8.0}

@@ -26,21 +26,21 @@ def transports(tmp_path, monkeypatch):
     return load
 
 
-def test_single_worker_gets_the_combined_limits_of_eight_workers(transports):
+def test_single_worker_gets_eight_times_the_per_worker_limits(transports):
     """That holds for connections, streams and memory."""
     http, etcd = transports()
     assert (http.worker_count, http.connections_max, http.bodies_bytes_max) == (1, 12_800, 8 * 64 << 20)
     assert (etcd.worker_count, etcd.streams_max, etcd.answers_bytes_max) == (1, 8 * 30_000, 8 * 256 << 20)
 
 
-def test_explicit_worker_count_or_high_limit_keeps_multiple_workers(transports):
+def test_multiple_workers_run_if_configured_or_needed_for_the_connection_limit(transports):
     """The user has set `workers`, or a limit whose total exceeds what one worker may have."""
     http, etcd = transports(RAFTKV_TRANSPORT__HTTP__WORKERS="3", RAFTKV_TRANSPORT__ETCD__CONNECTIONS_MAX="50000")
     assert (http.worker_count, http.bodies_bytes_max) == (3, 64 << 20)
     assert (etcd.worker_count, etcd.connections_max) == (8, 50_000)
 
 
-def test_low_limit_of_open_files_keeps_several_workers(transports, monkeypatch):
+def test_multiple_workers_run_if_the_open_file_limit_is_low(transports, monkeypatch):
     """The limit applies to each process, so one worker could not accept the connections of all."""
     monkeypatch.setattr(resource, "getrlimit", lambda _kind: (1_024, 4_096))
     assert [(each.worker_count, each.connections_max) for each in transports()] == [(8, 1_600), (8, 1_600)]

@@ -41,7 +41,7 @@ def test_thread_that_failed_to_acquire_can_neither_write_nor_release(store, firs
 
 
 @pytest.mark.parametrize("attribute", ["fence", "token", "lost"])
-def test_ambiguous_lock_owner_logs_the_remedy_once(store, first, caplog, attribute):
+def test_reading_lock_attributes_from_a_non_holder_thread_logs_one_hint(store, first, caplog, attribute):
     """The holder's own reads log nothing."""
     lock = store.lock()
     with lock:
@@ -64,7 +64,7 @@ def test_thread_that_failed_to_acquire_releases_no_semaphore_slot(store, first):
         held.release()
 
 
-def test_evicted_holder_neither_writes_nor_releases(store, first):
+def test_former_holder_cannot_write_or_release_after_a_forced_release(store, first):
     """A watchdog has released the lock, and another thread holds it now."""
     lock = store.lock()
     lock.acquire()

@@ -49,7 +49,7 @@ def test_shared_lock_stays_held_when_another_request_finishes(store, dependency,
     advance(requests[1 - quick])
 
 
-def test_unmatched_semaphore_exit_logs_the_remedy(store, caplog):
+def test_semaphore_exit_in_a_different_context_logs_a_hint(store, caplog):
     """A direct `__exit__` in another context does not identify its slot."""
     slots = store.semaphore(2)
     requests = [wrapping(slots), wrapping(slots)]
@@ -58,7 +58,7 @@ def test_unmatched_semaphore_exit_logs_the_remedy(store, caplog):
     assert "contextlib.contextmanager" in caplog.text
 
 
-def test_expired_request_is_fenced_after_its_successor_has_finished(store):
+def test_request_whose_lock_expired_cannot_write_after_the_next_holder_finishes(store):
     """A later request can write again."""
     lock = store.lock()
     slow, quick, later = acquiring(lock), acquiring(lock), acquiring(lock)

@@ -87,7 +87,7 @@ async def test_threading_condition_created_in_a_task_works(store, first):
     assert [first.run(wait), wait(), first.run(wait)] == [False] * 3
 
 
-async def test_saved_semaphore_methods_track_slots_per_thread(store, first, second):
+async def test_bound_semaphore_methods_release_the_calling_threads_slot(store, first, second):
     """Each thread reads and releases its own slot, beside an older holder."""
     slots = store.semaphore(3)
     acquire, release = slots.acquire, slots.release
@@ -109,7 +109,7 @@ async def test_semaphore_reports_the_lease_of_the_calling_task(store, first):
     first.run(slots.release)
 
 
-async def test_expired_task_is_fenced_and_its_successor_writes(store):
+async def test_task_whose_lock_expired_cannot_write_but_the_next_holder_can(store):
     """Both tasks use the shared object."""
     lock = store.lock()
 
@@ -125,7 +125,7 @@ async def test_expired_task_is_fenced_and_its_successor_writes(store):
         lock.release()
 
 
-async def test_task_with_an_expired_lock_is_fenced_on_the_new_holders_thread(store, first, second):
+async def test_task_whose_lock_expired_cannot_write_from_the_new_holders_thread(store, first, second):
     """A pooled thread does not pass one task's fence to another."""
     lock = store.lock()
 
@@ -153,7 +153,7 @@ async def test_lock_works_under_wait_for_and_shield(store):
     await asyncio.gather(request(), request())
 
 
-async def test_worker_task_can_release_locks_acquired_by_later_requests(store):
+async def test_long_lived_worker_task_can_release_locks_acquired_by_request_tasks(store):
     """The first request starts the worker, which so inherits that request's context."""
     lock, jobs, workers = store.async_lock(), asyncio.Queue(), []
 
@@ -173,7 +173,7 @@ async def test_worker_task_can_release_locks_acquired_by_later_requests(store):
     await workers[0]
 
 
-async def test_decorators_recognize_async_acquire(store):
+async def test_inspect_recognizes_async_acquire_as_a_coroutine_function(store):
     """Libraries such as tenacity use `inspect` to decide whether to await a function."""
     lock = store.async_lock()
     assert inspect.iscoroutinefunction(lock.acquire)

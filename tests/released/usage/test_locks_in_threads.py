@@ -100,7 +100,7 @@ def test_lock_can_be_released_and_reacquired_inside_its_with_block(store, first)
         assert store.can_write(lock)
 
 
-def test_decorator_enters_the_lock_on_an_exit_stack(store):
+def test_lock_entered_by_an_exit_stack_decorator_lets_concurrent_calls_write(store):
     """Concurrent calls each have a valid fence."""
     lock = store.lock()
 
@@ -114,7 +114,7 @@ def test_decorator_enters_the_lock_on_an_exit_stack(store):
         assert all(pool.map(guard()(store.can_write), [lock] * 4))
 
 
-def test_saved_enter_and_exit_methods_release_only_their_own_claim(store, first):
+def test_bound_exit_method_releases_only_the_calling_threads_shared_lock(store, first):
     """One reader's exit leaves the other reader's claim."""
     lock = store.lock(shared=True)
     enter, leave = lock.__enter__, lock.__exit__
@@ -146,7 +146,7 @@ def test_signal_handler_can_release_the_lock(run_script):
 
 
 @pytest.mark.long
-def test_atexit_releases_the_block_of_a_daemon_thread(run_script):
+def test_atexit_handler_can_release_a_lock_held_by_a_daemon_thread(run_script):
     """A leader's thread never leaves its block."""
     program = """
         import atexit, threading

@@ -72,7 +72,7 @@ def test_long_deadline_causes_few_wakeups_and_does_not_delay_a_short_one() -> No
     run_virtual(work())
 
 
-def test_occasional_calls_share_an_existing_timer() -> None:
+def test_new_deadline_reuses_the_timer_that_is_already_running() -> None:
     """An idle worker's reports share the timer of its long poll."""
 
     async def work() -> None:

@@ -6,7 +6,7 @@ from raftkv_server._util.pause_detector import CHECK_INTERVAL_S, DISTRUST_S, PAU
 from raftkv_server.node.writes.batches import OVERDUE_S_MAX
 
 
-def test_requests_are_distrusted_only_briefly_after_a_process_pause() -> None:
+def test_pause_detector_reports_a_process_pause_only_briefly_after_it_ends() -> None:
     """The distrust is brief, and a process that is merely busy or idle is trusted."""
     now = 1_000.0
     standstill = PauseDetector(lambda: now)
@@ -23,6 +23,6 @@ def test_requests_are_distrusted_only_briefly_after_a_process_pause() -> None:
     assert trusts_after(DISTRUST_S / 2)
 
 
-def test_pause_threshold_plus_overdue_limit_is_at_most_five_seconds() -> None:
+def test_undetected_pause_and_apply_wait_total_at_most_five_seconds() -> None:
     """The manual promises a write at most 5 s past its timeout: a short pause, then the wait for its entry."""
     assert PAUSE_MIN_S + OVERDUE_S_MAX <= 5

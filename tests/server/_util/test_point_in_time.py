@@ -33,7 +33,7 @@ def find(times_s, requested_s, now_s=10_000):
         pytest.param([10, 20, 19], 25, (2, False), id="ordinary skew"),
     ],
 )
-def test_time_lookup_uses_neighbouring_records_to_detect_ambiguity(times_s, requested_s, expected):
+def test_time_lookup_is_marked_ambiguous_if_nearby_timestamps_are_out_of_order(times_s, requested_s, expected):
     """The result is a position, and whether it is ambiguous."""
     assert find(times_s, requested_s) == expected
 
@@ -66,7 +66,7 @@ def test_lookup_finds_correctly_dated_records_despite_large_clock_jumps():
                 assert find(recorded_s, time_s + 1, times_s[-1] + 1).position == index, recorded_s
 
 
-def test_lookup_after_clock_steps_returns_later_data_only_as_ambiguous():
+def test_lookup_after_clock_jumps_never_returns_later_data_unless_marked_ambiguous():
     """At the time of a correctly dated record, a result that is not ambiguous is no later than that record."""
     random = Random(3)
     for _ in range(200):

@@ -143,7 +143,7 @@ async def test_slow_watcher_gets_no_events_after_a_revocation(teams):
         await anext(pages)
 
 
-async def test_partitioned_node_refuses_users(token_file, teams):
+async def test_partitioned_node_refuses_user_tokens_but_accepts_token_file_admins(token_file, teams):
     """Even stale reads and running watches fail until a leader is back. Token files and monitors still work."""
     door = teams.access.door(token_file=str(token_file))
     watching = asyncio.ensure_future(anext(teams.red.watch(0, start=b"red/", end=b"red0", heartbeat_s=600)))
@@ -192,7 +192,7 @@ def date(monkeypatch):
     return now
 
 
-async def test_listener_checks_token_expiry_itself(date, teams):
+async def test_expired_token_is_refused_even_before_it_is_removed_from_the_store(date, teams):
     """No command has removed the token. Its kept store and its watch end too; the name's other token goes on."""
     ending = await teams.add("red", ttl_s=3_600)
     date[0] = ending.whoami()["expires"] - 0.001

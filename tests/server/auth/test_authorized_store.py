@@ -141,7 +141,7 @@ async def test_read_only_user_transactions_are_not_proposed_to_the_log(teams):
     assert teams.store.commands == []
 
 
-async def test_user_without_write_permission_cannot_abandon_an_earlier_write(teams):
+async def test_user_who_lost_write_permission_cannot_cancel_an_unresolved_write(teams):
     """Success of an empty transaction with the write's idempotency key would wrongly mean not applied."""
     await teams.red.propose(c.put(b"red/a", b"", idempotency_key=b"once"))
     await teams.names.remove("red", write=["red/*", "locks/red*"])
@@ -201,7 +201,7 @@ async def test_lease_is_accessible_only_to_its_owner_and_admins(teams):
     assert (await boss.propose(c.lease_revoke(8))).payload == 1
 
 
-async def test_lease_needs_permission_for_its_keys(teams):
+async def test_renewing_or_revoking_a_lease_requires_write_permission_on_its_keys(teams):
     """A holder that lost its right to a lock cannot renew or end it; its other leases go on."""
     claim = await teams.red.claims(b"locks").claim("red-job", HolderInfo(), ttl_ms=9_000)
     await teams.red.propose(c.put(b"red/a", b"", lease=7, ttl_ms=9_000))

@@ -13,7 +13,7 @@ from tests.server.auth.sign_ins import Table, access_with, later
 from tests.support.waiting import until
 
 
-async def test_sign_in_grants_the_users_permissions_without_a_write(teams):
+async def test_plugin_sign_in_grants_the_users_permissions_without_a_log_entry(teams):
     """Only the caller's own put reaches the log, with its name; the answer is kept for the next request."""
     mine = Table({b"badge": later("red")})
     async with access_with(teams, first=Table({}), mine=mine) as access:
@@ -27,7 +27,7 @@ async def test_sign_in_grants_the_users_permissions_without_a_write(teams):
             await store.propose(commands.put(b"blue/a", b"1"))
 
 
-async def test_user_changes_take_effect_at_once(teams):
+async def test_revoking_a_permission_or_user_affects_signed_in_sessions_at_once(teams):
     """A withdrawn rule ends a watch, and a removed name is refused although its credential is still valid."""
     async with access_with(teams, mine=Table({b"badge": later("red")})) as access:
         door = access.door(names=True)

@@ -155,7 +155,7 @@ async def test_quota_and_permission_refusals_are_counted(teams, monkeypatch):
     assert teams.red._metered.tally.take().refusals == 2
 
 
-async def test_rate_limit_error_for_a_large_put_is_delayed_by_the_transport(teams, monkeypatch):
+async def test_rate_limited_large_put_fails_at_once_and_leaves_the_delay_to_the_transport(teams, monkeypatch):
     """Held here, it would keep its body."""
     await limit(teams, writes=1)
     await go_into_debt(teams.red)
@@ -165,7 +165,7 @@ async def test_rate_limit_error_for_a_large_put_is_delayed_by_the_transport(team
     assert refused.value.hold_s == 3_600
 
 
-async def test_rate_limited_user_cannot_burst_concurrent_lists(teams, monkeypatch):
+async def test_concurrent_range_reads_cannot_bypass_the_read_rate_limit(teams, monkeypatch):
     """Several at once would all pass before the first has shown its cost, and delay the other names."""
     await teams.red.propose(c.txn([], c.op_puts([b"red/%d" % number for number in range(500)], [b""] * 500)))
     clock, read = await limit(teams, reads=100), teams.store.range
@@ -216,7 +216,7 @@ async def test_rate_limit_does_not_interrupt_a_multi_step_request(teams):
 
 
 @pytest.mark.parametrize("key", [b"once", b"me;turn=1"])
-async def test_rate_limited_retry_is_not_wrongly_reported_as_not_applied(teams, key):
+async def test_rate_limited_retry_returns_the_original_result_or_outcome_unknown(teams, key):
     """The retry gets the original response, or `unknown` while that is pending, and writes nothing."""
     await limit(teams, writes=1)
     first = await put(teams.red, idempotency_key=key)
@@ -296,7 +296,7 @@ async def test_listing_many_quotas_is_charged_as_more_than_one_read(teams):
     assert (await teams.red.quotas(), await passed(teams.red.quotas())) == ([], 0)
 
 
-async def test_only_successful_releases_are_exempt_from_rate_limits(teams):
+async def test_lock_release_is_exempt_from_rate_limits_only_if_its_compare_succeeds(teams):
     """Otherwise each key with a lease would add free commands of any size."""
     await teams.red.propose(c.put(b"red/lock", b"mine", lease=1, ttl_ms=6_000))
     await limit(teams, writes=1)
@@ -310,7 +310,7 @@ async def test_only_successful_releases_are_exempt_from_rate_limits(teams):
     assert await release(Operator.EQUAL, b"mine") == 1
 
 
-async def test_release_is_exempt_from_rate_limits_at_a_lagging_node(teams, monkeypatch):
+async def test_lock_release_is_exempt_from_rate_limits_even_on_a_lagging_node(teams, monkeypatch):
     """etcd's clients send each request to another node."""
     await limit(teams, writes=1)
     await go_into_debt(teams.red)
@@ -334,7 +334,7 @@ async def test_lock_retry_is_exempt_from_the_read_rate_limit(teams):
     assert (await claims.claim("red1", HolderInfo(), ttl_ms=6_000, lease=1)).lease == 1
 
 
-async def test_full_quota_does_not_refuse_an_existing_lock_claim(teams):
+async def test_retried_lock_request_succeeds_even_if_the_quota_is_full(teams):
     """A waiter gets its turn, and a retry continues its claim, although their new details would not fit."""
     claims = teams.red.claims(b"locks")
     await claims.claim("red1", HolderInfo(), ttl_ms=6_000, lease=1)
@@ -343,7 +343,7 @@ async def test_full_quota_does_not_refuse_an_existing_lock_claim(teams):
     assert await claims.standing("red1") == [again]
 
 
-async def test_long_polls_of_a_limited_user_wake_one_per_loop_iteration(teams):
+async def test_long_polls_of_a_rate_limited_user_resume_in_separate_event_loop_iterations(teams):
     """Other callers are served in between."""
     await limit(teams, watches=100)
     after, turn, turns = (await put(teams.red)).revision, 0, []
@@ -376,7 +376,7 @@ async def flooding(store, monkeypatch):
     await asyncio.gather(refused, return_exceptions=True)
 
 
-async def test_watches_of_a_flooding_user_start_after_a_bounded_delay(teams, monkeypatch):
+async def test_new_watch_of_a_user_far_over_the_rate_limit_opens_after_a_bounded_delay(teams, monkeypatch):
     """Other names do not wait, and a watch that gives up meanwhile does not count."""
     await limit(teams, watches=1, writes=1)
     async with flooding(teams.red, monkeypatch):
@@ -389,7 +389,7 @@ async def test_watches_of_a_flooding_user_start_after_a_bounded_delay(teams, mon
         await teams.red.open_watch()
 
 
-async def test_flooding_user_can_reach_its_watch_limit(teams, monkeypatch):
+async def test_user_far_over_the_rate_limit_can_still_open_watches_up_to_the_watch_limit(teams, monkeypatch):
     """Those that wait for their turn at one worker do not take each other's room."""
     other = Access(teams.store)
     await other.start()
@@ -469,7 +469,7 @@ async def test_invalid_rate_limit_is_rejected(teams, limits):
     assert (refused.value.code, teams.store.commands) == ("bad_limit", [])
 
 
-async def test_plugin_store_need_not_accept_usage_reports(teams):
+async def test_third_party_store_works_without_a_usage_report_method(teams):
     """It may have just the methods of `Store`, as one that was written for 0.1.3."""
     own = SimpleNamespace(**{name: getattr(teams.store, name) for name in dir(Store) if name[0] != "_"})
     access = Access(own)
@@ -479,7 +479,7 @@ async def test_plugin_store_need_not_accept_usage_reports(teams):
 
 
 @pytest.mark.parametrize(("rows", "gets"), [(2, 3), (10, 10), (50, 60)])
-def test_top_attributes_range_reads_to_their_own_prefix(rows, gets):
+def test_top_report_counts_range_reads_under_the_prefix_that_was_read(rows, gets):
     """Or `top` would blame the wrong one when a caller repeats a pattern."""
     tally = Tally("red", "", lambda *_: None)
     for _ in range(100):

@@ -24,7 +24,7 @@ async def share(teams):
 
 
 @pytest.mark.parametrize("withdraw", WITHDRAWALS.values(), ids=WITHDRAWALS)
-async def test_revocation_reaches_every_holder_of_a_role(teams, withdraw):
+async def test_revoking_a_roles_permission_affects_every_user_with_that_role(teams, withdraw):
     """Watches end, leases cannot be renewed, and apply refuses a write that was checked before. Own rules stay."""
     await share(teams)
     await teams.red.propose(c.lease_grant(7, 60_000))
@@ -87,7 +87,7 @@ async def test_lease_stays_renewable_after_its_owners_role_gains_permissions(tea
 
 
 @pytest.mark.parametrize("read", [lambda store: store.changes(0), lambda store: anext(store.watch(0))])
-async def test_no_event_is_delivered_after_a_revocation(teams, read, monkeypatch):
+async def test_watch_gets_no_events_after_the_users_role_is_revoked(teams, read, monkeypatch):
     """The node has applied a revocation and a later write, and its answer about users has not arrived yet."""
     await teams.names.add_role("all", read=["*"])
     await teams.names.grant_role("all", "red")
@@ -111,7 +111,7 @@ READS = {
 
 
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
-async def test_no_read_is_served_after_a_revocation(teams, read, monkeypatch):
+async def test_read_is_refused_as_soon_as_the_users_permission_is_revoked(teams, read, monkeypatch):
     """The same holds for a read, which may have waited for the node to catch up."""
     reader = await teams.add("reader", read=["*"])
     monkeypatch.setattr(teams.store._users, "complete_long_polls", lambda: None)

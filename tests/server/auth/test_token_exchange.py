@@ -31,7 +31,7 @@ async def enter(door, token):
         return door.enter(token)
 
 
-async def test_exchanged_token_outlives_its_jwt_and_cannot_be_extended(teams, monkeypatch):
+async def test_token_issued_for_a_jwt_outlives_the_jwt_but_cannot_be_renewed(teams, monkeypatch):
     """An expired credential only gets the token that it already has, as etcd's clients log in again."""
     async with access_with(teams, mine=jobs()) as access:
         door = access.door(names=True)
@@ -82,7 +82,7 @@ async def test_one_user_cannot_fill_the_list_of_tokens(teams, monkeypatch):
             await access.door(names=True).exchange(b"job")
 
 
-async def test_expiry_of_another_token_does_not_fail_an_exchange(teams):
+async def test_token_exchange_succeeds_while_another_token_of_the_user_is_removed(teams):
     """Its removal changes the name's rights version. etcd's login would go on with the short-lived credential."""
     async with access_with(teams, mine=jobs()) as access:
         door = access.door(names=True)
@@ -157,7 +157,7 @@ async def test_exchanged_token_keeps_its_expiry_after_a_config_change(teams, mon
 
 
 @pytest.mark.parametrize("format_version", [7, 8])
-async def test_token_exchange_records_its_issuer_from_format_8(teams, format_version):
+async def test_exchanged_token_records_its_issuer_only_from_data_format_8_on(teams, format_version):
     """It never raises the format. The name of a sign-in without issuers stands for the issuer."""
     teams.store.apply(getattr(commands, f"format_{format_version}")())
     async with access_with(teams, mine=jobs()) as access:
@@ -167,7 +167,7 @@ async def test_token_exchange_records_its_issuer_from_format_8(teams, format_ver
     assert (await teams.store.status())["format"] == format_version
 
 
-async def test_tokens_of_a_removed_issuer_are_reported_until_revoked(teams):
+async def test_tokens_of_a_removed_issuer_cause_a_health_finding_until_revoked(teams):
     """The tokens cause no finding while the node trusts their issuer."""
     await teams.access.close()
     teams.store.apply(commands.format_8())

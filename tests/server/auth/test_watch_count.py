@@ -19,7 +19,7 @@ class Counts(dict):
 
 
 @pytest.mark.parametrize(("held", "most"), [([10, 11], 1), ([1] * 8, 7), ([9, 1], 5), ([3, 4], 0), ([3, 4], 7)])
-async def test_lowered_limit_cancels_only_surplus_watches(monkeypatch, held, most):
+async def test_lowering_the_watch_limit_cancels_only_the_watches_above_the_new_limit(monkeypatch, held, most):
     """Also if the limit does not divide among the workers."""
     monkeypatch.setattr(watch_count, "CLOSING_S", 0)
     node = Counts(enumerate(held))

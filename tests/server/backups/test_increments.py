@@ -22,7 +22,7 @@ from tests.server.fsm.harness import Node
 TOKEN = b"t" * 32
 
 
-async def test_idle_store_produces_no_increment(node, store):
+async def test_incremental_backup_of_an_idle_store_is_empty(node, store):
     """The node's own entries and keep-alives are no changes, right after a full backup and for a new leader too."""
     do(node, c.format_5(), c.lease_grant(7, 5_000), c.put(b"a", b"1", lease=7), c.put(b"b", b"", lease=8, ttl_ms=900))
     follower, _full = await begin(store)
@@ -35,7 +35,7 @@ async def test_idle_store_produces_no_increment(node, store):
     assert follower.position.complete_s > before.complete_s
 
 
-async def test_member_removal_produces_an_increment(node, store, tmp_path):
+async def test_member_removal_is_included_in_the_incremental_backup(node, store, tmp_path):
     """Otherwise a restore would count a replaced node among the backup's members."""
     follower, full = await begin(store)
     do(node, c.put(b"a", b"1"), *(c.report(name, [5], low_space=False) for name in ("old", "new")))
@@ -60,7 +60,7 @@ async def test_member_removal_produces_an_increment(node, store, tmp_path):
     ],
     ids=["revoked token", "rule", "setting", "lease", "end of a lease", "format", "limit", "quota"],
 )
-async def test_change_without_a_new_revision_is_included_in_the_increment(node, store, tmp_path, command):
+async def test_incremental_backup_includes_changes_that_create_no_revision(node, store, tmp_path, command):
     """The change is in the merged backup, although no key changed."""
     do(node, c.format_5(), c.name_add("red", digest=TOKEN), c.lease_grant(7, 1_000))
     follower, full = await begin(store)
@@ -69,7 +69,7 @@ async def test_change_without_a_new_revision_is_included_in_the_increment(node, 
     assert result == promised(node.stream()) != promised(full)
 
 
-async def test_increments_include_roles_and_passwords(node, store, tmp_path):
+async def test_incremental_backup_includes_roles_and_passwords(node, store, tmp_path):
     """The restored store has those of the full backup, with the changes of the increment."""
     do(node, c.format_9(), c.role_add("old", [c.Permission(b"a")]), c.user_create("ann", "$2a$04$" + "x" * 53, 1))
     follower, full = await begin(store)
@@ -79,7 +79,7 @@ async def test_increments_include_roles_and_passwords(node, store, tmp_path):
         assert [*new.machine.users.roles] == ["new", "old"]
 
 
-async def test_increments_include_quota_usage(node, store, tmp_path):
+async def test_quotas_are_enforced_after_restoring_an_incremental_backup(node, store, tmp_path):
     """The restored store refuses a key beyond the quota, also one that only increments filled."""
     do(node, c.format_6(), c.quota_set(b"a/", keys_max=2), c.quota_set(b"b/", keys_max=0), c.put(b"a/1", b""))
     follower, full = await begin(store)
@@ -89,7 +89,7 @@ async def test_increments_include_quota_usage(node, store, tmp_path):
     assert [outcome.status for outcome in outcomes] == [c.Status.QUOTA_EXCEEDED, c.Status.OK]
 
 
-async def test_change_reverted_after_a_full_backup_is_not_restored(node, store, tmp_path):
+async def test_lease_revoked_after_the_full_backup_is_absent_from_the_merged_backup(node, store, tmp_path):
     """The store is as at the last cut again, but the full backup between has the lease."""
     follower, _first = await begin(store)
     do(node, c.lease_grant(7, 1_000))
@@ -98,7 +98,7 @@ async def test_change_reverted_after_a_full_backup_is_not_restored(node, store, 
     assert promised(merged(tmp_path, full, await take_increment(follower)))["lease"] == {}
 
 
-async def test_unchanged_leases_and_users_are_omitted_from_later_increments(node, store, tmp_path):
+async def test_second_incremental_backup_omits_unchanged_leases_and_users(node, store, tmp_path):
     """Only the first increment has all leases and users, however often the leases are renewed."""
     leases = range(1, 251)
     do(node, *(c.lease_grant(lease, 5_000) for lease in leases))
@@ -113,7 +113,7 @@ async def test_unchanged_leases_and_users_are_omitted_from_later_increments(node
     assert promised(merged(tmp_path, full, first, second)) == promised(node.stream())
 
 
-async def test_increment_and_merge_use_bounded_memory(node, store, tmp_path, monkeypatch):
+async def test_taking_and_merging_an_incremental_backup_uses_bounded_memory(node, store, tmp_path, monkeypatch):
     """Neither the follower nor the merge holds an increment."""
     monkeypatch.setattr(incremental_backup_pages, "PAGE_BYTES", 1 << 16)
     follower, full = await begin(store)
@@ -134,7 +134,7 @@ async def test_increment_and_merge_use_bounded_memory(node, store, tmp_path, mon
     assert peak < 4 << 20  # half of the data
 
 
-async def test_page_boundary_skips_no_key(node, store, tmp_path, monkeypatch):
+async def test_incremental_backup_loses_no_key_at_a_page_boundary(node, store, tmp_path, monkeypatch):
     """The next page begins at the first change of the key that did not fit, not at its last."""
     monkeypatch.setattr(incremental_backup_pages, "PAGE_BYTES", 1)
     monkeypatch.setattr(incremental_backup_pages, "ROWS_AT_ONCE", 1)
@@ -143,7 +143,7 @@ async def test_page_boundary_skips_no_key(node, store, tmp_path, monkeypatch):
     assert promised(merged(tmp_path, full, await take_increment(follower))) == promised(node.stream())
 
 
-async def test_increment_can_span_more_than_the_retained_history(node, store, tmp_path, monkeypatch):
+async def test_incremental_backup_can_cover_more_revisions_than_the_store_retains(node, store, tmp_path, monkeypatch):
     """An increment may cover more revisions than the store keeps, and waits for a node that is away."""
     monkeypatch.setattr(incremental, "POLL_INTERVAL_S", 0)
     do(node, c.settings({"history_revisions": 2}))
@@ -165,7 +165,7 @@ async def test_increment_can_span_more_than_the_retained_history(node, store, tm
     assert promised(merged(tmp_path, full, increment)) == promised(node.stream())
 
 
-async def test_history_gap_raises_an_error(node, store):
+async def test_incremental_backup_raises_backup_gap_after_a_compaction_or_restore(node, store):
     """After a compaction or in another epoch, nothing is passed over in silence."""
     do(node, c.put(b"a", b""))
     follower, full = await begin(store)
@@ -192,7 +192,7 @@ async def test_unfinished_etcd_migration_is_not_backed_up(node, store):
     assert (await take_full(Follower(store)))[0].revision == 5
 
 
-async def test_restored_leases_expire_and_fencing_tokens_increase(node, store, tmp_path):
+async def test_restoring_a_merged_backup_restarts_lease_ttls_and_reuses_no_revision(node, store, tmp_path):
     """A lock from an increment gets its whole time and then ends, and no lost revision is used again."""
     do(node, c.format_5(), c.put(b"old", b"", lease=6, ttl_ms=2_000))
     follower, full = await begin(store)
@@ -261,7 +261,7 @@ async def test_merge_verifies_the_resulting_digest(node, store, tmp_path):
         merged(tmp_path, other, await take_increment(follower))
 
 
-async def test_verify_backup_returns_the_position_and_rejects_a_corrupt_file(node, store, tmp_path):
+async def test_verify_backup_accepts_an_intact_backup_and_rejects_a_corrupt_one(node, store, tmp_path):
     """The restored rows have the digests that were recorded at the cut; a damaged file has none."""
     follower, full = await begin(store)
     do(node, c.put(b"a", b"the value"), c.name_add("red"), c.lease_grant(7, 1_000))

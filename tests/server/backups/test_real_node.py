@@ -14,7 +14,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
-async def test_increments_continue_during_a_full_backup(tmp_path, storage):
+async def test_incremental_backup_can_be_taken_during_a_full_backup(tmp_path, storage):
     """Shared readers and the node socket both serve increments, with long keys and large values too."""
     with Deployment(tmp_path / "node", storage=storage, extra="workers = 1").started() as node:
         store = await connect(node.data / "run" / "resolved.json")

@@ -201,7 +201,7 @@ def test_unknown_command_is_refused_with_advice(words: str, said: str) -> None:
 
 
 @pytest.mark.parametrize("words", [(), ("import",), ("token",), ("token", "add"), ("init",), ("config", "new")])
-def test_help_fills_80_columns(words: tuple[str, ...]) -> None:
+def test_help_text_wraps_at_80_columns_without_truncation(words: tuple[str, ...]) -> None:
     """No line is longer, no summary is cut off, and no box takes the room of descriptions."""
     text = run_here(*words, "--help", environ={"COLUMNS": "80"}).stdout.decode()
     assert 70 < max(map(len, text.splitlines())) <= 80
@@ -247,7 +247,7 @@ def test_plugins_command_lists_working_and_broken_plugins(outside: Outside) -> N
     assert "registered by raftkv-outside 1.5 and raftkv-rival 1.5" in reasons
 
 
-def test_plugins_as_json(outside: Outside) -> None:
+def test_plugins_command_prints_plugin_details_as_json(outside: Outside) -> None:
     """The JSON output has every field of every row."""
     rows = {(row["kind"], row["name"]): row for row in json.loads(outside.run("plugins", "--json").stdout)}
     assert rows["storage", "outside"] == {
@@ -285,7 +285,7 @@ def test_plugin_command_runs_and_sets_its_exit_code(outside: Outside) -> None:
     assert "--install-completion" not in help_text
 
 
-def test_command_built_with_a_separate_click_runs(outside: Outside) -> None:
+def test_plugin_command_works_with_its_own_copy_of_the_click_library(outside: Outside) -> None:
     """typer may bundle click while a plugin uses the installed one, and the two cannot share contexts."""
     assert outside.run("foreign").stdout == "raftkv foreign [] None\n"
     assert outside.run("foreign", "exit").returncode == 9
@@ -491,7 +491,7 @@ def test_config_new_writes_no_invalid_file(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_config_secret_never_overwrites(
+def test_config_secret_command_does_not_overwrite_an_existing_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`config secret` writes 64 random digits that only their owner can read, and never overwrites them."""
@@ -566,7 +566,7 @@ assert first() is None
 
 
 @pytest.mark.long
-def test_a_file_that_a_plugins_command_leaves_open_is_flushed(outside: Outside) -> None:
+def test_file_left_open_by_a_plugin_command_is_flushed_at_exit(outside: Outside) -> None:
     """Python closes the files of the command's module at its exit, as in any other program."""
     outside.module("outside_cli", "LOG = open('log', 'w')\ndef greet():\n    LOG.write('hello')\n")
     assert outside.run_apart("greet").returncode == 0

@@ -126,7 +126,7 @@ def test_zsh_completes_after_a_tab(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.needs("fish")
-def test_fish_completes_words_options_and_engines(tmp_path: Path) -> None:
+def test_fish_shell_completes_subcommands_options_and_engine_names(tmp_path: Path) -> None:
     """fish completes commands, subcommands, options and the installed engines."""
     install(tmp_path, "fish")
     assert completed(tmp_path, "raftkv config ") == ["check", "new", "schema", "secret", "show"]

@@ -67,7 +67,7 @@ def test_generated_project_uses_the_new_name_everywhere(kind: str) -> None:
         compile(path.read_text(), path, "exec")
 
 
-def test_consensus_project_explains_every_capability() -> None:
+def test_readme_of_a_generated_consensus_plugin_lists_every_capability() -> None:
     """Its README has a row for each one, and says truly whether the engine claims it."""
     files = example_files("consensus")
     for capability in get_args(ConsensusCapability):
@@ -115,7 +115,7 @@ def test_bad_input_is_refused_before_anything_is_written(kind: str, name: str, s
     assert said in done.stderr
 
 
-def test_listing_options_are_refused_for_a_new_project(tmp_path: Path) -> None:
+def test_plugins_new_command_rejects_the_json_option(tmp_path: Path) -> None:
     """They would have no effect."""
     assert (said_here("plugins", "--json", "new", "service", "mine").returncode, list(tmp_path.iterdir())) == (2, [])
 
@@ -151,7 +151,7 @@ def test_full_disk_leaves_no_partial_project(tmp_path: Path, monkeypatch: pytest
     ],
     ids=["folder", "git", "index"],
 )
-def test_tox_installs_raftkv_from_its_original_source(
+def test_generated_tox_ini_installs_raftkv_from_the_same_source_as_this_installation(
     origin: dict[str, object], requirement: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It asks an index for RaftKV only if this installation came from one."""

@@ -24,7 +24,7 @@ class TestWrapped(SecurityContract):
     connect = ReferenceContract.connect
     connect_with_token = ReferenceContract.connect_with_token
 
-    def test_renewed_certificate_is_served_and_identifies_users(self, tmp_path):
+    def test_client_certificate_still_identifies_its_user_after_the_ca_is_replaced(self, tmp_path):
         """After a change of the CA, a client's certificate still gives it its user's permissions only."""
         files = Authority().issue(tmp_path)
         certificate, key, authority = files.values()
@@ -45,7 +45,7 @@ class TestWrapped(SecurityContract):
         with self.serving(tmp_path, keepalive_s=0.05) as served, served.connect() as connection:
             assert connection.recv(1) == b""
 
-    def test_connection_is_released_after_a_change_of_protocol(self, tmp_path):
+    def test_connection_slot_is_not_leaked_after_a_protocol_upgrade(self, tmp_path):
         """An upgrade to WebSocket replaces the protocol, which must not leak a connection slot."""
         with self.serving(tmp_path, request_timeout_s=0.1) as served:
             served.client().put(b"k", b"v")
@@ -69,7 +69,9 @@ class TestWrapped(SecurityContract):
     ("name", "is_protected", "is_reported"),
     [("Undeclared", True, True), ("Undeclared", False, False), ("Wrapped", True, False)],
 )
-def test_unverified_transport_security_is_reported(tmp_path, name, is_protected, is_reported):
+def test_protected_transport_that_does_not_declare_enforces_security_is_reported(
+    tmp_path, name, is_protected, is_reported
+):
     """The warning and the note name the declaration, and appear only if there is something to enforce."""
     plugin = in_workers(ReferenceSettings, load=f"{MODULE}:{name}")
     contract = type("Contract", (ReferenceContract,), {"plugin": plugin})()

@@ -21,7 +21,7 @@ def connect(limit: UnreadBudget, dropped: list[Backlog]) -> Backlog:
     return backlog
 
 
-def test_shared_buffers_deliver_each_clients_own_bytes() -> None:
+def test_each_client_receives_its_own_bytes_when_send_buffers_are_shared() -> None:
     """Answers with the same ending are added and taken at random; in the end no memory is held."""
     chance, limit, dropped = Random(1), UnreadBudget(4 << 20), []
     ending = chance.randbytes(200_000)
@@ -42,7 +42,7 @@ def test_shared_buffers_deliver_each_clients_own_bytes() -> None:
     assert (dropped, limit.held_bytes, limit.behind) == ([], 0, set())
 
 
-def test_stalled_clients_are_dropped_before_one_that_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_send_buffer_limit_drops_a_stalled_client_rather_than_a_reading_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds although the one that reads has more to read."""
     chance, limit, dropped = Random(1), UnreadBudget(1 << 20), []
     stalled, reading = connect(limit, dropped), connect(limit, dropped)

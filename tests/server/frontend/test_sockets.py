@@ -39,7 +39,7 @@ def test_connection_limit_stays_below_the_open_file_limit(
     assert ("connections_max lowered" in caplog.text) == (fitting < connections)
 
 
-def test_port_is_shared_only_within_one_transport() -> None:
+def test_sockets_of_one_transport_share_a_port_but_a_second_transport_is_refused() -> None:
     """One transport's sockets share a port. Another transport on that port is refused, with the reason."""
     sockets = listen("transport.lines.bind", "127.0.0.1:0", 3)
     try:
@@ -52,7 +52,7 @@ def test_port_is_shared_only_within_one_transport() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_listen_is_called_only_on_the_returned_sockets(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+def test_binding_a_port_opens_no_temporary_listening_socket(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     """Closing a listening socket would reset the clients that connect while a node starts."""
     listening = []
     original = socket.socket.listen

@@ -34,7 +34,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
         yield served
 
 
-def test_complete_request_is_executed_despite_a_reset(served: Served) -> None:
+def test_fully_sent_request_is_executed_even_if_the_client_resets_the_connection(served: Served) -> None:
     """asyncio's own reader drops its buffered data when a connection breaks."""
     for number in range(200):
         with served.connect() as connection:
@@ -147,7 +147,7 @@ def test_unusable_certificates_are_refused(tmp_path: Path) -> None:
         ReferenceSettings(tls_cert_file=str(tmp_path / "none"), tls_key_file=str(tmp_path / "none")).check_files()
 
 
-def test_errors_map_to_a_kind_and_a_single_line() -> None:
+def test_to_request_error_returns_a_standard_error_class_with_a_one_line_message() -> None:
     """A subclass maps to its kind, and keeps its code and text."""
 
     class Full(NoSpace):

@@ -131,7 +131,7 @@ async def test_every_command_that_sets_a_key_is_checked(way: str) -> None:
 
 
 @on_a_loop
-async def test_deletes_lock_claims_and_unmatched_keys_skip_the_write_check() -> None:
+async def test_write_check_is_skipped_for_deletes_lock_claims_and_keys_outside_its_prefixes() -> None:
     """A claim of etcd's locks is empty, and ours describes the holder."""
     worker = Worker()
     worker.store.put(b"flags/a", b"bad")
@@ -149,7 +149,7 @@ async def test_deletes_lock_claims_and_unmatched_keys_skip_the_write_check() -> 
 
 
 @on_a_loop
-async def test_lock_claim_cannot_smuggle_an_unchecked_value() -> None:
+async def test_value_that_only_resembles_a_lock_claim_is_still_checked() -> None:
     """A value that only resembles a holder's is checked."""
     worker, key = Worker(), b"flags/%x" % LEASE
     values = [b"{}", b'{"address":"a"}', b'{"request":"r","percent":150}', b'{"request":"r","request":"s"}']
@@ -173,7 +173,7 @@ async def test_lock_claim_that_overwrites_an_ordinary_key_is_checked(lease: dict
 
 
 @on_a_loop
-async def test_put_and_delete_of_one_key_skips_the_check_only_in_an_empty_store() -> None:
+async def test_txn_that_puts_and_deletes_a_key_skips_the_write_check_only_in_an_empty_store() -> None:
     """etcd's transport makes the first revision with a key that it deletes again."""
 
     class Nothing(WriteCheck):
@@ -214,7 +214,7 @@ async def test_worker_refuses_writes_until_its_rules_are_loaded() -> None:
 
 
 @on_a_loop
-async def test_invalid_rule_blocks_only_writes_to_the_keys_of_its_check() -> None:
+async def test_invalid_rule_blocks_only_the_keys_that_its_write_check_covers() -> None:
     """This holds even in a worker that never saw valid rules. Rules stay writable, and `doctor` reports the rule."""
     worker = Worker()
     worker.store.put(b"rules/unusable", b"")
@@ -301,7 +301,7 @@ class TestRetries:
 
 class TestRules:
     @on_a_loop
-    async def test_every_worker_uses_a_rule_once_its_put_returns(self) -> None:
+    async def test_new_rule_is_enforced_by_other_workers_as_soon_as_its_put_returns(self) -> None:
         """The other worker has just read the old rules."""
         one = Worker()
         other = Worker(one.store)
@@ -310,7 +310,9 @@ class TestRules:
         await other.refusal(put(b"new/a", b"bad"))
 
     @on_a_loop
-    async def test_cached_rules_avoid_a_read(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_write_check_does_not_read_the_store_while_its_rules_are_cached(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         """So the delete of a rule waits for all copies, like its put."""
         monkeypatch.setattr(write_check_rules, "TRUST_S", 3_600.0)
         worker = Worker()

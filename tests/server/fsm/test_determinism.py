@@ -206,7 +206,7 @@ def test_transaction_puts_match_individual_puts(storages: Storages, sent: list[b
         assert together.machine.pending_bytes == alone.machine.pending_bytes
 
 
-def test_batched_compare_and_sets_get_individual_outcomes(storages: Storages) -> None:
+def test_compare_and_set_has_the_same_outcome_in_a_batch_as_alone(storages: Storages) -> None:
     """One that holds, one that fails and one that a quota refuses end as they do when applied alone."""
     sent = [
         commands.put(b"b", b""),

@@ -66,7 +66,7 @@ def test_response_at_the_size_limit_is_stored_in_full(begun: Node, size: int, ke
     assert one(begun, command).payload == (row if kept else None)
 
 
-def test_new_keys_are_refused_at_the_key_limit(begun: Node) -> None:
+def test_new_idempotency_keys_are_refused_at_the_key_count_limit(begun: Node) -> None:
     """Retries are still answered, and new keys are accepted again once old ones have expired."""
     begun.do(commands.settings({"dedupe_keys": 2, "dedupe_ttl_ms": 1_000}))
     one(begun, commands.put(b"a", b"", idempotency_key=b"1"))
@@ -80,7 +80,7 @@ def test_new_keys_are_refused_at_the_key_limit(begun: Node) -> None:
     assert one(begun, third) == (Status.OK, 3, None, False)
 
 
-def test_new_keys_are_refused_at_the_byte_limit(begun: Node) -> None:
+def test_new_idempotency_keys_are_refused_at_the_byte_limit(begun: Node) -> None:
     """The total size is limited too: 100,000 keys with answers of 4 KiB each would take 400 MB."""
     begun.do(commands.put(b"a", b"x" * 1_000))
     bare = commands.put(b"b", b"", idempotency_key=b"1")
@@ -120,7 +120,7 @@ def test_idempotency_key_does_not_expire_before_its_ttl(begun: Node) -> None:
     assert not one(begun, command).replayed
 
 
-def test_clock_tick_from_another_term_is_ignored(begun: Node) -> None:
+def test_clock_tick_is_ignored_if_its_term_differs_from_the_term_of_its_entry(begun: Node) -> None:
     """A deposed leader's tick does not move the clock."""
     begun.do(commands.put(b"a", b"", idempotency_key=b"i"), commands.settings({"tick_ms": 60_000}))
     one(begun, commands.tick(1, 1_000))
@@ -142,7 +142,7 @@ def test_tick_advances_the_clock_by_the_elapsed_interval(begun: Node) -> None:
     assert begun.machine.state.clock_ms == 1_000
 
 
-def test_changed_tick_interval_expires_no_key_early(begun: Node) -> None:
+def test_changing_the_tick_interval_does_not_expire_an_idempotency_key_early(begun: Node) -> None:
     """While a tick is in flight, the setting is lowered, a key is remembered and the setting is raised again. The
     key, which allows for only the short interval, is not forgotten early."""
     begun.do(commands.settings({"tick_ms": 60_000}))
@@ -161,7 +161,7 @@ def test_changed_tick_interval_expires_no_key_early(begun: Node) -> None:
     assert not one(begun, command).replayed
 
 
-def test_tick_expires_a_bounded_number_of_keys(begun: Node) -> None:
+def test_one_clock_tick_removes_at_most_256_expired_idempotency_keys(begun: Node) -> None:
     """A tick forgets at most 256 keys, the oldest first; later ticks forget the rest."""
     begun.do(commands.settings({"dedupe_ttl_ms": 1_000}))
     batch = [commands.put(b"a", b"", idempotency_key=b"%04d" % number) for number in range(600)]
@@ -179,7 +179,7 @@ def test_tick_expires_a_bounded_number_of_keys(begun: Node) -> None:
         assert not list(txn.scan("dedupe_expiry"))
 
 
-def test_expired_key_still_deduplicates_retries_until_removed(begun: Node) -> None:
+def test_expired_idempotency_key_still_deduplicates_retries_until_it_is_removed(begun: Node) -> None:
     """An expired key answers retries until a tick removes it, because a remembered answer is never wrong."""
     begun.do(commands.settings({"dedupe_ttl_ms": 1_000}))
     with small_bounds(tick_removes=1):
@@ -190,7 +190,7 @@ def test_expired_key_still_deduplicates_retries_until_removed(begun: Node) -> No
         assert not one(begun, first).replayed
 
 
-def test_key_keeps_its_expiry_when_settings_change(begun: Node) -> None:
+def test_changing_the_ttl_setting_does_not_affect_existing_idempotency_keys(begun: Node) -> None:
     """A key keeps the expiry that it got, whether the setting later shrinks or grows."""
     long_lived, short_lived = (commands.put(b"a", b"", idempotency_key=key) for key in (b"1", b"2"))
     begun.do(commands.settings({"dedupe_ttl_ms": 5_000}), long_lived)

@@ -18,7 +18,7 @@ RED = encode_principal("red", 1)
 
 @pytest.mark.parametrize("is_revoked", [True, False])
 @pytest.mark.parametrize(("first", "removed"), [([], 1_024), ([c.format_5()], 3_000)])
-def test_large_lease_is_revoked_in_one_revision_from_format_5(
+def test_all_keys_of_a_large_lease_are_deleted_in_one_revision_since_format_5(
     begun: Node, first: list[bytes], removed: int, is_revoked: bool
 ) -> None:
     """Apply pauses meanwhile. Below format 5 the result is that of release 0.1.2."""
@@ -53,7 +53,9 @@ def test_oversized_lease_expires_in_several_rounds(begun: Node, count: int, valu
 @pytest.mark.parametrize(
     ("count", "size", "needs"), [(1_024, 0, False), (1_025, 0, True), (16, 10**6, False), (17, 10**6, True)]
 )
-def test_only_a_lease_beyond_the_older_limits_needs_format_5(begun: Node, count: int, size: int, needs: bool) -> None:
+def test_lease_needs_format_5_only_if_an_older_format_cannot_revoke_it_at_once(
+    begun: Node, count: int, size: int, needs: bool
+) -> None:
     """Exactly then, a revoke in the older format leaves keys."""
     for command in (c.lease_grant(7, 9_000), *attach(count, bytes(size))):
         begun.do(command)

@@ -47,7 +47,7 @@ def record(node, key):
     return row and c.decode_record(row)[:4]
 
 
-def test_migration_copy_and_replay_preserve_source_revisions(node):
+def test_migrated_keys_keep_the_revisions_they_had_in_etcd(node):
     """A repeated command changes nothing."""
     sent = [
         c.move_replay("etcd", 51, [MovedKey(b"app/a", b"2", 8, 3, 51, 10), MovedKey(b"new", b"", 0, 51, 51, 1)]),
@@ -99,7 +99,7 @@ def test_newer_migration_copy_replaces_the_older_copy(node):
     assert statuses(node, copy(80)) == [Status.INVALID]
 
 
-def test_migration_command_after_completion_reports_that_it_has_finished(node):
+def test_command_for_a_finished_migration_reports_that_the_migration_has_finished(node):
     """The error must not advise a new cluster, as this cluster has the clients' writes."""
     node.do(c.move_end("etcd", 50))
     assert "has finished the migration" in node.do(c.move_leases("etcd", {LEASE: 0}))[0].payload
@@ -164,7 +164,7 @@ def test_migration_survives_a_restart_but_not_a_restore(node):
         assert read_meta(txn).identity.move is None
 
 
-def test_watch_from_the_copied_revision_fails_as_compacted():
+def test_reading_changes_at_the_revision_copied_from_etcd_raises_compacted():
     """etcd had a change there, which the copy cannot show."""
 
     async def scenario():

@@ -36,7 +36,7 @@ def test_quota_error_reports_the_quota_and_its_usage(begun: Node) -> None:
     assert listed(begun) == [Quota(b"red/", 1, 12, None, 20, False), Quota(b"red/a/", 1, 12, 1, None, False)]
 
 
-def test_put_counts_towards_every_matching_quota_prefix(begun: Node) -> None:
+def test_put_is_counted_in_every_quota_whose_prefix_matches_its_key(begun: Node) -> None:
     """Folders of any depth, and other prefixes in and around them."""
     keys = [bytes(each) for length in range(1, 5) for each in product(b"a/\xff", repeat=length)]
     folders, choice = [b"", *(key for key in keys if key.endswith(b"/"))], random.Random(1)

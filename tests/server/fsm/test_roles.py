@@ -46,7 +46,7 @@ def test_migration_keeps_locally_created_users_and_roles(moving):
     assert [*roles] == ["mine", "new"]
 
 
-def test_only_a_new_passwordless_user_gets_a_certificate_subject(begun):
+def test_certificate_subject_is_assigned_only_to_users_created_without_a_password(begun):
     """A subject that is taken stays with its user, and such a user never gains a password."""
     begun.do(c.name_add("old", subject="taken"), c.user_create("taken", "", 1), c.user_create("svc", "", 1))
     begun.do(c.user_create("ann", HASH, 1), c.password_set("ann", "", 1), c.password_set("svc", HASH, 1))
@@ -100,7 +100,7 @@ def draw_change(chance):
 
 
 @pytest.mark.long
-def test_revoked_permission_invalidates_writes_in_flight(moving):
+def test_user_never_loses_a_permission_without_getting_a_new_permission_version(moving):
     """After random changes, apply and the workers agree on a user's rights, and no version of them ever shrinks."""
     chance, rights_of = Random(1), {}
     for _ in range(600):

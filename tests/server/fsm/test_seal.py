@@ -55,7 +55,7 @@ def test_seal_encoding_is_stable() -> None:
         commands.seal(b"short")
 
 
-def test_seal_records_its_log_position_and_the_next_history_id(begun: Node) -> None:
+def test_sealing_the_store_records_the_log_position_and_the_next_history_id(begun: Node) -> None:
     """The store records the seal's position and the next history's id. The data's digests do not change."""
     fill(begun)
     before = begun.machine.digest, begun.machine.digest_local
@@ -87,7 +87,7 @@ def test_commands_after_a_seal_are_refused(begun: Node, command: bytes) -> None:
     assert begun.machine.engine_state == b"members"
 
 
-def test_retry_after_a_seal_gets_its_original_response(begun: Node) -> None:
+def test_retried_write_gets_its_original_response_after_the_store_is_sealed(begun: Node) -> None:
     """A retry gets its answer, as `sealed` would wrongly mean "not applied". Other requests with its key
     are refused."""
     fill(begun)

@@ -27,7 +27,7 @@ def one(node: Node, command: bytes) -> Outcome:
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_sequenced_write_is_applied_once_despite_retries_and_late_copies(begun: Node, restarted: bool) -> None:
+def test_write_with_a_sequence_number_is_applied_only_once(begun: Node, restarted: bool) -> None:
     """Each of a client's consecutive writes is applied once, whenever its copies arrive."""
     for turn in (1, 2, 3):
         first = one(begun, add(turn))
@@ -40,7 +40,7 @@ def test_sequenced_write_is_applied_once_despite_retries_and_late_copies(begun: 
     assert one(begun, add(7)).payload == 4
 
 
-def test_batched_puts_respect_sequence_numbers(begun: Node) -> None:
+def test_puts_in_one_batch_are_deduplicated_by_sequence_number(begun: Node) -> None:
     """The fast path for puts handles retries, late copies and two turns of one client in the same entry."""
     names = [b"%d" % number for number in range(5)]
     begun.do(*[put(1, b"1", name) for name in names])
@@ -68,7 +68,7 @@ def test_sequence_number_of_an_unknown_client_is_refused(begun: Node) -> None:
     assert one(begun, add(1)).status == Status.OK
 
 
-def test_client_record_expiry_counts_from_its_last_write(begun: Node) -> None:
+def test_deduplication_record_expires_relative_to_the_last_write_of_its_client(begun: Node) -> None:
     """A client is remembered for at least the full time, and at most twice that plus two intervals."""
     begun.do(commands.settings({"dedupe_ttl_ms": 3_000, "tick_ms": 1_000}), add(1))
     for turn in range(2, 12):
@@ -81,7 +81,7 @@ def test_client_record_expiry_counts_from_its_last_write(begun: Node) -> None:
     assert begun.machine.state.dedupe_keys == 0
 
 
-def test_retry_with_a_sequence_number_matches_an_attempt_without_one(begun: Node) -> None:
+def test_retry_is_deduplicated_even_if_the_first_attempt_had_no_sequence_number(begun: Node) -> None:
     """While older members exist, a command travels without its turn; its retry may have one."""
     assert one(begun, add(1)[INNER_OFFSET:]).payload == 1
     assert one(begun, add(1)).replayed
@@ -89,7 +89,7 @@ def test_retry_with_a_sequence_number_matches_an_attempt_without_one(begun: Node
     assert one(begun, put(2, b"x", b"d")).replayed
 
 
-def test_sealed_store_serves_only_retries(begun: Node) -> None:
+def test_sealed_store_refuses_writes_except_a_retry_of_the_last_applied_one(begun: Node) -> None:
     """A sealed store answers retries of turns as it does for other idempotency keys."""
     begun.do(add(1), add(2))
     begun.do(commands.seal(b"next" * 4))
@@ -97,7 +97,7 @@ def test_sealed_store_serves_only_retries(begun: Node) -> None:
 
 
 @pytest.mark.parametrize("key", [b"c;turn=", b";turn=1", b"c;turn=0", b"c;turn=1 ", b"c;turn=-1", b"c;turn=a"])
-def test_key_without_a_sequence_number_is_an_ordinary_idempotency_key(begun: Node, key: bytes) -> None:
+def test_idempotency_key_with_a_malformed_sequence_number_is_treated_as_a_plain_key(begun: Node, key: bytes) -> None:
     """Such a key may be a coincidence, so each is remembered separately, whatever turns came before."""
     begun.do(add(1))
     command = commands.put(b"a", b"", idempotency_key=key)
@@ -105,13 +105,13 @@ def test_key_without_a_sequence_number_is_an_ordinary_idempotency_key(begun: Nod
     assert begun.machine.state.dedupe_keys == 2
 
 
-def test_entry_with_a_sequence_number_raises_the_store_format_version(begun: Node) -> None:
+def test_entry_with_a_sequence_number_upgrades_the_store_to_format_3(begun: Node) -> None:
     """An older release cannot read such an entry, even if the key turned out to be an ordinary one."""
     begun.do(commands.put(b"a", b"", idempotency_key=b"c;turn=left"))
     assert begun.machine.state.format_version == 3
 
 
-def test_out_of_range_sequence_number_is_an_ordinary_idempotency_key(begun: Node) -> None:
+def test_idempotency_key_with_an_oversized_sequence_number_is_treated_as_a_plain_key(begun: Node) -> None:
     """Any client may send such a key, even with another client's name, and no node may fail on it."""
     begun.do(add(1))
     for number in (1 << 63, 1 << 64, 10**30):

@@ -105,7 +105,7 @@ class _UsualRead(_MemoryRead):
     [(LONG_KEYS, WITH_KEY, KEY_BYTES_MAX, LONG), (LARGE_VALUES, WITH_VALUE, VALUE_BYTES_MAX, LARGE)],
     ids=["keys", "values"],
 )
-def test_size_one_byte_above_the_default_needs_raised_limits(
+def test_key_or_value_above_the_default_size_is_refused_until_its_limit_is_raised(
     begun: Node, sizes: int, makers: Any, usual: int, most: bytes
 ) -> None:
     """Raising the other limit does not help."""
@@ -123,7 +123,7 @@ def test_size_one_byte_above_the_default_needs_raised_limits(
 
 
 @pytest.mark.long
-def test_older_release_applies_the_same_results_until_limits_are_raised(tmp_path: Path) -> None:
+def test_release_0_1_2_gives_the_same_results_at_the_default_size_limits(tmp_path: Path) -> None:
     """Both releases refuse the same commands. The older one cannot read the entry that raises the limits."""
     unpack(code_of("0.1.2"), tmp_path)
     steps = [make(LONG[:length]) for length in (479, 480, 481, 482, 4_096) for make in WITH_KEY]
@@ -155,7 +155,9 @@ def test_largest_rows_survive_restart_and_snapshot(begun: Node, storages: Storag
         assert other.machine.state.keys == 0
 
 
-def test_lease_expiry_limit_counts_key_bytes(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_length_counts_towards_the_byte_limit_of_a_lease_revoke(
+    begun: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise one command could put more than a gigabyte of keys into the write buffer."""
     monkeypatch.setattr(operations.leases, "WIDE_BYTES_MAX", 10_000)
     begun.do(c.raise_limits(LONG_KEYS), c.lease_grant(7, 60_000))
@@ -198,7 +200,7 @@ def test_node_stops_if_its_storage_cannot_hold_the_raised_limits(begun: Node, st
 
 
 @pytest.mark.parametrize(("steps", "sizes"), [([], 0), ([c.put(LONG, b"")], LONG_KEYS)], ids=["empty", "with data"])
-def test_restore_keeps_raised_size_limits_unless_the_store_is_unused(
+def test_restore_keeps_raised_size_limits_unless_the_store_has_no_revisions(
     begun: Node, steps: list[bytes], sizes: int
 ) -> None:
     """A store without a revision must equal a new one, with which other members may begin the same epoch."""

@@ -49,7 +49,9 @@ def on(storage: Risky, *, storage_durable: bool = True) -> Node:
 
 
 @pytest.mark.parametrize(("at_risk", "behind"), [(0, 0), (1, 1), (2, 2), (None, None)])
-def test_durable_index_lags_by_the_engines_commits_at_risk(at_risk: int | None, behind: int | None) -> None:
+def test_durable_index_excludes_storage_commits_that_a_power_loss_could_lose(
+    at_risk: int | None, behind: int | None
+) -> None:
     """After each commit without a sync, durable is as many commits behind as a power loss may lose."""
     node = on(Risky(at_risk))
     node.begin()
@@ -88,7 +90,7 @@ def test_durable_index_never_decreases() -> None:
     node.close()
 
 
-def test_durable_index_of_non_durable_storage_follows_the_snapshot_file() -> None:
+def test_durable_index_of_non_durable_storage_is_not_advanced_by_storage_commits() -> None:
     """Neither commits nor syncs move durable, only the file that the core keeps beside it."""
     node = on(Risky(0), storage_durable=False)
     node.begin()
@@ -120,7 +122,7 @@ def test_startup_syncs_commits_left_by_a_killed_process() -> None:
     storage.close()
 
 
-def test_outcomes_are_returned_before_the_commit(begun: Node) -> None:
+def test_entry_is_applied_at_once_but_visible_only_after_the_storage_commit(begun: Node) -> None:
     """`applied` moves at once, and `visible` at the end of the commit. A reader sees the data once it is written."""
     begun.commit()
     begun.do(commands.put(b"a", b"1"))
@@ -207,7 +209,7 @@ def test_a_failed_commit_leaves_the_store_as_it_was(storages: Storages) -> None:
         assert record.value == b"3"
 
 
-def test_storage_full_is_a_storage_error() -> None:
+def test_storage_full_is_a_subclass_of_storage_error() -> None:
     """The code that stops the node after a failed commit catches both."""
     assert issubclass(StorageFull, StorageError)
 
@@ -215,7 +217,7 @@ def test_storage_full_is_a_storage_error() -> None:
 # -------------------------------------------------------------------- engine entries, engine state
 
 
-def test_advance_moves_the_position_only_forward(begun: Node) -> None:
+def test_advance_never_moves_the_applied_position_backwards(begun: Node) -> None:
     """The position skips entries without effect that were never handed over, and the next entry follows without a
     gap.
     """
@@ -351,7 +353,7 @@ def test_last_64_checkpoint_digests_are_kept(begun: Node) -> None:
     assert not begun.machine.digests()
 
 
-def test_digests_do_not_depend_on_commits(storages: Storages) -> None:
+def test_digests_do_not_depend_on_the_timing_of_storage_commits(storages: Storages) -> None:
     """Nodes that commit at different moments hold the same digests for the same indexes."""
     with Node(storages) as often, Node(storages) as never:
         for node in (often, never):
@@ -365,7 +367,7 @@ def test_digests_do_not_depend_on_commits(storages: Storages) -> None:
         assert often.machine.digests() == never.machine.digests()
 
 
-def test_data_and_local_digests_cover_separate_state(begun: Node) -> None:
+def test_commands_change_either_the_data_digest_or_the_local_digest_but_not_both(begun: Node) -> None:
     """Keys, settings, revision and compacted revision move the first; clock, members and retries the second."""
 
     def moved(command: bytes) -> tuple[bool, bool]:
@@ -383,7 +385,7 @@ def test_data_and_local_digests_cover_separate_state(begun: Node) -> None:
     assert moved(commands.check("n", 1_024, (1, 2))) == (False, False)
 
 
-def test_member_digest_reports_are_delivered_once(begun: Node) -> None:
+def test_take_digest_reports_returns_each_report_only_once(begun: Node) -> None:
     """The node compares the reports. The store and its revision do not change."""
     begun.do(commands.put(b"a", b"1"))
     revision = begun.machine.revision
@@ -490,7 +492,7 @@ def test_compacted_values_are_never_written_to_storage(storages: Storages) -> No
             assert [key for key, _row in txn.scan("tombstones")] == [table_key(b"b")]
 
 
-def test_trim_only_commit_keeps_the_durable_index(storages: Storages) -> None:
+def test_storage_commit_that_only_trims_history_leaves_the_durable_index_unchanged(storages: Storages) -> None:
     """Visible and durable stay at the newest entry while history is being removed."""
     with small_bounds(trim_rows=2), Node(storages) as node:
         node.begin()
@@ -533,7 +535,7 @@ def test_history_survives_a_restart_with_rows_left_to_trim(storages: Storages) -
 # -------------------------------------------------------------------- members, formats
 
 
-def test_member_format_and_space_reports_are_stored(begun: Node) -> None:
+def test_latest_format_and_free_space_report_of_each_member_survives_a_restart(begun: Node) -> None:
     """Each member's newest report counts, a member that is gone is forgotten, and the reports survive a restart."""
     begun.do(commands.report("n1", [1], low_space=False), commands.report("n2", [1, 2], low_space=True))
     begun.do(commands.report("n1", [1], low_space=True), commands.report("n3", [1], low_space=False, gone=True))

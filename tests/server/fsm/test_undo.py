@@ -90,7 +90,7 @@ def test_transaction_over_the_touched_key_limit_is_rolled_back(begun: Node, key:
     assert begun.do(spoiled(key=key))[0].status == Status.OK
 
 
-def test_touched_key_limit_is_exact(begun: Node) -> None:
+def test_command_can_touch_1024_keys_but_not_1025(begun: Node) -> None:
     """A range of 1,024 keys can be removed at once and one of 1,025 cannot, alone or in a transaction."""
     fill(begun, 1_025, 0)
     refused(begun, commands.delete(b"f", b"g"), Status.TOO_LARGE)
@@ -107,7 +107,7 @@ def test_touched_key_limit_is_exact(begun: Node) -> None:
     assert outcome.status == Status.OK
 
 
-def test_replaced_bytes_limit_is_exact(begun: Node) -> None:
+def test_command_can_replace_16_mib_but_not_one_byte_more(begun: Node) -> None:
     """Records of 16 MiB in all may be replaced or removed by one command, and not one byte more."""
     head = 38  # format, flags, create, mod, version, lease, sub
     for number in range(16):
@@ -124,7 +124,7 @@ def test_replaced_bytes_limit_is_exact(begun: Node) -> None:
     assert (outcome.status, outcome.payload[0]) == (Status.OK, 16)
 
 
-def test_compared_bytes_limit_is_exact(begun: Node) -> None:
+def test_transaction_can_compare_16_mib_but_no_more(begun: Node) -> None:
     """One command may compare 16 MiB and replace 16 MiB. Without the limit, a transaction could read 1,024
     records of a mebibyte, and an entry 256 times as much, while every node waited."""
     head = 38  # format, flags, create, mod, version, lease, sub

@@ -64,7 +64,7 @@ def test_format_version_is_raised_only_when_a_user_is_created(begun):
     assert begun.machine.state.format_version == 5
 
 
-def test_user_limits_need_format_6_and_survive_permission_changes(begun):
+def test_changing_the_permissions_of_a_user_keeps_its_rate_limits(begun):
     """Only the named limits change, and a change of rights keeps them. An admin's do not count."""
     begun.do(
         *TEAMS, c.name_limit("red", {"reads": 9, "writes": 5}), c.name_limit("red", {"reads": None, "leases": 0})
@@ -131,7 +131,7 @@ def test_full_user_table_accepts_removals(begun, monkeypatch):
 
 
 @pytest.mark.parametrize("command", [c.put(b"a", b"1"), c.add(b"a", 1, idempotency_key=b"x")], ids=["put", "add"])
-def test_author_label_does_not_affect_data_from_format_6(begun, storages, command):
+def test_command_labelled_with_its_author_has_the_same_result_since_format_6(begun, storages, command):
     """The data is that of a command without a name, even if a user has the label's name. Format 5 refuses it."""
     label = principal_head(encode_principal("red", 0))
     with Node(storages) as plain:
@@ -171,7 +171,7 @@ def statuses(node, *sent):
 
 
 @pytest.mark.parametrize("use", [c.lease_keepalive([7]), c.put(b"a/3", b"", lease=7)], ids=["renewal", "put"])
-def test_ownerless_lease_passes_to_its_first_user_from_format_10(orphaned, use):
+def test_first_user_of_an_ownerless_lease_becomes_its_owner_since_format_10(orphaned, use):
     """It is then private and counts for that user. An admin uses it without taking it."""
     boss = principal_head(encode_principal("boss", 5))
     assert statuses(orphaned, RED + use) == [Status.FORBIDDEN]
@@ -184,7 +184,7 @@ def test_ownerless_lease_passes_to_its_first_user_from_format_10(orphaned, use):
     assert (counts["red"], orphaned.machine.leases.counts) == (1, counts)
 
 
-def test_ownerless_lease_is_forbidden_if_empty_or_any_key_is_not_permitted(orphaned):
+def test_user_cannot_use_an_ownerless_lease_that_is_empty_or_has_a_forbidden_key(orphaned):
     """This applies to renewals, puts and revokes. A refused command adopts no lease."""
     orphaned.do(c.format_10())
     for lease in 8, 9:
@@ -202,7 +202,7 @@ def test_adopting_an_ownerless_lease_respects_the_lease_limit(orphaned):
     assert statuses(orphaned, BLUE + c.lease_keepalive([7])) == [Status.OK]
 
 
-def test_adopted_lease_cannot_keep_a_forbidden_key_alive(orphaned):
+def test_new_owner_cannot_renew_or_revoke_a_lease_while_it_has_a_forbidden_key(orphaned):
     """The program that granted the lease attaches a key that the new owner may not write."""
     renew = RED + c.lease_keepalive([7])
     orphaned.do(c.format_10())

@@ -20,7 +20,7 @@ def acknowledged() -> Iterator[IndexPublisher]:
     node.close()
 
 
-def test_published_index_is_visible_at_once(acknowledged: IndexPublisher) -> None:
+def test_worker_immediately_sees_the_index_that_the_node_publishes(acknowledged: IndexPublisher) -> None:
     """Each number replaces the last. The initial 0 makes workers ask the node."""
     node, worker = socket.socketpair()
     with node, worker:
@@ -34,7 +34,7 @@ def test_published_index_is_visible_at_once(acknowledged: IndexPublisher) -> Non
         assert seen.index() == 0
 
 
-def test_index_of_an_exited_node_is_not_trusted(acknowledged: IndexPublisher) -> None:
+def test_worker_ignores_the_shared_index_after_the_node_exits(acknowledged: IndexPublisher) -> None:
     """The shared memory outlives the node, and another node may have acknowledged more by now."""
     node, worker = socket.socketpair()
     with worker:
@@ -48,7 +48,7 @@ def test_index_of_an_exited_node_is_not_trusted(acknowledged: IndexPublisher) ->
         assert seen.index() == 0
 
 
-def test_read_floor_of_an_exited_node_is_kept_for_a_limited_time(
+def test_worker_keeps_the_minimum_read_revision_of_an_exited_node_for_a_limited_time(
     acknowledged: IndexPublisher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next node may never reach that floor, and further restarts do not prolong the wait."""
@@ -71,7 +71,7 @@ def test_read_floor_of_an_exited_node_is_kept_for_a_limited_time(
         seen.end()
 
 
-def test_key_is_reported_unchanged_only_within_tracked_revisions(acknowledged: IndexPublisher) -> None:
+def test_is_unchanged_returns_false_for_revisions_that_were_not_tracked(acknowledged: IndexPublisher) -> None:
     """Nothing is known of revisions before the marks, after them, or in a gap between them."""
     node, worker = socket.socketpair()
     with node, worker:
@@ -115,7 +115,7 @@ def test_shared_memory_not_created_by_the_node_is_rejected(acknowledged: IndexPu
     other.close()
 
 
-def test_worker_without_free_descriptors_queries_the_node(acknowledged: IndexPublisher) -> None:
+def test_index_reader_returns_zero_after_a_file_descriptor_error(acknowledged: IndexPublisher) -> None:
     """A worker with many clients may have no descriptor left; it then works without the shared memory."""
     acknowledged.publish(7)
     seen = IndexReader()

@@ -117,7 +117,7 @@ def test_frames_are_reassembled_from_any_chunks(virtual: Virtual, piece: int) ->
     virtual(work())
 
 
-def test_retained_response_is_unaffected_by_later_frames(virtual: Virtual) -> None:
+def test_received_result_is_not_overwritten_by_later_frames(virtual: Virtual) -> None:
     """The caller decodes a result later, so its bytes must not change meanwhile."""
 
     async def work() -> None:

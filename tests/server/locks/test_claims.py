@@ -139,7 +139,7 @@ def test_lease_of_another_lock_is_refused_and_not_renewed() -> None:
     on_a_store(work)
 
 
-def test_retry_whose_claim_has_just_expired_is_retryable() -> None:
+def test_lock_retry_raises_unavailable_if_its_lease_has_just_expired() -> None:
     """A lease that existed at the retry's write and is gone afterwards is not mistaken for that of another lock."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -150,7 +150,7 @@ def test_retry_whose_claim_has_just_expired_is_retryable() -> None:
     on_a_store(work)
 
 
-def test_retry_keeps_the_claim_when_the_first_request_is_cancelled() -> None:
+def test_retried_lock_request_keeps_its_claim_when_the_first_attempt_is_cancelled() -> None:
     """If the first request is cancelled or has an unknown outcome, the retry keeps the lock, on any node."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -283,7 +283,7 @@ def test_arbitrary_claim_value_is_decoded_as_the_holder_name(value: bytes) -> No
     assert claim_of(b"a/", b"a/a", record).who.holder == value.decode(errors="replace")
 
 
-def test_foreign_key_among_claims_is_reported() -> None:
+def test_lock_request_is_refused_if_an_ordinary_key_is_under_the_lock_prefix() -> None:
     """A user's key, or a claim that a plain put detached from its lease, makes the holder unknowable."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -368,7 +368,7 @@ def test_release_wakes_only_the_next_waiter(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("watch_begins_s", [None, -1, 2], ids=["no watch", "it runs", "it begins later"])
-def test_waiter_acquires_a_lock_released_before_its_claim_returns(
+def test_waiter_acquires_a_lock_that_is_released_just_before_it_starts_waiting(
     monkeypatch: pytest.MonkeyPatch, watch_begins_s: int | None
 ) -> None:
     """The claim's outcome is older than the release, and the release arrives before the claim starts to wait. A

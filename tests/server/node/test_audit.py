@@ -73,7 +73,9 @@ def test_large_entry_is_audited_in_chunks(entries: list[Any], tmp_path: Path, lo
 
 
 @pytest.mark.parametrize("lines", [100, 300, len(EXPECTED)])
-def test_replay_completes_a_partly_audited_entry(entries: list[Any], tmp_path: Path, logger: Any, lines: int) -> None:
+def test_replay_after_a_crash_neither_loses_nor_repeats_audit_lines(
+    entries: list[Any], tmp_path: Path, logger: Any, lines: int
+) -> None:
     """After a crash between two parts, no line is missing or repeated."""
     file = tmp_path / "audit"
     machine = audited(file, logger)
@@ -106,7 +108,9 @@ def test_every_format_upgrade_is_logged_and_audited(tape: Any, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("has_data", [True, False])
-def test_format_upgrade_through_a_snapshot_is_audited(tape: Any, tmp_path: Path, has_data: bool) -> None:
+def test_format_upgrade_caused_by_installing_a_snapshot_is_written_to_the_audit_log(
+    tape: Any, tmp_path: Path, has_data: bool
+) -> None:
     """A member that was away never applies its command. One without data had no way back to lose."""
     older = commands.report("node1", [1, 3], low_space=False)
     entries = [tape.genesis(), *map(tape.entry, [older, commands.format_5(), commands.format_6()])]
@@ -126,7 +130,9 @@ def test_format_upgrade_through_a_snapshot_is_audited(tape: Any, tmp_path: Path,
 
 
 @pytest.mark.parametrize("prefixes", [[], ["red/"]])
-def test_unaudited_puts_are_not_inspected(tape: Any, tmp_path: Path, logger: Any, prefixes: list[str]) -> None:
+def test_audit_hook_is_not_called_for_puts_outside_the_audited_prefixes(
+    tape: Any, tmp_path: Path, logger: Any, prefixes: list[str]
+) -> None:
     """That would add half to their time in apply."""
     machine = StateMachine(MemoryStorage(tmp_path, None))
     seen: list[int] = []

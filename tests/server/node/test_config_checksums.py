@@ -57,7 +57,7 @@ def test_differing_plugin_versions_and_core_options_are_reported() -> None:
     assert judged(usual, status(other)).startswith("note [security]")
 
 
-def test_stored_rules_without_their_write_check_are_reported(tmp_path: Path) -> None:
+def test_stored_rules_are_reported_if_their_write_check_is_not_enabled(tmp_path: Path) -> None:
     """As after a restore without the cluster's folder."""
     registry = registry_of(WriteCheckPlugin("ours", "ours:Ours", rules_prefix=b"rules/"))
     with Node(Storages("memory", tmp_path)) as node:

@@ -112,7 +112,7 @@ def test_corrupt_member_stops_serving_only_if_another_is_intact(virtual, tmp_pat
     assert virtual(work()) == expected
 
 
-def test_repair_waits_for_other_repairs_and_reverts_without_a_healthy_peer(virtual, tmp_path):
+def test_repair_waits_for_other_members_to_repair_and_aborts_if_no_peer_is_intact(virtual, tmp_path):
     """It asks for a copy only after the other repair has ended."""
 
     async def work():
@@ -129,7 +129,7 @@ def test_repair_waits_for_other_repairs_and_reverts_without_a_healthy_peer(virtu
     virtual(work())
 
 
-def test_repair_snapshot_is_accepted_only_if_the_log_continues_it():
+def test_repair_accepts_a_snapshot_only_if_its_position_matches_the_local_log():
     """Entries of an earlier term count only once they are known to be committed."""
     log = SurvivingLog(True, 11, Position(30, 3), None, base=Position(10, 1))
     machine = PlaceholderMachine(mock.Mock(), log, None)
@@ -144,7 +144,9 @@ def test_repair_snapshot_is_accepted_only_if_the_log_continues_it():
     ("other", "advice"),
     [({"ready": True}, "upgrade 0"), (peer(passes=0), "0 has passed its scrub"), (peer(damage="too"), "restore")],
 )
-def test_restore_is_advised_only_if_no_member_may_be_intact(virtual, tmp_path, is_repairing, other, advice):
+def test_restore_from_backup_is_advised_only_if_every_member_is_known_to_be_corrupt(
+    virtual, tmp_path, is_repairing, other, advice
+):
     """A member of an older release may be, and so may one whose first scrub still runs."""
 
     async def work():
@@ -178,7 +180,7 @@ def test_tables_are_marked_unreadable_only_while_the_store_is_corrupt(virtual, t
     virtual(work())
 
 
-def test_writes_wait_only_once_for_a_corrupt_member_that_hangs(virtual):
+def test_unresponsive_corrupt_member_delays_only_the_first_write(virtual):
     """Its bad key stays refused meanwhile, and passes once the member can read it."""
 
     async def work():

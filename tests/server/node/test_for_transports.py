@@ -33,7 +33,7 @@ def test_responses_carry_term_history_and_compacted_revision(run: Run, connected
     run(work())
 
 
-def test_advertising_client_urls_raises_the_data_format(run: Run, connected: Any) -> None:
+def test_advertising_client_urls_upgrades_the_store_to_format_4(run: Run, connected: Any) -> None:
     """Until then an upgrade can be undone. Reports about space leave the URLs alone."""
 
     async def work() -> None:
@@ -76,7 +76,7 @@ def test_client_urls_are_advertised_only_once_all_members_support_them(
     run(work())
 
 
-def test_status_for_older_members_omits_key_prefixes(
+def test_status_omits_key_prefixes_while_a_member_runs_an_older_release(
     run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would show them to every user who may monitor."""

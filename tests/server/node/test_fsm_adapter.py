@@ -123,7 +123,9 @@ def test_invalid_entry_stops_the_node(run: Run, tmp_path: Path, tape: Any, fault
     run(work())
 
 
-def test_node_checks_run_only_after_relevant_entries(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_on_applied_callbacks_are_skipped_for_most_entries_that_contain_only_puts(
+    run: Run, tmp_path: Path, tape: Any
+) -> None:
     """The node runs its checks after other commands, new digests or enough log, but delays no put with them."""
 
     async def work() -> None:
@@ -209,7 +211,9 @@ def test_snapshot_install_replaces_position_and_data(run: Run, tmp_path: Path, t
     run(work())
 
 
-def test_proposals_covered_by_a_snapshot_have_an_unknown_outcome(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_pending_proposal_has_an_unknown_outcome_after_a_snapshot_install(
+    run: Run, tmp_path: Path, tape: Any
+) -> None:
     """The stream may or may not contain their entry."""
 
     async def work() -> None:
@@ -339,7 +343,7 @@ def test_snapshot_from_another_cluster_history_is_refused(run: Run, tmp_path: Pa
     run(work())
 
 
-def test_stop_during_a_snapshot_install_keeps_old_and_new_stores_separate(
+def test_shutdown_during_a_snapshot_install_writes_no_old_data_to_the_new_store(
     run: Run, tmp_path: Path, tape: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Writes applied to the old store are not committed to the new one, and storage closes only afterwards."""
@@ -386,7 +390,9 @@ def test_stop_during_a_snapshot_install_keeps_old_and_new_stores_separate(
     run(work())
 
 
-def test_failed_store_switch_stops_the_node(run: Run, tmp_path: Path, tape: Any, monkeypatch: Any) -> None:
+def test_failure_to_activate_an_installed_snapshot_stops_the_node(
+    run: Run, tmp_path: Path, tape: Any, monkeypatch: Any
+) -> None:
     """The next start must then find out which store is valid."""
 
     async def work() -> None:

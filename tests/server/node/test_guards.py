@@ -206,7 +206,7 @@ def test_command_weight_is_at_least_its_number_of_keys(kind):
     assert operation.weight() >= max(1, len(operation.key_operations()))
 
 
-def test_key_fast_path_handles_only_puts():
+def test_key_of_put_returns_a_key_only_for_put_commands():
     """All other commands are parsed for rights and write checks."""
     assert [kind.__name__ for kind in TYPES.values() if key_of_put(encode(example_of(kind)))] == ["Put"]
 
@@ -255,7 +255,7 @@ def test_write_checks_get_no_argument_of_the_wrong_type(run, kind):
 
 
 @pytest.mark.parametrize("kind", SETTING)
-def test_quotas_count_every_write(run, kind):
+def test_every_operation_that_sets_a_value_is_refused_when_over_quota(run, kind):
     """A value cannot grow under a full quota."""
 
     async def scenario():
@@ -299,7 +299,7 @@ def test_admission_refuses_internal_commands(run, prepared):
     run(scenario())
 
 
-def test_a_wrapped_store_sees_every_command(run, prepared):
+def test_access_sends_commands_through_the_propose_method_of_a_store_wrapper(run, prepared):
     """A transport may pass `Access` an object that has its own `propose`, and the store's other attributes."""
 
     class Recording:

@@ -74,7 +74,7 @@ MOVES = {
 
 
 @pytest.mark.parametrize(("facts", "reports_at", "second"), MOVES.values(), ids=MOVES)
-def test_missing_health_reports_cause_no_needless_leader_step_down(facts, reports_at, second, tmp_path):
+def test_missing_health_reports_make_the_leader_step_down_only_when_necessary(facts, reports_at, second, tmp_path):
     """A missing report causes no step-down while the followers make progress, or could elect no other leader."""
     assert first_move_s(tmp_path, facts, reports_at) == second
 
@@ -84,7 +84,7 @@ def test_slow_disk_is_tolerated_just_after_a_backup(tmp_path):
     assert first_move_s(tmp_path, Facts(fsyncs_s=(0.4,) * 3), lambda _: [BUSY, BUSY], backup_s=10) == 14
 
 
-def test_brief_leader_contact_counts_as_reachable():
+def test_follower_with_intermittent_leader_contact_is_not_considered_leaderless():
     """Behind a link that drops large packets, a follower hears its leader only for a moment after each reconnect."""
 
     async def scenario():
@@ -113,7 +113,7 @@ def test_brief_leader_contact_counts_as_reachable():
         pytest.param({}, 1, 1, [], id="hung"),
     ],
 )
-def test_missing_member_status_is_diagnosed_from_relayed_health_reports(reports, report_s, failure_s, checks):
+def test_health_reports_are_used_to_diagnose_why_a_member_status_did_not_arrive(reports, report_s, failure_s, checks):
     """Member `a` gets no status from `b`. `reports` has the reports of `b`, by the member that relays them."""
 
     async def describe(member, _timeout_s):
@@ -142,7 +142,7 @@ def test_member_that_receives_no_entries_is_not_asked_for_its_status():
 
 
 @pytest.mark.parametrize("is_starved", [False, True])
-def test_member_that_receives_no_entries_skips_the_removal_check(is_starved):
+def test_member_that_receives_no_entries_does_not_check_whether_it_was_removed(is_starved):
     """The statuses that it would request could block the connections on which it is asked for its report."""
 
     async def scenario():
@@ -171,7 +171,7 @@ def test_member_relays_another_members_health_report(run, start_node):
     run(scenario())
 
 
-def test_health_report_is_queried_from_an_observer(run, start_node, monkeypatch):
+def test_health_report_can_be_requested_from_a_non_voting_observer(run, start_node, monkeypatch):
     """A member that has reported its formats is asked, although it has no vote."""
 
     async def scenario():

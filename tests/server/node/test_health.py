@@ -150,7 +150,7 @@ def test_unprotected_peer_listener_is_reported(tmp_path: Path, has_tls: bool) ->
     assert list(found) == ([] if has_tls else [("open_listener", "critical"), ("clear_text", "warning")])
 
 
-def test_accepting_clear_text_peers_is_reported(tmp_path: Path) -> None:
+def test_tls_accept_clear_text_setting_causes_a_warning(tmp_path: Path) -> None:
     """Some of their connections may be in clear text until the setting goes, even if all of them have TLS."""
     lines = 'consensus.use = "pysyncobj"\nconsensus.pysyncobj.tls_accept_clear_text = true\n'
     lines += "".join(f'consensus.pysyncobj.{key} = "{path}"\n' for key, path in Authority().issue(tmp_path).items())
@@ -280,7 +280,7 @@ def test_differing_write_checks_are_reported(checks: dict[str, str], summary: st
     assert judged(statuses).get(("write_checks", "warning")) == summary
 
 
-def test_quorum_loss_advice_accounts_for_a_rolled_back_member(examine: Examine) -> None:
+def test_quorum_loss_advice_warns_of_lost_writes_if_a_member_was_rolled_back(examine: Examine) -> None:
     """Starting a refused member does not help, and it has lost writes. Only observers can take over."""
 
     async def stage(parts: Any) -> None:

@@ -35,7 +35,7 @@ def reach(node, after_s, *, leads=True):
     )
 
 
-def test_short_history_warning_reports_the_user_who_writes_large_values(node):
+def test_warning_about_short_history_retention_names_the_user_who_wrote_the_most(node):
     """The rates are half of what keeps an hour, split between two nodes. A history that is young, or long
     enough, is no finding."""
     assert reach(node, 0).status() == {"reach_s": None}
@@ -55,7 +55,7 @@ def test_short_history_warning_reports_the_user_who_writes_large_values(node):
     assert [each.severity for each in reach(node, 600).findings()] == ["note"]
 
 
-def test_short_history_is_only_a_note_if_writers_cannot_be_rate_limited(node):
+def test_short_history_retention_is_a_note_not_a_warning_if_writers_are_anonymous(node):
     """The note then gives the rate for all writers together."""
     node.do(c.settings({"history_revisions": 360}))
     write(node, *[c.put(b"a", b"")] * 400)

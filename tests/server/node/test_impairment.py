@@ -107,7 +107,7 @@ def test_flapping_impairment_is_logged_once_a_minute():
     assert (logger.warning.call_count, logger.info.call_count) == (2, 2)
 
 
-def test_member_that_receives_no_entries_cancels_waits_but_stays_ready(run, start_node, layout, monkeypatch):
+def test_member_that_receives_no_entries_is_reported_as_impaired_but_ready(run, start_node, layout, monkeypatch):
     """Workers learn the verdict and its end. The status and the report for other members name it."""
     impairment = judge(Facts(no_entries_s=5))
 
@@ -140,13 +140,13 @@ def test_member_that_receives_no_entries_cancels_waits_but_stays_ready(run, star
     run(scenario())
 
 
-def test_health_of_an_older_member_is_unknown(run):
+def test_health_is_unknown_for_a_member_whose_release_has_no_health_reports(run):
     """Release 0.1.7 refuses the request for a report."""
     engine = Mock(ask_member=AsyncMock(return_value=msgspec.msgpack.encode([b"", "Invalid value 'health'"])))
     assert not run(query_health(engine, "b", 1)).is_known
 
 
-def test_impairment_is_reported_when_the_status_is_too_large_to_arrive(run):
+def test_impaired_member_is_reported_even_if_its_status_request_times_out(run):
     """The asked node names the member and the cause from its small report."""
     engine = Mock(members=lambda: [Member("b", "b:1")], observers=tuple)
     engine.ask_description = AsyncMock(side_effect=Unavailable("timeout"))
@@ -157,7 +157,7 @@ def test_impairment_is_reported_when_the_status_is_too_large_to_arrive(run):
     assert finding["summary"].startswith("b is impaired, as writes cannot commit")
 
 
-def test_status_exception_gives_an_unknown_health_report(run, start_node, monkeypatch):
+def test_health_is_reported_as_unknown_if_collecting_the_status_raises(run, start_node, monkeypatch):
     """An engine stops the node for an exception, so one run of `doctor` could stop all members."""
 
     async def scenario():

@@ -77,7 +77,7 @@ def joining(config: Config, address: str) -> Config:
     return config
 
 
-def test_older_member_cannot_admit_an_observer_as_a_voter(
+def test_observer_join_request_omits_peer_id_so_that_old_releases_cannot_add_a_voter(
     run: Run, config_of: Any, logger: Any, tmp_path: Path
 ) -> None:
     """Release 0.1.5 admits every request that has a `peerID`. Its refusal of the others is explained."""
@@ -338,7 +338,7 @@ def test_bootstrapping_node_announces_itself_before_probing_peers(
     run(work())
 
 
-def test_joined_node_reports_membership_while_its_engine_starts(
+def test_node_lists_itself_as_a_member_as_soon_as_it_has_joined(
     run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that has joined never looks empty, as it would while the sidecar starts. A new node does."""
@@ -360,7 +360,7 @@ def test_joined_node_reports_membership_while_its_engine_starts(
     run(work())
 
 
-def test_begin_command_during_startup_is_not_lost(
+def test_bootstrap_request_made_during_startup_is_not_lost(
     run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`raftkv begin` may come just after the starting node has looked for it."""

@@ -143,7 +143,7 @@ MOVES = {
 
 
 @pytest.mark.parametrize(("facts", "others", "move"), MOVES.values(), ids=MOVES)
-def test_impaired_leader_transfers_only_if_a_majority_benefits(facts, others, move):
+def test_impaired_leader_gives_up_leadership_only_if_a_majority_would_benefit(facts, others, move):
     """A leader moves only if a majority would be better off."""
     reports = dict(zip("bcde", others, strict=False))
     assert choose_move(judge(facts).reason, facts, reports, tolerates_slowness=False) == move
@@ -159,7 +159,7 @@ def test_impaired_leader_transfers_only_if_a_majority_benefits(facts, others, mo
         pytest.param(STALLED, False, False, [], id="turned off"),
     ],
 )
-def test_automatic_transfers_back_off(facts, is_enabled, is_sending, calls, tmp_path):
+def test_automatic_leadership_transfer_is_retried_with_backoff(facts, is_enabled, is_sending, calls, tmp_path):
     """A member that stays the leader tries four times in a minute: at once, and after 5, 10 and 20 s."""
     made, findings = [], []
 

@@ -26,7 +26,9 @@ def short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv_server.fsm.keys.range_txn.STEP_ROWS", 20)
 
 
-def test_long_entry_yields_and_keeps_later_entries_in_order(run: Run, tmp_path: Path, tape: Tape) -> None:
+def test_applying_a_long_entry_yields_to_the_event_loop_and_preserves_entry_order(
+    run: Run, tmp_path: Path, tape: Tape
+) -> None:
     """Meanwhile other tasks run. Later entries, and a move of the position, follow in their order."""
 
     async def work() -> None:
@@ -63,7 +65,7 @@ def test_snapshot_includes_entries_queued_behind_a_long_entry(run: Run, tmp_path
 
 
 @pytest.mark.parametrize("streamed", [3, 5])
-def test_snapshot_can_arrive_while_a_long_entry_is_paused(
+def test_snapshot_is_installed_correctly_while_a_long_entry_is_partly_applied(
     run: Run, tmp_path: Path, tape: Tape, monkeypatch: pytest.MonkeyPatch, streamed: int
 ) -> None:
     """Whether it ends within the backlog or beyond it, the data is that of the other node."""

@@ -187,7 +187,7 @@ def engine_of(config: Config) -> str:
     return identity.consensus
 
 
-def test_empty_unsealed_or_running_store_is_refused(config: Config) -> None:
+def test_migration_is_refused_if_the_store_is_empty_unsealed_or_in_use(config: Config) -> None:
     """An empty directory, an unsealed store and a running node are refused, each with the remedy."""
     with pytest.raises(DataDirectoryError, match="nothing to migrate"):
         do_migrate(config, "solo")

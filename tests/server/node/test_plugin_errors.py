@@ -196,7 +196,7 @@ def test_commit_failure_reports_the_engine_exception_and_location(
 
 
 @pytest.mark.parametrize(("entry", "code"), [(b"damaged", 6), (None, 1)])
-def test_deterministic_fault_has_a_distinct_exit_status(
+def test_unappliable_entry_and_disk_failure_give_different_exit_codes(
     run: Any, start_node: Any, entry: bytes | None, code: int
 ) -> None:
     """An entry that cannot be applied fails at each start, so the node is not restarted. A disk may recover."""

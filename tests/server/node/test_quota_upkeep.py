@@ -17,7 +17,7 @@ from tests.server.node.conftest import Run
 from tests.support.waiting import until
 
 
-def test_quota_needs_format_6_and_warns_at_80_percent(
+def test_quota_usage_of_80_percent_causes_a_warning(
     run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Format 5 refuses it with the remedy. Then the node counts it by itself, and warns from exactly 80 %."""

@@ -23,7 +23,9 @@ LAST_INDEX = 10
         (LAST_INDEX + 1, "a b c", []),
     ],
 )
-def test_removal_is_concluded_only_from_an_up_to_date_peer(applied_index: int, members: str, said: list[str]) -> None:
+def test_node_believes_it_was_removed_only_if_an_up_to_date_peer_omits_it(
+    applied_index: int, members: str, said: list[str]
+) -> None:
     """A peer that lacks entries of this node may lack the one that added it."""
     peer = {"applied_index": applied_index, "members": [{"node_id": each} for each in members.split()]}
     own = [Member("a", "a:1"), Member("b", "b:1")]

@@ -57,7 +57,7 @@ def on_a_node(tmp_path: Path, logger: Any, run: Any, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.long
-def test_changed_file_is_rechecked_at_once(on_a_node: Any, tmp_path: Path) -> None:
+def test_restart_check_notices_a_changed_token_file_immediately(on_a_node: Any, tmp_path: Path) -> None:
     """The result of a moment ago is not repeated, neither after the damage nor after its repair."""
 
     async def test(look: Look) -> None:
@@ -140,7 +140,7 @@ def test_unchanged_files_start_no_check_process(
         ('cluster.members = { node1 = "127.0.0.1:8088" }\n', ["bootstrap"]),
     ],
 )
-def test_config_that_predates_added_members_is_reported_as_a_note(
+def test_config_that_lists_only_this_node_of_a_larger_cluster_causes_a_note(
     tmp_path: Path, logger: Any, text: str, checks: list[str]
 ) -> None:
     """Only `raftkv init` expects backups. A node that lists only itself asks nobody before a bootstrap."""
@@ -152,7 +152,9 @@ def test_config_that_predates_added_members_is_reported_as_a_note(
     assert [(each.check, each.severity) for each in check.findings()] == [(name, "note") for name in checks]
 
 
-def test_removal_from_pythonpath_changes_the_fingerprint(tmp_path, monkeypatch, config_of) -> None:
+def test_removing_a_plugin_from_pythonpath_changes_the_preflight_fingerprint(
+    tmp_path, monkeypatch, config_of
+) -> None:
     """A plugin that is uninstalled from outside site-packages causes a new check at once."""
     from raftkv_server.process.preflight import fingerprint
     from raftkv_testing.waiting import wait_for

@@ -252,7 +252,7 @@ def test_idle_watch_reports_progress(run: Run, start_node: Any) -> None:
     run(work())
 
 
-def test_ticks_expire_idempotency_keys(run: Run, start_node: Any, monkeypatch: Any) -> None:
+def test_idempotency_key_expires_after_its_ttl_on_a_running_node(run: Run, start_node: Any, monkeypatch: Any) -> None:
     """The leader moves the clock while any key is remembered, for the time to live plus one interval."""
 
     async def work() -> None:
@@ -338,7 +338,7 @@ def test_slow_snapshot_receiver_does_not_use_space_needed_for_writes(
     run(work())
 
 
-def test_fault_stops_the_node_and_raises_the_cause(run: Run, start_node: Any) -> None:
+def test_write_after_a_fatal_error_is_not_acknowledged(run: Run, start_node: Any) -> None:
     """Nothing is acknowledged after the fault, which `serve_until_stopped` raises."""
 
     async def work() -> None:
@@ -373,7 +373,9 @@ def test_task_that_swallows_a_cancellation_is_cancelled_again(run: Run, start_no
     run(work())
 
 
-def test_empty_directory_needs_bootstrap(run: Run, tmp_path: Path, config_of: Any, logger: Any) -> None:
+def test_node_with_an_empty_data_directory_refuses_to_start_without_bootstrap(
+    run: Run, tmp_path: Path, config_of: Any, logger: Any
+) -> None:
     """Without `bootstrap` a node does not begin a cluster by itself."""
 
     async def work() -> None:

@@ -140,7 +140,7 @@ def test_commands_of_one_loop_iteration_share_an_entry(run: Run, connected: Any)
     run(work())
 
 
-def test_first_commands_are_sent_before_the_loop_iteration_ends(
+def test_full_batch_of_commands_is_sent_before_the_event_loop_iteration_ends(
     run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node starts on a busy worker's commands while the worker is still reading other requests."""
@@ -165,7 +165,9 @@ def test_first_commands_are_sent_before_the_loop_iteration_ends(
     run(work())
 
 
-def test_reads_of_one_loop_iteration_share_a_call(run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_gets_are_batched_into_one_request_to_the_node(
+    run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Fifty readers at once cost the node one call, or as many as their values need; each gets its own answer."""
 
     async def work() -> None:
@@ -311,7 +313,9 @@ def test_handshake_stays_compatible_with_older_releases(run: Run, start_node: An
     run(work())
 
 
-def test_handshake_refusal_is_delivered_despite_further_messages(run: Run, start_node: Any, layout: Layout) -> None:
+def test_client_gets_the_handshake_refusal_even_if_it_has_already_sent_a_command(
+    run: Run, start_node: Any, layout: Layout
+) -> None:
     """Other messages in the same frame are ignored, and do not hide the reason."""
 
     async def work() -> None:
@@ -369,7 +373,7 @@ def test_disconnect_after_sending_gives_an_unknown_outcome(run: Run, connected: 
     run(work())
 
 
-def test_disconnect_before_sending_gives_not_applied(run: Run, connected: Any) -> None:
+def test_command_fails_with_not_applied_if_the_connection_breaks_before_it_is_sent(run: Run, connected: Any) -> None:
     """A command that was still in this process when the connection broke is safe to send again."""
 
     async def work() -> None:
@@ -515,7 +519,7 @@ def test_worker_reconnects_after_a_node_restart(run: Run, start_node: Any, layou
 
 
 @pytest.mark.parametrize("is_stopping", [True, False])
-def test_catching_up_watch_resumes_after_a_node_restart(
+def test_watch_that_is_replaying_history_resumes_after_a_node_restart(
     run: Run, start_node: Any, layout: Layout, is_stopping: bool
 ) -> None:
     """The watch resumes whether its read met a node that was stopping or one that was gone."""
@@ -618,7 +622,7 @@ def test_a_page_too_large_for_the_socket_is_refused(run: Run, connected: Any, mo
     run(work())
 
 
-def test_revoke_events_of_the_largest_lease_fit_one_frame() -> None:
+def test_delete_events_from_revoking_the_largest_possible_lease_fit_in_one_frame() -> None:
     """A page of changes cannot end within a revision, so no watch would get past a longer one."""
     number = (1 << 63) - 1
     record = Record(number, number, number, number, bytes(limits.WIDE_BYTES_MAX // limits.WIDE_KEYS_MAX), None)
@@ -712,7 +716,7 @@ def test_slow_backup_receiver_causes_backpressure(run: Run, connected: Any) -> N
     run(work())
 
 
-def test_writes_are_refused_after_a_worker_pause(run: Run, connected: Any) -> None:
+def test_worker_refuses_writes_just_after_its_process_was_paused(run: Run, connected: Any) -> None:
     """Writes are refused briefly after the worker was paused, and whenever the node reads them after
     their deadline."""
 

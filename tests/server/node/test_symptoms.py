@@ -55,7 +55,7 @@ def test_failing_writes_are_reported_after_three_failures_over_15_seconds(member
     assert member.severities() == ({"writes_fail": "critical"} if is_reported else {})
 
 
-def test_failure_finding_is_downgraded_when_idle_and_cleared_by_a_success(member):
+def test_write_failure_finding_becomes_a_note_when_idle_and_clears_after_a_success(member):
     """The next failure makes the note critical again, and failures before a success are forgotten."""
     member.fail_writes()
     member.now += 30
@@ -94,7 +94,7 @@ def test_only_server_side_errors_count_as_request_failures(member, error, waited
 
 
 @pytest.mark.parametrize(("min_revision", "failures"), [(None, 2), (99, 0)])
-def test_cancelled_read_counts_as_a_failure_unless_it_awaits_a_revision(min_revision, failures):
+def test_cancelled_read_is_counted_as_a_failure_unless_it_waited_for_min_revision(min_revision, failures):
     """A client that gives up waiting for a future revision raises no finding."""
     streak = FailureStreaks(now=count(step=5).__next__).reads
     scheduler = Mock(run=AsyncMock(side_effect=asyncio.CancelledError))
@@ -114,14 +114,14 @@ def test_long_error_is_quoted_as_one_truncated_line(member):
 
 
 @pytest.mark.parametrize(("check", "is_reported"), [("hung_storage", False), ("open_listener", True)])
-def test_write_failures_are_suppressed_only_by_a_finding_that_explains_them(member, check, is_reported):
+def test_failing_writes_are_reported_unless_another_finding_explains_them(member, check, is_reported):
     """An unrelated critical finding does not hide failing writes."""
     member.others = [Finding(check, "critical", "", "")]
     member.fail_writes()
     assert bool(member.severities()) == is_reported
 
 
-def test_failures_without_a_quorum_are_not_reported_afterwards(member):
+def test_writes_that_failed_during_quorum_loss_are_not_reported_once_quorum_returns(member):
     """An idle member is healthy as soon as the quorum is back."""
     member.is_out_of_service = True
     member.fail_writes()
@@ -130,7 +130,7 @@ def test_failures_without_a_quorum_are_not_reported_afterwards(member):
     assert member.severities() == {}
 
 
-def test_fifth_election_after_the_start_warns_for_ten_minutes(member):
+def test_five_elections_after_startup_cause_a_warning_that_lasts_ten_minutes(member):
     """The election at the start does not count."""
     for term in range(1, 7):
         assert member.severities() == {}

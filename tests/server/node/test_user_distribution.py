@@ -83,7 +83,7 @@ def test_user_change_is_confirmed_once_every_worker_has_received_it(virtual, mac
 @pytest.mark.parametrize(
     ("confirmed_at", "cut_off_s", "until"), [(None, 30, -inf), (5.0, 30, 35.0), (5.0, 0, inf), (None, 0, inf)]
 )
-def test_user_cache_trust_expires_from_the_last_leader_contact(
+def test_cached_users_are_trusted_for_a_limited_time_after_the_last_leader_contact(
     virtual, machine, tape, confirmed_at, cut_off_s, until
 ):
     """A worker's request does not extend the time for which it may trust its names."""
@@ -132,7 +132,7 @@ def test_worker_enforces_a_user_change_before_the_call_returns(run, connected, l
     run(work())
 
 
-def test_admission_checks_the_command_inside_a_user_wrapper(run, start_node):
+def test_admission_checks_also_apply_to_commands_sent_on_behalf_of_a_user(run, start_node):
     """A name cannot send a node's internal commands, and no name is created while a member runs an older release."""
 
     async def work():
@@ -282,7 +282,7 @@ def test_audit_log_uses_the_configured_admin_name(run, start_node, tmp_path, mon
     assert [each["name"] for each in events if each["event"] != "format_raise"] == ["admin", "admin", "admin", ""] * 2
 
 
-def test_audit_log_records_the_person_behind_a_shared_user(run, start_node, tmp_path):
+def test_audit_log_records_which_person_used_a_shared_account(run, start_node, tmp_path):
     """Before format 7, the person stays out of the replicated log, as older members would refuse the command."""
     file, entries = tmp_path / "audit", []
 
@@ -303,7 +303,7 @@ def test_audit_log_records_the_person_behind_a_shared_user(run, start_node, tmp_
     assert [(each["name"], each["person"]) for each in events if "key" in each] == [("ops", "on call")] * 4
 
 
-def test_unwritable_audit_log_fails_only_the_start(run, start_node, tmp_path, logger):
+def test_unwritable_audit_log_prevents_startup_but_does_not_stop_a_running_node(run, start_node, tmp_path, logger):
     """The node refuses to start without the file. If it fails later, the node logs that and keeps serving."""
     security = SecuritySettings(audit_file=str(tmp_path / "logs" / "audit"))
 

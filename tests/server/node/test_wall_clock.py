@@ -26,7 +26,9 @@ from raftkv_testing.simulation.virtual import run_virtual
         pytest.param([(0, 150), (50, 200)], b"bbbb", id="gradual expiry behind a token that waits"),
     ],
 )
-def test_token_expiry_is_delayed_after_a_clock_jump_or_start(run, start_node, monkeypatch, readings, removed):
+def test_removal_of_expired_tokens_is_delayed_after_a_clock_jump_or_node_start(
+    run, start_node, monkeypatch, readings, removed
+):
     """Tokens expire at 100 and 200. Each reading is a monotonic and a wall-clock time."""
     proposals = Mock(in_flight=False)
     clock = SimpleNamespace(reading=readings[0])

@@ -110,7 +110,7 @@ def test_child_exit_status_is_reported_unchanged(started: list[Child]) -> None:
         child.kill()
 
 
-def test_readiness_writes_one_line_and_closes_the_pipe() -> None:
+def test_notify_ready_writes_one_line_and_closes_the_pipe() -> None:
     """The supervisor reads `ready` and the end of the pipe. A missing or dead supervisor is not an error."""
     read, write = os.pipe()
     notify_ready({READY_FD: str(write)})

@@ -120,7 +120,7 @@ def test_inherited_lock_descriptor_is_accepted(config: Config) -> None:
         ("consensus", "solo", "pysyncobj", "consensus.use"),
     ],
 )
-def test_directory_with_another_identity_is_refused(
+def test_data_directory_of_a_different_node_cluster_or_engine_is_refused(
     config: Config, what: str, there: str, here: str, key: str
 ) -> None:
     """The error names the owner, the intruder and the remedy. The owner can still open the directory."""
@@ -244,7 +244,7 @@ def test_restarted_node_reuses_the_socket_path(config: Config) -> None:
 
 
 @pytest.mark.parametrize("failures", [0, 1, 2])
-def test_full_disk_releases_the_logs_reserved_space(config: Config, failures: int) -> None:
+def test_write_on_a_full_disk_is_retried_after_deleting_the_log_reserve_file(config: Config, failures: int) -> None:
     """A full disk releases the reserve for one more try. If that fails too, the error says what to do."""
     layout = Layout(config.node.data_dir)
     layout.log.mkdir(parents=True)
@@ -286,7 +286,7 @@ def test_cleanup_failure_does_not_hide_the_original_error(config: Config) -> Non
 
 
 @pytest.mark.parametrize("fault", ["gone", "open to others", "foreign name"])
-def test_foreign_socket_directory_is_not_reused(config: Config, tmp_path: Path, fault: str) -> None:
+def test_missing_or_untrusted_socket_directory_is_not_reused(config: Config, tmp_path: Path, fault: str) -> None:
     """A path that another user could have made is neither used nor removed; the node makes a new one."""
     with DataDirectory.open(config) as data:
         recorded = data.prepare_socket()

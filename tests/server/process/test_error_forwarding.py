@@ -38,7 +38,7 @@ def pipe() -> Iterator[IncidentPipe]:
         yield made
 
 
-def test_flagged_log_lines_and_tracebacks_are_forwarded_to_the_node(pipe: IncidentPipe) -> None:
+def test_log_lines_marked_as_health_findings_and_tracebacks_are_forwarded_to_the_node(pipe: IncidentPipe) -> None:
     """That holds for both kinds of loggers, and for a line that the configured level hides."""
     environ = {**os.environ, **pipe.environ}
     ended = subprocess.run(

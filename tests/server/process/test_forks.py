@@ -26,7 +26,7 @@ for number in own:
 """
 
 
-def test_collecting_inherited_garbage_in_a_fork_closes_no_descriptor(tmp_path: Path) -> None:
+def test_garbage_collection_in_a_forked_child_closes_no_file_descriptor(tmp_path: Path) -> None:
     """`raftkv up` may hold such a socket after a node has died, and then forks the next one."""
     (tmp_path / "child").mkdir()
     (tmp_path / "child" / "__main__.py").write_text(CHILD)

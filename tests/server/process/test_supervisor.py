@@ -170,7 +170,7 @@ def test_transports_start_when_the_node_is_ready(fakes: Fakes) -> None:
     assert f"info node ready pid={ready.node_pid}" in fakes.said
 
 
-def test_transport_preloads_while_the_node_starts(fakes: Fakes) -> None:
+def test_transport_imports_its_modules_early_but_starts_only_once_the_node_is_ready(fakes: Fakes) -> None:
     """The transport starts sooner, serves nobody before the node is ready, and is logged like any other."""
     supervised = fakes.start("patient", "imports")
     wait_for(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
@@ -576,7 +576,7 @@ def test_signal_causes_a_clean_shutdown(
 
 
 @pytest.mark.long
-def test_sighup_stops_only_when_the_terminal_was_closed(
+def test_sighup_stops_the_supervisor_only_if_its_terminal_was_closed(
     fakes: Fakes, main: Callable[..., subprocess.Popen[str]]
 ) -> None:
     """A tool that has renewed a certificate sends SIGHUP, and so does a shell whose window is closed."""
@@ -648,7 +648,7 @@ def test_killed_supervisor_leaves_no_processes(fakes: Fakes, main: Callable[...,
 
 
 @pytest.mark.long
-def test_killed_node_is_restarted_with_the_real_clock(
+def test_real_supervisor_process_restarts_the_node_after_each_kill(
     fakes: Fakes, main: Callable[..., subprocess.Popen[str]]
 ) -> None:
     """With its real clock the supervisor restarts a node within a moment, again and again."""

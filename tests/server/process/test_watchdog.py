@@ -111,7 +111,7 @@ def test_hang_timeout_doubles_after_each_kill_and_resets_when_healthy(rig):
 
 
 @pytest.mark.long
-def test_child_without_a_heartbeat_is_killed_only_after_sigstop(rig):
+def test_child_that_sends_no_heartbeats_is_killed_only_if_suspended_by_sigstop(rig):
     """The first process of an outside transport may be any program."""
     rig.start("pass")
     rig.children[rig.child.pid] = "transport other"
@@ -133,7 +133,7 @@ def test_plugin_with_a_stopped_event_loop_is_not_killed(rig, then):
     assert rig.checks_until_kill() is None
 
 
-def test_proc_reports_run_state_and_io(rig):
+def test_read_activity_reports_whether_a_process_is_runnable_and_its_io_bytes(rig):
     """A process that waits is not runnable, and what it reads counts as moved."""
     rig.start()
     wait_for(lambda: not read_activity(rig.child.pid).is_runnable)
@@ -152,7 +152,7 @@ def test_endless_loop_right_after_startup_is_killed(rig):
     assert rig.checks_until_kill(computed_s=1.0) is not None
 
 
-def test_process_that_frees_memory_and_reads_slowly_is_not_killed(rig):
+def test_slow_reads_count_as_progress_even_after_the_process_frees_memory(rig):
     """A process that frees much memory and then reads slowly is not killed."""
     rig.watchdog = Watchdog(rig.table, lambda *_, **__: None)
     rig.start(f"{WATCHED}; kept = b'x' * (64 << 20); zeros = open('/dev/zero', 'rb')")

@@ -71,7 +71,7 @@ def test_notifier_reports_whether_it_has_listeners(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_watcher_counts_as_listening_between_pages(virtual: Virtual) -> None:
+def test_notifier_stays_in_the_watched_state_between_consecutive_waits(virtual: Virtual) -> None:
     """A watcher does not count as gone between two waits."""
 
     async def work() -> None:

@@ -192,7 +192,9 @@ def test_read_fails_as_unavailable_if_storage_stays_behind_the_read_index(
     run(work())
 
 
-def test_slow_read_runs_in_a_thread_with_the_same_freshness(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_slow_read_uses_its_own_transaction_and_sees_the_same_data_as_a_quick_read(
+    run: Run, bench_of: Callable[[], Bench]
+) -> None:
     """It runs in a thread with its own transaction, which is checked like the shared one."""
 
     async def work() -> None:
@@ -418,7 +420,9 @@ def test_single_node_read_needs_no_request_from_worker_to_node(run: Run, bench_o
     run(work())
 
 
-def test_shared_snapshot_is_not_reused_after_a_newer_write(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_shared_read_transaction_is_not_reused_after_a_write_is_acknowledged(
+    run: Run, bench_of: Callable[[], Bench]
+) -> None:
     """Reads of one tick share it, and a write may be acknowledged between them."""
 
     async def work() -> None:
@@ -495,7 +499,9 @@ def test_bounded_stale_read_does_not_rely_on_the_leader_lease(run: Run, bench_of
     run(work())
 
 
-def test_bounded_stale_read_reopens_storage_that_is_behind(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_read_with_max_lag_reopens_storage_and_fails_if_it_is_still_behind(
+    run: Run, bench_of: Callable[[], Bench]
+) -> None:
     """A reader does not serve from a store that is older than the one that the node reported."""
 
     async def work() -> None:

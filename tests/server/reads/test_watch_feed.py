@@ -231,7 +231,7 @@ def test_compaction_cancels_only_watches_that_miss_a_change(monkeypatch: pytest.
     assert min(fates["ended"], fates["survived"]) > 20
 
 
-def test_watches_of_a_range_share_their_pages_and_get_heartbeats_on_time() -> None:
+def test_watches_on_one_range_share_event_pages_and_get_heartbeats_when_idle() -> None:
     """A transport encodes the shared page once. A heartbeat comes after a full interval without changes."""
 
     async def watch(world: World) -> list[tuple[float, ChangesPage]]:
@@ -266,7 +266,9 @@ async def subscribed(world: World, ranges: Sequence[KeyRange]) -> list[asyncio.F
     return pages
 
 
-def test_busy_watch_resumes_reading_from_the_write_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_returns_to_the_write_buffer_after_reading_a_change_from_storage(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """After a change that only storage has, it does not wait for another commit to get those that followed."""
 
     async def run() -> None:
@@ -358,7 +360,7 @@ def test_nested_ranges_do_not_multiply_the_nodes_work(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("changes", [[], [(1_001, b"a")]], ids=["alone", "with a put"])
-def test_revision_jump_of_a_new_epoch_is_not_served_from_the_write_buffer(
+def test_watch_is_not_served_from_the_write_buffer_when_a_restore_skips_revisions(
     changes: list[tuple[int, bytes]], caplog: pytest.LogCaptureFixture
 ) -> None:
     """A watch may have resumed at a restored node before its cluster began. It must learn that it cannot go on."""

@@ -63,7 +63,7 @@ def test_service_starts_on_a_ready_follower_and_stops_with_the_node():
 
 
 @pytest.mark.parametrize("loss", ["election", "crash"])
-def test_leader_only_service_follows_leadership(loss):
+def test_leader_only_service_runs_only_while_the_node_is_leader(loss):
     """A follower shows nothing of its time as leader, and losing the leadership is no failure."""
 
     async def scenario():

@@ -68,7 +68,7 @@ def test_unsynced_data_of_a_killed_process_is_synced_at_open() -> None:
     assert sim.log.history_id == b"h" * 16
 
 
-def test_pages_of_a_failed_sync_are_not_trusted_at_open() -> None:
+def test_entries_recovered_after_a_failed_fsync_survive_a_later_power_loss() -> None:
     """After a failed sync the kernel treats the pages as clean. A log that opens on them does not trust that."""
     sim = SimulatedLog()
     sim.append_synced(1)
@@ -84,7 +84,7 @@ def test_pages_of_a_failed_sync_are_not_trusted_at_open() -> None:
     assert sim.all_entries() == came_back
 
 
-def test_sync_waiters_get_the_failure() -> None:
+def test_wait_flushed_raises_if_the_fsync_fails() -> None:
     """A coroutine that waits for a sync gets an error with the reason."""
 
     async def main() -> None:
@@ -136,7 +136,7 @@ def test_log_continues_if_space_is_freed_before_the_next_segment_is_needed() -> 
     assert (sim.log.synced_index, sim.failures) == (8, [])
 
 
-def test_log_needs_free_space_only_without_a_spare_segment() -> None:
+def test_log_requires_free_disk_space_only_when_it_has_no_spare_segment() -> None:
     """A preallocated or trimmed segment can be used without more disk space."""
     sim = SimulatedLog(segment_bytes=16 << 10)
     assert sim.log.wanted_bytes == 16 << 10
@@ -245,7 +245,7 @@ def test_slow_disk_within_the_deadline_does_not_fail_the_log() -> None:
     assert sim.log.synced_index == 19
 
 
-def test_failed_epoch_write_raises() -> None:
+def test_set_history_raises_if_the_fsync_fails() -> None:
     """`set_history` promises durability when it returns, so it raises instead."""
     sim = SimulatedLog()
     sim.executor.run()

@@ -69,7 +69,7 @@ def test_any_flipped_bit_invalidates_a_frame() -> None:
             assert decode_content(SEED, found, payload) is None
 
 
-def test_frame_is_invalid_in_another_segment_or_log() -> None:
+def test_frame_is_rejected_under_a_different_segment_number_or_log_id() -> None:
     """The same bytes are invalid under another log id or segment number, and zeros are never valid."""
     frame = bytes(encode_frame(SEED, 5, 1, entries(1, 1)))
     assert decode_header(SEED, frame) is not None

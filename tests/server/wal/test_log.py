@@ -56,7 +56,7 @@ def test_appends_during_a_sync_share_the_next_sync() -> None:
     assert sim.synced == [2, 7]
 
 
-def test_single_append_takes_one_writer_job() -> None:
+def test_appending_one_entry_schedules_exactly_one_writer_job() -> None:
     """With nothing left to prepare, the writer goes idle right after the entry."""
     sim = SimulatedLog()
     sim.executor.run()
@@ -176,7 +176,7 @@ def test_truncation_outside_the_log_is_a_no_op_or_an_error() -> None:
         sim.log.truncate(0)
 
 
-def test_trim_removes_whole_segments_and_keeps_the_term_of_the_base() -> None:
+def test_trim_keeps_later_entries_and_the_term_of_the_last_removed_entry() -> None:
     """A trim removes whole segments, and the term of the entry before the first stays known."""
     sim = SimulatedLog()
     new = [entry for term in range(1, 13) for entry in sim.append_synced(term, size=3000)]
@@ -196,7 +196,7 @@ def test_trim_removes_whole_segments_and_keeps_the_term_of_the_base() -> None:
     assert (sim.log.base, sim.all_entries()) == (base, new[base.index :])
 
 
-def test_trim_index_retains_the_requested_bytes() -> None:
+def test_index_behind_returns_a_trim_index_that_keeps_the_requested_number_of_bytes() -> None:
     """The log reports the trim index that leaves the given number of bytes, plus less than one segment."""
     sim = SimulatedLog()
     assert sim.log.index_behind(0) == 0
@@ -265,7 +265,7 @@ def test_reset_starts_the_log_at_any_index() -> None:
     assert sim.all_entries() == new
 
 
-def test_every_segment_repeats_term_and_vote() -> None:
+def test_term_and_vote_survive_trimming_the_segment_that_recorded_them() -> None:
     """Term and vote survive the trimming of the segment in which they were set, before a reset and after."""
     sim = SimulatedLog()
     sim.log.set_state(5, "a")
@@ -281,7 +281,7 @@ def test_every_segment_repeats_term_and_vote() -> None:
         assert (sim.log.term, sim.log.vote) == (5, "a")
 
 
-def test_log_never_starts_after_a_truncated_entry() -> None:
+def test_trim_after_a_truncation_does_not_use_a_truncated_entry_as_the_log_base() -> None:
     """The log never begins after an entry that is no longer in it."""
     for restart in (False, True):
         sim = SimulatedLog()
@@ -395,7 +395,7 @@ def test_term_cannot_decrease() -> None:
     assert (sim.log.term, sim.log.vote) == (3, "b")
 
 
-def test_sync_wait_covers_only_earlier_appends() -> None:
+def test_wait_flushed_does_not_wait_for_entries_appended_after_the_call() -> None:
     """A coroutine waits for the changes made before its call, and for no later ones."""
 
     async def main() -> list[str]:

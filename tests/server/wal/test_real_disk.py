@@ -212,7 +212,9 @@ def test_sigkill_loses_no_synced_entries(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("refused", ["nothing", "opening", "writing"])
-def test_direct_and_buffered_writes_read_back(tmp_path: Path, refused: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_written_data_can_be_read_back_with_or_without_direct_io(
+    tmp_path: Path, refused: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Writes work aligned or not, large or small, synced or not, and over data written another way. They also
     work if the file system refuses direct I/O, at the open or at the first write."""
     opened, written, direct = os.open, os.pwrite, set[int]()

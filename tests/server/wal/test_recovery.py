@@ -106,7 +106,7 @@ def test_truncated_segment_file_is_refused(groups: int) -> None:
 
 
 @pytest.mark.parametrize(("place", "size"), [(-1, 0), (-1, 5000), (-2, 2 * FRAME_ALIGN + 100)])
-def test_truncated_unused_space_is_not_corruption(place: int, size: int) -> None:
+def test_log_loses_no_entries_if_only_unused_segment_space_is_truncated(place: int, size: int) -> None:
     """The log goes on after its spare file, or the empty end of its newest one, was cut."""
     sim = filled_log(9)
     kept = sim.all_entries()

@@ -173,7 +173,7 @@ def test_json_documents_are_compared_structurally() -> None:
     assert not same_document(["...", "..."], [1])
 
 
-def test_blocks_are_parsed_with_their_comments(tmp_path: Path) -> None:
+def test_markdown_code_blocks_are_parsed_with_their_preceding_directive_comment(tmp_path: Path) -> None:
     """Each block has its line, language, text and reason not to run. A comment inside a block belongs to it."""
     page = tmp_path / "page.md"
     page.write_text("<!-- not run: too long -->\n```console\n$ a\n```\n- or:\n  ```text\n  <!-- file: x -->\n  ```\n")

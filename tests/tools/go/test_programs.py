@@ -78,7 +78,7 @@ def test_build_cache_keeps_only_the_newest_builds(program: GoProgram, monkeypatc
 
 @pytest.mark.needs("go")
 @pytest.mark.long
-def test_overlay_affects_only_one_program(program: GoProgram, tmp_path: Path) -> None:
+def test_building_with_a_source_overlay_does_not_affect_the_normal_build(program: GoProgram, tmp_path: Path) -> None:
     """An overlay changes neither the module's own file nor its build, and counts as a source."""
     other = tmp_path / "other.go"
     other.write_text(SOURCE % "other")

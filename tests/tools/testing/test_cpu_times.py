@@ -17,7 +17,9 @@ def test_failing(): assert False
 """
 
 
-def test_report_counts_child_processes(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_time_report_includes_time_spent_in_child_processes(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A busy child puts a test above the threshold. A test that failed early is not reported as cheap."""
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     pytester.makeini("[pytest]\nmarkers = long")

@@ -25,7 +25,9 @@ def test_ci_plan_runs_each_suite_and_check_once() -> None:
     assert plan(PYTHONS[:1], "rest") == ["py310-rest", "py310-protocol", "go", "types", "lint"]
 
 
-def test_suites_quick_and_rest_share_one_tox_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quick_suite_and_remaining_tests_share_one_tox_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It is made once, and each run names its suite. A check without the project makes its own environment."""
     monkeypatch.setattr(test_matrix, "WORK", tmp_path)
     monkeypatch.setattr(test_matrix, "REPORTS", tmp_path)
@@ -58,7 +60,7 @@ def test_matrix_includes_every_tox_check() -> None:
     assert set(GATE_CHECKS) <= set(CHECKS)
 
 
-def test_installed_python_with_no_passed_tests_fails_the_run() -> None:
+def test_run_fails_if_an_installed_python_version_passes_no_tests() -> None:
     """An installed Python that passed no test fails the run."""
     results = [Result("py310-core", True, 1, passed=3), Result("py311-core", True, 1, skipped=3)]
     for everything in (False, True):
@@ -66,7 +68,7 @@ def test_installed_python_with_no_passed_tests_fails_the_run() -> None:
         assert faults == ["Python 3.11 is installed, but passed no test"]
 
 
-def test_test_selected_by_no_environment_fails_the_run() -> None:
+def test_full_run_fails_if_a_test_is_deselected_in_every_environment() -> None:
     """Markers that no environment selects do not hide a test."""
     results = [
         Result("py310-core", True, 1, passed=1, ran=["a"], deselected=["b", "c"]),
@@ -163,7 +165,9 @@ def test_ci_run_downloads_only_the_newest_python(monkeypatch, capsys, fetched, n
 
 
 @pytest.mark.parametrize("faults", [[], ["no environment of the matrix runs c"]])
-def test_any_failure_or_fault_fails_the_run(faults: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_summary_exits_with_1_on_a_failed_test_or_a_matrix_error(
+    faults: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     """A fault counts as a failure, in the status and in the last line."""
     results = [Result("py310-core", ok=bool(faults), seconds=1, passed=5, failed=0 if faults else 1)]
     assert print_summary(results, faults, PYTHONS) == 1

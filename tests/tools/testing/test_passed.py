@@ -6,7 +6,7 @@ from tools.testing.matrix_report import Result
 from tools.testing.passed import Passed
 
 
-def test_cached_pass_is_valid_only_for_its_commit(tmp_path):
+def test_cached_passing_result_is_reused_only_for_the_same_clean_git_commit(tmp_path):
     """Not for a changed tree or the next commit, and not after a failure."""
     (root := tmp_path / "tree").mkdir()
 

@@ -12,7 +12,7 @@ from tools.testing.matrix import ROOT
 from tools.testing.plugin_matrix import find_tests
 
 
-def test_launcher_finds_the_tests_of_its_plugins() -> None:
+def test_plugin_matrix_collects_the_tests_of_the_plugins_in_the_environment_name() -> None:
     """Started as tox starts it, it collects three contracts and the real requests of its pair, which are long."""
     command = [sys.executable, "-m", "tools.testing.plugin_matrix", "py312-memory-solo", "--collect-only", "-qq"]
     environ = {**os.environ, "TEST_REPORT": ""}  # the report belongs to the run of this test
@@ -24,7 +24,7 @@ def test_launcher_finds_the_tests_of_its_plugins() -> None:
 
 
 @pytest.mark.parametrize("python", ["py", "py312", "py315", "py3.12", "3.12", "py314t"])
-def test_tox_environment_without_plugin_factors_tests_the_default_plugins(python: str) -> None:
+def test_default_plugins_are_tested_if_the_tox_environment_names_no_plugin(python: str) -> None:
     """`tox -e py312` does not pass without a test."""
     assert find_tests(python) == find_tests("lmdb-pysyncobj")
 

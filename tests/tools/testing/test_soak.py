@@ -7,7 +7,7 @@ import pytest
 from tools.testing.soak import runs
 
 
-def test_minutes_and_engine_are_passed_to_the_soak() -> None:
+def test_minutes_and_engine_options_are_forwarded_to_the_robustness_run() -> None:
     """Minutes and engine reach the rig, and nothing else runs."""
     [run] = runs(["--minutes", "60", "--engine", "sidecar"])
     assert run[:3] == ["-e", "robustness", "--"]
@@ -29,7 +29,7 @@ def test_simulation_starts_at_the_given_seed() -> None:
     assert (run[run.index("--seeds") + 1], run[run.index("--start") + 1]) == ("50", "7000")
 
 
-def test_default_soak_runs_seeds_and_both_engines() -> None:
+def test_soak_defaults_to_one_simulation_run_and_two_robustness_runs() -> None:
     """By default it runs seeds, then both engines."""
     assert [run[1] for run in runs([])] == ["simulation", "robustness", "robustness"]
 

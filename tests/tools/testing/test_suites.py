@@ -65,7 +65,7 @@ def test_command_line_arguments_select_which_tests_run(run, words: str, ran: lis
     assert run(words) == ran
 
 
-def test_last_failed_repeats_a_test_of_any_suite(run) -> None:
+def test_last_failed_option_reruns_a_failed_test_outside_the_quick_suite(run) -> None:
     """Without a failure to repeat, it runs the quick suite, and not the tests of hours."""
     assert run("--lf") == ["first"]
     run("-k other")

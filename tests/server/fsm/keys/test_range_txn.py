@@ -30,7 +30,7 @@ def values(payload: Any) -> dict[bytes, bytes]:
     return {key: decode_record(row).value for key, row in payload[0]}
 
 
-def test_nested_compares_ignore_earlier_writes_but_reads_see_them(filled: Node) -> None:
+def test_writes_in_a_transaction_are_visible_to_nested_reads_but_not_nested_compares(filled: Node) -> None:
     """As in etcd: branches are chosen before the first write, but a read sees earlier writes unless it names a
     revision."""
     inner = op_txn(
@@ -152,6 +152,6 @@ def test_nesting_and_size_are_limited(filled: Node) -> None:
         (commands.op_delete_range(b"a", b""), 48),
     ],
 )
-def test_transaction_weight_limits_the_memory_of_a_log_entry(operation: Any, weight: int) -> None:
+def test_transaction_weight_grows_with_the_number_of_keys_it_may_read_or_delete(operation: Any, weight: int) -> None:
     """An entry holds few large transactions, but many small ones."""
     assert decode_command(txn([], [operation])).operation.weight() == weight

@@ -46,7 +46,7 @@ queries = st.builds(txn, compares(st.none()), plain, plain) | st.builds(txn, com
 
 @given(st.lists(writes, min_size=4, max_size=12), st.integers(0, 3), st.lists(queries, min_size=3, max_size=6))
 @examples(100)
-def test_read_only_transaction_matches_the_applied_result(
+def test_read_only_transaction_gives_the_same_result_whether_queried_or_applied(
     storages: Storages, before: list[bytes], compacted: int, asked: list[bytes]
 ) -> None:
     """Results and refusals are equal, for plain and wide transactions, also at old and compacted revisions."""
@@ -59,7 +59,7 @@ def test_read_only_transaction_matches_the_applied_result(
             assert [Query(command).answer(snapshot) for command in asked] == applied
 
 
-def test_query_has_the_same_limits_as_the_command(storages: Storages) -> None:
+def test_read_only_transaction_has_the_same_key_limit_when_run_as_a_query(storages: Storages) -> None:
     """A plain transaction returns at most 1,024 keys and a wide one more. A long one is not answered quickly."""
     with Node(storages) as node:
         node.begin()
@@ -87,7 +87,7 @@ def test_write_in_any_branch_makes_a_transaction_not_read_only(command: bytes) -
         Query(command)
 
 
-def test_only_an_empty_transaction_uses_up_its_idempotency_key() -> None:
+def test_empty_transaction_with_an_idempotency_key_is_not_treated_as_read_only() -> None:
     """Clients send one to rule out a write that they gave up, so it must reach the log."""
     assert not only_reads(txn([], [], idempotency_key=b"me;turn=1"))
     assert only_reads(txn([], []))

@@ -35,7 +35,7 @@ def test_genesis_initializes_cluster_history_and_settings(node: Node) -> None:
     assert node.machine.settings == {**DEFAULTS, "tick_ms": 500}
 
 
-def test_commands_in_the_entry_of_a_malformed_genesis_are_refused(node: Node) -> None:
+def test_commands_after_a_malformed_genesis_in_the_same_entry_are_refused(node: Node) -> None:
     """If an entry's genesis is malformed, its other commands find a store without a history."""
     bad = genesis()[:-1] + b"\xc0"
     assert [o.status for o in node.do(bad, commands.put(b"a", b"1"))] == [Status.INVALID, Status.NO_GENESIS]
@@ -54,7 +54,7 @@ def test_a_second_genesis_is_refused(begun: Node) -> None:
     assert after == before
 
 
-def test_second_genesis_with_a_new_id_is_refused_without_a_fault(begun: Node) -> None:
+def test_second_genesis_with_a_new_history_id_is_refused_and_the_store_stays_usable(begun: Node) -> None:
     """A leader that missed the outcome of its genesis proposes another, with a new history id. If both are
     committed, no member may stop with a fault, now or at a replay."""
     (outcome,) = begun.do(genesis(history=OTHER), history=OTHER)
@@ -63,7 +63,7 @@ def test_second_genesis_with_a_new_id_is_refused_without_a_fault(begun: Node) ->
     assert begun.do(commands.put(b"a", b"1"))[0].status == Status.OK
 
 
-def test_commands_of_another_epoch_raise_a_state_machine_fault(begun: Node) -> None:
+def test_command_with_a_different_history_id_raises_a_state_machine_fault(begun: Node) -> None:
     """Other commands of a foreign history are still a fault, even in the same entry as its genesis."""
     with pytest.raises(MachineFault, match="epoch"):
         begun.do(genesis(history=OTHER), commands.put(b"a", b"1"), history=OTHER)
@@ -147,7 +147,9 @@ def test_restored_store_can_be_snapshotted_before_and_after_genesis(storages: St
 
 
 @pytest.mark.parametrize("history_bytes", [0, 100, 200])
-def test_history_bounds_hold_across_a_restore(storages: Storages, history_bytes: int) -> None:
+def test_history_from_before_a_restore_does_not_count_towards_the_history_byte_limit(
+    storages: Storages, history_bytes: int
+) -> None:
     """Bytes of the old history do not count against the new one's limit."""
     node, model = restored(storages, history_bytes)
     with node:
@@ -162,7 +164,7 @@ def test_history_bounds_hold_across_a_restore(storages: Storages, history_bytes:
 
 
 @pytest.mark.parametrize("field", Base._fields)
-def test_genesis_is_refused_on_different_restored_data(storages: Storages, field: str) -> None:
+def test_genesis_raises_a_fault_on_a_member_restored_from_a_different_backup(storages: Storages, field: str) -> None:
     """Members compare more than their keys. Backups with equal keys but different idempotency keys or clocks
     would later answer retries differently."""
     node, model = restored(storages)
@@ -178,7 +180,7 @@ def test_genesis_is_refused_on_different_restored_data(storages: Storages, field
         assert node.machine.applied == (0, 0)
 
 
-def test_restore_base_of_a_backup_depends_on_its_idempotency_keys(storages: Storages) -> None:
+def test_stores_that_differ_only_in_idempotency_keys_have_different_restore_bases(storages: Storages) -> None:
     """The same write with and without an idempotency key gives equal records, but a different base."""
     bases = []
     for key in (None, b"i", b"j"):

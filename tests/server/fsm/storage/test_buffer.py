@@ -95,7 +95,7 @@ def test_buffer_matches_a_dictionary_model(storages: Storages, plan: list[tuple[
     storage.close()
 
 
-def test_pending_bytes_include_both_layers(storages: Storages) -> None:
+def test_pending_bytes_count_both_new_writes_and_writes_being_committed(storages: Storages) -> None:
     """Pending bytes count rows and overhead in both layers, including rows put twice, until the commit ends."""
     storage = storages.new()
     buffer = WriteBuffer(storage)
@@ -147,7 +147,7 @@ class Watched(Storage):
         return self.inner.generation
 
 
-def test_committed_buffer_is_kept_until_a_newer_snapshot_is_open(storages: Storages) -> None:
+def test_write_buffer_keeps_committed_rows_until_a_new_read_transaction_is_open(storages: Storages) -> None:
     """Apply never sees an older row than it wrote, and a failure to open a snapshot loses nothing."""
     storage = Watched(storages.new())
     buffer = WriteBuffer(storage)
@@ -215,7 +215,7 @@ def test_a_scan_does_not_slow_down_later_puts(begun: Node) -> None:
         assert [key for key, _row in begun.do(reader)[0].payload[1][0]] == expected
 
 
-def test_range_reads_skip_pending_deletes_only_once(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_range_reads_do_not_rescan_uncommitted_deletes(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Range reads skip uncommitted deletions once. Otherwise a transaction of 1,024 reads behind 100,000
     deletions would hold up every node for minutes."""
     monkeypatch.setattr(buffer_module, "GAP_ROWS_MIN", 16)

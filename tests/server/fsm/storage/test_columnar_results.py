@@ -32,7 +32,7 @@ def test_page_stops_at_the_row_that_reaches_its_size_limit(keys_only, bytes_max,
 
 @pytest.mark.parametrize("keys_only", [False, True])
 @pytest.mark.parametrize("row", [b"\x63\x00" + bytes(36), b"\x01\x02" + bytes(36), b"\x01\x00" + bytes(9), b""])
-def test_an_unknown_or_short_record_is_refused(row, keys_only):
+def test_truncated_or_unknown_format_record_raises_storage_error(row, keys_only):
     """It must not shift the numbers of the rows after it."""
     with pytest.raises(StorageError, match=r"upgrade raftkv|is too short"):
         Columns.from_stored([STORED[0], (b"k0a", row), STORED[1]], keys_only, 1_000)

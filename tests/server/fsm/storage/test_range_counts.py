@@ -17,7 +17,9 @@ from tests.server.fsm.harness import Node
 KEYS = [b"%02d" % number for number in range(40)]
 
 
-def test_counts_agree_with_a_model(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_range_counts_match_a_reference_model_under_random_operations(
+    begun: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """One counter serves old and new views, at any kept revision, between puts, deletes, compactions and
     installed snapshots."""
     for name, value in {"CACHED_KEYS_MIN": 1, "CHANGE_COST_KEYS": 1}.items():
@@ -86,7 +88,7 @@ def test_cached_count_is_evicted_if_it_does_not_speed_up_counting(begun: Node) -
     assert view.rows < 10
 
 
-def test_a_count_does_not_read_a_history_of_large_values(begun: Node) -> None:
+def test_counting_a_range_does_not_read_large_values_from_the_history(begun: Node) -> None:
     """Each change holds the value that it replaced, so a few may cost more than a scan of the range."""
     keys = [b"a%04d" % number for number in range(1_000)]
     begun.do(commands.txn([], commands.op_puts(keys, keys)))

@@ -105,7 +105,9 @@ def test_range_supports_keys_only_and_count(begun: Node) -> None:
     assert ([key for key, _record in rows], more, count) == ([b"4", b"3", b"2", b"1", b"0"], False, None)
 
 
-def test_empty_change_page_advances_the_revision(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_without_matching_changes_still_advances_the_revision(
+    begun: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A watcher of few keys in a busy store gets empty pages, and each one advances the revision."""
     monkeypatch.setattr(reads, "_EXAMINED_MAX", 4)
     for number in range(10):
@@ -120,7 +122,7 @@ def test_empty_change_page_advances_the_revision(begun: Node, monkeypatch: pytes
     assert pages == [0, 0, 1]
 
 
-def test_change_page_stops_at_its_byte_limit(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_of_changes_ends_when_its_byte_limit_is_reached(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A page ends with the revision that reaches the size limit, counting old values. No change is left out."""
     monkeypatch.setattr(reads, "_PAGE_BYTES", 20)
     begun.do(*(commands.put(b"a", bytes(8)) for _ in range(5)))
@@ -173,7 +175,7 @@ def test_changes_at_the_compacted_revision_are_readable_without_old_values(stora
             reads.changes(Pending(other.machine), 1, from_compacted=True)
 
 
-def test_partly_trimmed_compacted_revision_is_not_readable(begun: Node) -> None:
+def test_reading_the_changes_of_a_partly_trimmed_revision_raises_compacted(begun: Node) -> None:
     """Its remaining deletes would look like all of them."""
     begun.do(commands.txn([], commands.op_puts([b"a", b"b"], [b"", b""])))
     begun.do(commands.txn([], [commands.op_delete(b"a"), commands.op_delete(b"b")]), commands.compact(2))

@@ -81,7 +81,7 @@ def test_scrub_detects_every_missing_row(storages, raising):
                 assert find_damage(txn), (table, key)
 
 
-def test_format_6_corruption_is_detected_without_checksums(storages):
+def test_scrub_detects_a_flipped_bit_in_format_6_rows_that_have_no_checksum(storages):
     """Release 0.1.4 can read the rows. The scrub finds a flipped bit, and a snapshot fails."""
     with filled(storages, c.format_6) as node:
         assert not any(has_checksum(row) for _table, _key, row in stored_rows(node))
@@ -93,7 +93,7 @@ def test_format_6_corruption_is_detected_without_checksums(storages):
                         [*SnapshotSource(txn).chunks()]
 
 
-def test_corrupt_old_value_is_not_served(storages):
+def test_reading_a_corrupt_historical_value_raises_storage_damaged(storages):
     """Neither at its revision nor to a watch, while the newest one still is."""
     with filled(storages, c.format_7) as node:
         table, key, row = stored_rows(node, ["changes"])[1]
@@ -232,7 +232,7 @@ def test_write_is_refused_if_it_depends_on_a_corrupt_row(storages, table, comman
         assert (passes(command), passes(c.put(b"a", b""))) == (False, True)
 
 
-def test_partly_applied_entry_has_no_digests_to_compare(storages):
+def test_no_digests_are_returned_after_an_entry_fails_on_a_corrupt_row(storages):
     """Otherwise two members that stop at the same bad row would outvote the whole one."""
     with filled(storages, c.format_7) as node:
         machine, (table, key, row) = node.machine, stored_rows(node, ["kv"])[0]

@@ -42,7 +42,7 @@ async def ticks() -> None:
         await asyncio.sleep(0)
 
 
-def test_read_never_joins_a_barrier_round_that_started_earlier(virtual: Virtual) -> None:
+def test_read_that_arrives_during_a_read_index_request_waits_for_the_next_request(virtual: Virtual) -> None:
     """Readers of one tick share a round. Those that arrive during it share the next."""
 
     async def work() -> None:
@@ -132,7 +132,7 @@ def test_engine_exception_fails_the_read(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_deadline_covers_the_wait_for_storage(virtual: Virtual) -> None:
+def test_read_times_out_if_storage_does_not_reach_the_read_index(virtual: Virtual) -> None:
     """The deadline covers the wait for storage too."""
 
     async def work() -> None:
@@ -191,7 +191,9 @@ def test_barrier_request_for_a_stale_read_is_an_error(virtual: Virtual) -> None:
 
 
 @pytest.mark.parametrize(("quickest_s", "at_once"), [(0.0009, 1), (0.0011, 4), (0.007, 4), (0.1, 4)])
-def test_barrier_rounds_overlap_only_when_slow(virtual: Virtual, quickest_s: float, at_once: int) -> None:
+def test_read_index_requests_run_concurrently_only_if_their_latency_is_high(
+    virtual: Virtual, quickest_s: float, at_once: int
+) -> None:
     """Each reader still gets the index of a round that began after it, in whatever order they end."""
 
     async def work() -> None:

@@ -92,7 +92,7 @@ def test_serializable_read_sees_writes_made_through_another_worker(run, connecte
     run(work())
 
 
-def test_watch_progress_request_needs_no_quorum_read_or_history(run, connected):
+def test_watch_progress_request_returns_the_newest_revision_without_reading_the_store(run, connected):
     """Quiet watches reach the newest revision although only other keys changed, and these changes are compacted."""
     from raftkv_transport_etcd.plugin import EtcdSettings
 
@@ -129,7 +129,7 @@ def test_watch_progress_request_needs_no_quorum_read_or_history(run, connected):
     run(work())
 
 
-def test_acknowledged_compaction_applies_to_watches_and_stale_reads(run, connected):
+def test_watches_and_stale_reads_see_a_compaction_as_soon_as_it_is_acknowledged(run, connected):
     """A member of a cluster commits the compaction first, although its gets need no commit."""
     from raftkv_transport_etcd.generated import etcd_pb2 as pb
     from raftkv_transport_etcd.services.kv_writes import Keys

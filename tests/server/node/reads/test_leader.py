@@ -53,7 +53,7 @@ def test_only_prolonged_leader_loss_marks_a_node_partitioned(
     asyncio.run(work())
 
 
-def test_leader_loss_cancels_waits_in_node_and_workers(
+def test_losing_the_leader_fails_waiting_requests_in_the_node_and_its_workers(
     run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An idle worker hears of the loss without asking, and of the next leader too."""

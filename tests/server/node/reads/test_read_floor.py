@@ -136,7 +136,7 @@ def test_stale_read_sees_a_change_delivered_to_another_workers_watch(
     run(work())
 
 
-def test_stale_read_fails_instead_of_returning_an_older_revision(run: Any, bench: Any) -> None:
+def test_stale_read_fails_rather_than_return_data_older_than_a_delivered_watch_event(run: Any, bench: Any) -> None:
     """The read proceeds if storage has all delivered events, or the requested revision."""
 
     async def work() -> None:
@@ -279,7 +279,7 @@ def member(bench):
     return start
 
 
-def test_gets_and_unchanged_ranges_need_no_commit(run, member):
+def test_gets_and_reads_of_unchanged_ranges_trigger_no_storage_commit(run, member):
     """Each shows the newest revision, in a worker and in the node. Stale reads do not go back behind it."""
 
     async def work():
@@ -303,7 +303,7 @@ def test_gets_and_unchanged_ranges_need_no_commit(run, member):
 
 
 @pytest.mark.parametrize(("start", "end", "keys"), [(b"a", b"b", [b"a"]), (b"b", None, [b"old"])])
-def test_range_waits_for_a_commit_only_if_many_of_its_keys_changed(run, member, start, end, keys):
+def test_range_read_triggers_a_storage_commit_only_if_many_of_its_keys_changed(run, member, start, end, keys):
     """A new key and a deleted one come from the write buffer."""
 
     async def work():
@@ -320,7 +320,7 @@ def test_range_waits_for_a_commit_only_if_many_of_its_keys_changed(run, member, 
 
 @pytest.mark.parametrize("kind", ["shared", "socket"])
 @pytest.mark.parametrize("read", ["count", "long list", "next page"])
-def test_slow_read_of_a_changed_range_triggers_one_commit(run, member, kind, read):
+def test_expensive_read_of_a_changed_range_triggers_exactly_one_storage_commit(run, member, kind, read):
     """The read does not subscribe to revisions, which would make the node commit later writes eagerly too."""
 
     async def work():
@@ -364,7 +364,7 @@ def test_a_large_buffered_value_is_read_from_storage(run, member):
 @pytest.mark.parametrize(
     ("is_alone", "gets"), [(False, OVERLAYS_BEFORE_COMMIT), (True, OVERLAYS_BEFORE_COMMIT_ALONE)]
 )
-def test_many_gets_start_a_commit_only_once_writes_pause(run, member, is_alone, gets):
+def test_repeated_gets_trigger_a_storage_commit_only_after_writes_stop(run, member, is_alone, gets):
     """Later gets then need no overlay. A get after a put waits for no commit, on a node without peers either."""
 
     async def work():
@@ -382,7 +382,7 @@ def test_many_gets_start_a_commit_only_once_writes_pause(run, member, is_alone, 
     run(work())
 
 
-def test_newer_commit_supersedes_the_write_buffer_overlay(run, member):
+def test_read_ignores_buffered_values_if_storage_has_a_newer_revision(run, member):
     """Otherwise one read would mix the overlay's records with later ones."""
 
     async def work():
@@ -435,7 +435,7 @@ def test_stale_get_sees_a_migrated_key_after_a_linearizable_get(run, bench):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_lists_of_buffered_changes_agree_with_a_model(run, member, seed):
+def test_range_reads_over_the_write_buffer_match_a_reference_model(run, member, seed):
     """Random lists with limits, counts and both directions follow random puts and deletes; most need no commit."""
     draw, keys = random.Random(seed), [bytes([letter]) for letter in b"abcdefghijklmnop"]
     model = {b"a": b"1", b"old": b"0"}
@@ -483,7 +483,7 @@ def test_stale_reads_continue_on_stalled_storage(run, member, monkeypatch):
     run(work())
 
 
-def test_first_stale_get_of_an_unchanged_key_works_while_the_node_is_down(run, member):
+def test_worker_serves_a_stale_get_of_an_unchanged_key_while_the_node_is_down(run, member):
     """A worker that has served no stale read yet does not wait for a commit of other keys."""
 
     async def work():
@@ -498,7 +498,7 @@ def test_first_stale_get_of_an_unchanged_key_works_while_the_node_is_down(run, m
 
 
 @pytest.mark.parametrize("kind", ["shared", "socket"])
-def test_stale_reads_after_a_buffered_get_trigger_one_commit(run, member, kind):
+def test_concurrent_stale_reads_of_buffered_changes_share_one_storage_commit(run, member, kind):
     """Stale reads share one commit request, and do not make the node commit the following writes eagerly."""
 
     async def work():
@@ -547,7 +547,7 @@ def test_reads_do_not_wait_for_a_commit_of_hung_storage(run, member, is_waiting)
     run(work())
 
 
-def test_stale_read_with_a_short_timeout_leaves_time_for_an_overlay(run, member, monkeypatch):
+def test_stale_read_stops_waiting_for_a_storage_commit_before_its_deadline(run, member, monkeypatch):
     """The wait for a commit ends before the read's deadline, also if the timeout is below `COMMIT_WAIT_S`."""
 
     async def work():
@@ -604,7 +604,7 @@ def test_slow_stale_read_causes_only_one_commit(run, member, monkeypatch):
     run(work())
 
 
-def test_reads_on_stalled_storage_queue_only_one_storage_commit_waiter(run, member, monkeypatch):
+def test_repeated_reads_on_stalled_storage_do_not_accumulate_commit_waiters(run, member, monkeypatch):
     monkeypatch.setattr(scheduler, "COMMIT_WAIT_S", 0.0)
 
     async def work():
@@ -621,7 +621,7 @@ def test_reads_on_stalled_storage_queue_only_one_storage_commit_waiter(run, memb
     run(work())
 
 
-def test_closing_the_store_of_the_node_fails_a_read_that_waits_for_a_commit(run, member):
+def test_read_waiting_for_a_storage_commit_fails_when_the_store_is_closed(run, member):
     async def work():
         async with member() as (at, store), AsyncExitStack() as stalled:
             storage_committer = at.node.parts.state.committer

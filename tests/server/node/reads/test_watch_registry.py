@@ -136,7 +136,7 @@ def test_a_change_is_read_once_and_wakes_only_its_watches(run: Run, connected: A
     run(work())
 
 
-def test_only_watched_changes_are_committed_eagerly(run: Run, start_node: Any) -> None:
+def test_writes_to_unwatched_keys_trigger_no_early_storage_commit(run: Run, start_node: Any) -> None:
     """A watch of other keys does not make each write wait for the disk twice."""
 
     async def work() -> None:

@@ -170,7 +170,9 @@ def test_recovery_is_refused_if_the_system_clock_is_behind(tmp_path: Path) -> No
     ["pysyncobj", "sidecar"],
 )
 @pytest.mark.long
-def test_short_revisions_increase_across_restore_and_recovery(tmp_path: Path, engine: str) -> None:
+def test_short_revisions_option_keeps_revisions_increasing_across_restore_and_recovery(
+    tmp_path: Path, engine: str
+) -> None:
     """They follow the clock through a restore, a restart and a recovery. Without the option they become long, and
     then cannot be made short again."""
     config, began_s = make_config(tmp_path / "data", engine), int(time.time())
@@ -188,7 +190,7 @@ def test_short_revisions_increase_across_restore_and_recovery(tmp_path: Path, en
     assert asyncio.run(write(config)) == long + 1
 
 
-def test_restore_with_short_revisions_respects_min_revision(tmp_path: Path) -> None:
+def test_restore_with_the_short_revisions_option_starts_above_min_revision(tmp_path: Path) -> None:
     """A minimum that is too high for short revisions is refused before anything is written."""
     config, file = make_config(tmp_path / "data", "solo"), saved(tmp_path)
     with pytest.raises(ConfigError, match=r"cannot stay below 10\^14"):
@@ -198,7 +200,7 @@ def test_restore_with_short_revisions_respects_min_revision(tmp_path: Path) -> N
     assert 8 * 10**13 < asyncio.run(write(config)) < SHORT
 
 
-def test_short_base_revision_grows_with_the_clock_and_stays_bounded(tmp_path: Path) -> None:
+def test_base_revision_grows_with_the_clock_but_stays_below_the_short_revision_limit(tmp_path: Path) -> None:
     """The same backup gives no token twice, and a clock that is centuries ahead leaves the revisions short."""
     with MemoryStorage(tmp_path, None).write() as txn:
         begin_new_epoch(txn, short=True)
@@ -208,7 +210,7 @@ def test_short_base_revision_grows_with_the_clock_and_stays_bounded(tmp_path: Pa
     assert second < last <= SHORT - 10**13
 
 
-def test_short_revisions_that_are_ahead_of_the_clock_are_refused() -> None:
+def test_short_revisions_option_is_refused_if_the_revision_is_ahead_of_the_clock() -> None:
     """The cluster wrote faster than they allow for, so an earlier restore of this data may have got further."""
     ahead = int(time.time() + 3_600) * SHORT_REVISIONS_PER_S
     with pytest.raises(ConfigError, match="--min-revision"):

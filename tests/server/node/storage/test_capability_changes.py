@@ -130,7 +130,7 @@ def test_torn_store_is_rebuilt_from_the_snapshot_file(node):
 
 
 @pytest.mark.parametrize("engine", [*ENGINES, "hidden"])
-def test_torn_store_is_rebuilt_after_the_first_run(node):
+def test_torn_store_is_rebuilt_after_a_crash_during_the_first_run(node):
     """The first start writes a snapshot file of the empty store."""
     node.run(OFF, crash=True)
     node.tear()
@@ -157,7 +157,7 @@ def test_torn_store_is_rebuilt_when_durability_is_enabled(node):
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_stale_snapshot_file_is_refused_until_a_start_with_durable_storage(node):
+def test_node_with_non_durable_storage_refuses_to_start_from_a_stale_snapshot_file(node):
     """The file that release 0.1.9 left does not replace the only copy, and the message's remedy works."""
     node.run(OFF)
     stale = node.file.read_bytes()
@@ -196,7 +196,7 @@ def test_recovery_does_not_load_a_stale_snapshot_file(node):
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("offered", [ON, OFF])
-def test_restored_data_survives_a_crash_although_the_log_starts_at_index_1(node, tmp_path, offered):
+def test_data_restored_from_a_backup_survives_a_crash(node, tmp_path, offered):
     """A log that begins at index 1 lacks the data of the backup."""
     node.run(OFF)
     backup = node.file.rename(tmp_path / "backup")
@@ -265,7 +265,7 @@ def test_torn_store_that_is_ahead_of_the_log_is_rebuilt(node):
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_store_that_lost_its_epoch_is_rebuilt(node):
+def test_store_whose_identity_row_is_missing_is_rebuilt(node):
     """No entry follows the snapshot file, so only earlier entries show that the file belongs to the log."""
     node.run(OFF)
     node.tear(f"DELETE FROM rows WHERE tab = 'meta' AND key = x'{IDENTITY_KEY.hex()}'")
@@ -326,7 +326,7 @@ def test_failed_write_of_the_snapshot_file_does_not_discard_the_only_copy(node):
 
 
 @pytest.mark.parametrize("engine", ["solo"])
-def test_durable_start_loads_a_snapshot_file_that_is_ahead_of_the_log(node):
+def test_start_with_durable_storage_loads_a_snapshot_file_that_is_ahead_of_the_log(node):
     """A power loss tore the store and truncated the unsynced log, so only the file has all writes."""
     node.disable_log_sync()
     node.run(OFF)
@@ -338,7 +338,7 @@ def test_durable_start_loads_a_snapshot_file_that_is_ahead_of_the_log(node):
 
 
 @pytest.mark.parametrize("engine", ["hidden"])
-def test_durable_start_loads_and_removes_a_current_snapshot_file(node):
+def test_start_with_durable_storage_loads_and_removes_an_up_to_date_snapshot_file(node):
     """A power loss after a clean stop can tear the store. The file has all of its writes, so no log is needed."""
     node.run(OFF)
     node.tear()

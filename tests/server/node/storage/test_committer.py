@@ -82,7 +82,7 @@ class Bench:
         self.machine.close()
 
 
-def test_waiting_reader_triggers_an_immediate_commit(run: Run, tape: Any) -> None:
+def test_buffered_writes_are_committed_to_storage_as_soon_as_a_reader_waits(run: Run, tape: Any) -> None:
     """Applied writes stay in the buffer until a reader waits for them, which commits them at once."""
 
     async def work() -> None:
@@ -98,7 +98,7 @@ def test_waiting_reader_triggers_an_immediate_commit(run: Run, tape: Any) -> Non
     run(work())
 
 
-def test_commit_happens_after_the_delay_if_no_reader_waits(run: Run, tape: Any) -> None:
+def test_buffered_writes_are_committed_to_storage_after_a_delay_if_no_reader_waits(run: Run, tape: Any) -> None:
     """Applied writes become visible even if nobody reads."""
 
     async def work() -> None:
@@ -184,7 +184,7 @@ def test_closely_spaced_watched_changes_share_a_commit(run: Run, tape: Any, monk
     run(work())
 
 
-def test_durable_index_lags_by_the_engines_commits_at_risk(run: Run, tape: Any) -> None:
+def test_newest_storage_commit_is_not_durable_until_synced_if_a_power_loss_could_lose_it(run: Run, tape: Any) -> None:
     """With one commit at risk, the one before the newest is durable. The newest is synced on request."""
 
     async def work() -> None:
@@ -307,7 +307,7 @@ def test_commit_on_a_full_disk_releases_the_reserved_space(run: Run, tape: Any) 
     run(work())
 
 
-def test_nothing_commits_while_paused(run: Run, tape: Any) -> None:
+def test_paused_committer_starts_no_storage_commit(run: Run, tape: Any) -> None:
     """Switching the store needs exclusive use of the writer; requested commits follow afterwards."""
 
     async def work() -> None:
@@ -324,7 +324,9 @@ def test_nothing_commits_while_paused(run: Run, tape: Any) -> None:
     run(work())
 
 
-def test_cancelled_pause_does_not_block_commits(run: Run, tape: Any, monkeypatch: Any) -> None:
+def test_storage_commits_continue_after_a_waiting_maintenance_job_is_cancelled(
+    run: Run, tape: Any, monkeypatch: Any
+) -> None:
     """A stopping node cancels maintenance that is waiting for a commit. Applied writes still become durable."""
 
     async def work() -> None:
@@ -408,7 +410,7 @@ def test_non_durable_storage_is_saved_to_a_snapshot_file(run: Run, tape: Any) ->
     run(work())
 
 
-def test_the_snapshot_file_is_written_again_for_a_later_waiter(run: Run, tape: Any) -> None:
+def test_make_durable_called_during_a_snapshot_file_write_triggers_a_second_write(run: Run, tape: Any) -> None:
     """A wait for a later index, begun while an earlier one is being kept, is not forgotten."""
 
     async def work() -> None:
@@ -465,7 +467,7 @@ def test_commits_continue_while_the_snapshot_file_is_written(run: Run, tape: Any
 
 
 @pytest.mark.parametrize("full", [False, True])
-def test_waiter_triggers_an_immediate_snapshot_retry(run: Run, tape: Any, full: bool) -> None:
+def test_close_retries_a_snapshot_file_write_that_failed_on_a_full_disk(run: Run, tape: Any, full: bool) -> None:
     """After a failure for lack of room, the next request is tried at once, above all that of a stopping node."""
 
     async def work() -> None:
@@ -503,7 +505,7 @@ def test_make_durable_called_during_a_pause_completes_after_resume(run: Run, tap
 
 
 @pytest.mark.parametrize("halted", [False, True])
-def test_waiters_fail_after_the_final_commit(run: Run, tape: Any, halted: bool) -> None:
+def test_waiting_on_a_closed_or_halted_committer_raises_storage_error(run: Run, tape: Any, halted: bool) -> None:
     """A stopping node waits for a stream's installer, which waits for a commit. The installer gets an error."""
 
     async def work() -> None:
@@ -525,7 +527,7 @@ def test_waiters_fail_after_the_final_commit(run: Run, tape: Any, halted: bool) 
     run(work())
 
 
-def test_durable_close_commits_and_syncs_all_applied_entries(run: Run, tape: Any) -> None:
+def test_clean_shutdown_commits_and_syncs_all_applied_entries(run: Run, tape: Any) -> None:
     """A clean stop commits and syncs everything applied."""
 
     async def work() -> None:

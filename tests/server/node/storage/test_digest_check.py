@@ -199,7 +199,7 @@ def test_no_member_is_faulty_without_a_majority_digest(
     assert not bench.check.faulty
 
 
-def test_majority_counts_only_current_members(logger: Any) -> None:
+def test_digest_majority_ignores_reports_from_removed_members(logger: Any) -> None:
     """A removed node's report no longer counts, and two of five that agree are not a majority."""
     bench = Bench(logger, 5)
     bench.collect_digests(1_024, OTHER, SOUND, SOUND)
@@ -211,7 +211,7 @@ def test_majority_counts_only_current_members(logger: Any) -> None:
     assert bench.check.faulty
 
 
-def test_late_reports_can_complete_a_majority(logger: Any) -> None:
+def test_member_is_marked_faulty_once_late_digest_reports_form_a_majority_against_it(logger: Any) -> None:
     """The first reports all differ, and then the remaining members agree on another digest."""
     bench = Bench(logger, 5)
     bench.collect_digests(1_024, OTHER, THIRD)
@@ -230,7 +230,7 @@ def test_old_digest_report_does_not_hide_a_newer_mismatch(bench: Bench) -> None:
     assert bench.check.agreed_index == 0
 
 
-def test_old_mismatch_raises_no_alarm_after_agreement(bench: Bench) -> None:
+def test_digest_mismatch_raises_no_alarm_if_all_members_agree_at_a_later_index(bench: Bench) -> None:
     """A late check of such an index raises no alarm."""
     bench.collect_digests(1_024, SOUND, SOUND)
     bench.collect_digests(2_048, SOUND, SOUND, SOUND)

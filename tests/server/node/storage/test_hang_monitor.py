@@ -13,7 +13,7 @@ from raftkv_testing.simulation.clock import SimulatedClock
 from raftkv_testing.simulation.virtual import run_virtual
 
 
-def test_only_a_single_write_beyond_the_timeout_counts_as_a_hang() -> None:
+def test_hang_is_reported_for_one_overdue_write_but_not_for_several_slow_writes() -> None:
     """Slow writes in a row change nothing. A hang refuses reads until the write ends."""
 
     async def work() -> None:

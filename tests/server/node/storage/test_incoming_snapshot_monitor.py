@@ -73,7 +73,7 @@ def test_snapshot_transfer_reports_bytes_rate_and_time_left(run: Run) -> None:
     assert (member.incoming.status(), member.incoming.reason(), member.findings(800 * MIB)) == (None, "", [])
 
 
-def test_snapshot_whose_header_size_exceeds_free_space_is_refused(run: Run) -> None:
+def test_snapshot_is_refused_up_front_if_its_declared_size_exceeds_free_space(run: Run) -> None:
     """The member reports once how much space it lacks, and accepts the next snapshot when it has that much."""
     member, lacking = Member(900 * MIB), 109 * MIB
     for _ in range(3):

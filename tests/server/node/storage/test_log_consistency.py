@@ -50,7 +50,7 @@ def test_empty_log_and_store_are_consistent() -> None:
     assert check(Log(), 0, b"")
 
 
-def test_log_that_continues_the_store_is_consistent() -> None:
+def test_log_is_consistent_if_it_has_all_entries_after_the_applied_index() -> None:
     """In a normal start, the entries above the store's position are replayed."""
     assert check(Log(last_index=9, history_id=OURS), 5)
     assert check(Log(base=Position(5, 1), last_index=9, history_id=OURS), 5)
@@ -89,7 +89,7 @@ def test_store_older_than_the_first_log_entry_is_refused() -> None:
         check(Log(base=Position(5, 1), last_index=9, history_id=OURS), 0, b"")
 
 
-def test_snapshot_may_supersede_entries_of_an_older_term() -> None:
+def test_store_with_a_newer_term_than_its_log_entries_is_accepted() -> None:
     """A dead leader never committed those entries, and a crash came before the log was reset after the stream."""
     assert not check(Log(last_index=9, history_id=OURS), 5, term=3)
 

@@ -220,7 +220,7 @@ async def checked_again(free: Mock) -> None:
     await until(lambda: free.call_count > calls + 30)
 
 
-def test_snapshot_transfer_continues_while_the_remainder_is_spooled(
+def test_snapshot_chunks_are_sent_while_the_spool_file_is_still_being_written(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: Any
 ) -> None:
     """Spooling a large store takes minutes, and a member gives up after seconds of silence."""
@@ -250,7 +250,7 @@ def test_snapshot_transfer_continues_while_the_remainder_is_spooled(
         assert b"".join(received) == b"".join(chunks(SnapshotSource(txn)))
 
 
-def test_read_transaction_is_released_early_if_it_grows_the_store(
+def test_snapshot_sender_releases_its_read_transaction_early_if_the_store_grows(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, free: Mock
 ) -> None:
     """Each commit would add pages to the file for good. While nothing is written, no spool file is needed."""
@@ -317,7 +317,7 @@ def test_snapshot_streams_are_limited_in_number_and_time_out(
     run(work())
 
 
-def test_concurrent_spool_files_reserve_separate_space(
+def test_second_snapshot_is_not_spooled_into_space_reserved_by_the_first(
     run: Run,
     filled: StateMachine,
     storage: MemoryStorage,

@@ -75,7 +75,7 @@ def test_intact_engine_log_survives_a_restart(run: Any, start: Start) -> None:
         ("later", DataDirectoryError, "begins after 100"),
     ],
 )
-def test_engine_log_that_does_not_continue_the_store_is_refused(
+def test_node_refuses_to_start_if_the_engine_log_does_not_match_the_store(
     run: Any, start: Start, damage: str, error: type[Exception], says: str
 ) -> None:
     """Otherwise the node would become ready, and lose or skip the next writes."""

@@ -95,7 +95,7 @@ class Bench:
         return [msgpack.unpackb(command) for command, _future in proposed]
 
 
-def test_member_reports_at_startup_and_when_crossing_the_space_threshold(
+def test_member_reports_its_space_at_startup_and_on_crossing_the_low_space_threshold(
     virtual: Virtual, tape: Any, logger: Any
 ) -> None:
     """A member first reports its formats, and then each time it crosses the space threshold in either direction."""
@@ -147,7 +147,9 @@ def test_number_of_new_locks_is_limited_while_space_is_low(virtual: Virtual, tap
     virtual(work())
 
 
-def test_replayed_leases_do_not_count_towards_the_low_space_limit(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_leases_replayed_from_the_log_do_not_block_new_locks_when_space_is_low(
+    virtual: Virtual, tape: Any, logger: Any
+) -> None:
     """The leases and keys in its log are not additional ones."""
 
     async def work() -> None:
@@ -182,7 +184,9 @@ def test_heavy_writes_trigger_a_space_check_between_polls(virtual: Virtual, tape
     virtual(work())
 
 
-def test_zero_threshold_disables_extra_space_checks(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_free_space_is_not_checked_between_polls_if_the_threshold_is_zero(
+    virtual: Virtual, tape: Any, logger: Any
+) -> None:
     """`space_low_bytes = 0` refuses nothing, and no write pays for a check of the disk."""
 
     async def work() -> None:
@@ -198,7 +202,9 @@ def test_zero_threshold_disables_extra_space_checks(virtual: Virtual, tape: Any,
     virtual(work())
 
 
-def test_sealed_store_proposes_no_report_or_compaction(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_no_space_report_or_compaction_is_proposed_after_the_store_is_sealed(
+    virtual: Virtual, tape: Any, logger: Any
+) -> None:
     """Reports and compactions would be refused and retried forever, compactions without any pause."""
 
     async def work() -> None:
@@ -315,7 +321,9 @@ def test_leader_deletes_space_reports_of_removed_members(virtual: Virtual, tape:
     virtual(work())
 
 
-def test_returning_full_member_reports_low_space_again(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_member_reports_low_space_again_if_the_leader_cleared_its_report(
+    virtual: Virtual, tape: Any, logger: Any
+) -> None:
     """The leader's report for it during its absence is out of date."""
 
     async def work() -> None:
@@ -345,7 +353,9 @@ async def full_leader(tape: Any, logger: Any, *keys: bytes) -> Bench:
     return bench
 
 
-def test_full_store_delays_compaction_until_watches_see_deletes(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_compaction_on_a_full_store_is_delayed_so_that_watches_can_see_deletes(
+    virtual: Virtual, tape: Any, logger: Any
+) -> None:
     """Watches read a delete and its previous value from the history, and only a compaction frees their space."""
 
     async def work() -> None:
@@ -409,7 +419,7 @@ def test_history_that_outgrows_free_space_raises_an_alarm(
 
 
 @pytest.mark.parametrize(("is_durable", "is_raised"), [(True, False), (False, True)], ids=["log", "snapshot file"])
-def test_history_alarm_ignores_the_logs_disk(
+def test_low_space_on_the_log_disk_raises_a_history_alarm_only_for_non_durable_storage(
     virtual: Virtual, tape: Any, logger: Any, is_durable: bool, is_raised: bool
 ) -> None:
     """No compaction makes room for the log. A snapshot file needs room twice, for itself and for the next one."""
@@ -442,7 +452,9 @@ def test_no_extra_compaction_runs_while_space_is_sufficient(virtual: Virtual, ta
     virtual(work())
 
 
-def test_nothing_is_reported_before_genesis(virtual: Virtual, storage: MemoryStorage, logger: Any) -> None:
+def test_no_space_report_is_proposed_before_the_genesis_entry(
+    virtual: Virtual, storage: MemoryStorage, logger: Any
+) -> None:
     """Without a history there is nobody to tell."""
 
     async def work() -> None:
@@ -542,7 +554,9 @@ def test_shrink_is_suggested_when_most_of_the_file_is_free_pages(
     virtual(work())
 
 
-def test_full_observer_does_not_block_voters(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_observer_with_a_full_disk_does_not_report_low_space_to_the_voters(
+    virtual: Virtual, tape: Any, logger: Any
+) -> None:
     """It refuses growth, and reports nothing that would make the voters refuse it."""
 
     async def work() -> None:

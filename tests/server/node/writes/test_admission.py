@@ -92,7 +92,7 @@ class Bench:
         self.admission.propose(self.sink, 100, encoded, 5.0)
 
 
-def test_batch_of_puts_is_admitted_whole() -> None:
+def test_puts_proposed_together_are_queued_as_one_batch() -> None:
     """The common case: one batch in, one batch out, every command weighing 1."""
     bench = Bench()
     bench.propose(commands.put(b"a", b"1"), commands.put(b"b", b"2"))
@@ -117,7 +117,7 @@ def test_faulty_node_refuses_all_commands() -> None:
     assert {number: error.code for number, error in bench.sink.errors.items()} == {100: "faulty", 101: "faulty"}
 
 
-def test_command_weight_reflects_the_data_it_may_replace() -> None:
+def test_command_weight_grows_with_the_number_of_records_it_may_replace() -> None:
     """A range may replace as much as the format allows, a transaction as many records as it has operations."""
     bench = Bench()
     bench.propose(
@@ -238,7 +238,7 @@ def test_locks_work_on_a_full_disk() -> None:
     assert list(bench.queue.taken) == [108], "there are too many"
 
 
-def test_put_and_delete_in_an_empty_store_is_admitted_on_a_full_disk() -> None:
+def test_txn_that_puts_and_deletes_a_key_in_an_empty_store_is_allowed_on_a_full_disk() -> None:
     """etcd's clients need a first revision for their locks. A put of a key that would remain is refused."""
     bench = Bench(low="node2 is low on space")
     put = commands.op_put(b"a", b"")
@@ -320,7 +320,7 @@ def test_size_estimation_of_ranges_yields_to_the_event_loop(virtual) -> None:
     virtual(work())
 
 
-def test_transaction_is_queued_if_its_range_estimate_fails(virtual) -> None:
+def test_transaction_is_queued_at_maximum_cost_if_estimating_its_range_raises(virtual) -> None:
     """Whatever the engine raises, the range counts as the whole store. Each kind of fault is logged once."""
     command = commands.txn([], [commands.op_delete_range(b"a", b"b")])
 
@@ -340,7 +340,7 @@ def test_transaction_is_queued_if_its_range_estimate_fails(virtual) -> None:
     virtual(work())
 
 
-def test_a_deferred_check_that_raises_does_not_block_other_batches() -> None:
+def test_exception_while_checking_one_batch_does_not_block_later_batches() -> None:
     """The event loop gets the exception, and the batch that waits behind the failed one is queued."""
     large = commands.txn([], [commands.op_delete(b"a")] * 1_024, [commands.op_delete(b"b")] * 1_024)
 

@@ -23,7 +23,7 @@ def test_writes_that_would_expire_in_flight_are_refused():
     assert refused_after_a_slow_entry(0.5, 1.5) == [0.5]
 
 
-def test_last_writes_of_a_burst_are_sent_if_they_can_still_finish():
+def test_queued_write_is_refused_only_if_its_time_left_is_below_the_recent_latency():
     """Without newer large writes in the queue, a write is refused only if less than the recent latency is left."""
     window = ByteWindow(0)
     queue = deque(Batch(Mock(), 0, [bytes(300_000)], 5) for _ in range(5))

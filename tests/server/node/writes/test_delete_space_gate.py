@@ -131,7 +131,7 @@ def test_expired_lease_is_deleted_in_batches_on_a_full_store(run, full_node):
     run(work())
 
 
-def test_lease_expiry_can_exceed_the_size_limit_before_format_10(run, full_node, logger):
+def test_lease_expiry_may_grow_the_store_past_its_size_limit_before_format_10(run, full_node, logger):
     """The lease expires in one revision, as on older members, and the store keeps its format."""
 
     async def work():
@@ -145,7 +145,9 @@ def test_lease_expiry_can_exceed_the_size_limit_before_format_10(run, full_node,
     run(work())
 
 
-def test_store_recovers_from_a_logged_delete_that_does_not_fit(run, full_node, start_node, monkeypatch):
+def test_node_restarts_after_crashing_on_a_delete_that_exceeds_the_store_size_limit(
+    run, full_node, start_node, monkeypatch
+):
     """Older releases proposed such deletes, and failed at each replay."""
 
     async def crash():

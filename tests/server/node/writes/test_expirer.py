@@ -98,7 +98,7 @@ def test_slow_expiry_does_not_delay_other_leases(tmp_path: Any, tape: Any, virtu
     ("keys", "is_read_by_all", "revisions", "format_version"),
     [(1_024, True, 1, 3), (2_100, True, 1, 5), (2_100, False, 3, 3)],
 )
-def test_large_lease_upgrades_the_format_to_expire_in_one_revision(
+def test_store_upgrades_to_format_5_to_expire_a_large_lease_in_one_revision(
     machine: StateMachine,
     tape: Any,
     virtual: Any,

@@ -78,7 +78,7 @@ def test_format_6_requires_finish_upgrade(machine: StateMachine, tape: Any) -> N
         (principal_head(encode_principal("red", 1)) + SEQUENCED_HEAD, 4),
     ],
 )
-def test_wrapped_command_requires_the_format_of_its_inner_command(
+def test_entry_format_version_accounts_for_commands_inside_user_or_sequence_wrappers(
     tape: Any, head: bytes, format_version: int
 ) -> None:
     """Otherwise an older member would accept the entry and skip the command."""

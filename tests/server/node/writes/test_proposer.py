@@ -38,7 +38,7 @@ def test_commands_of_one_loop_iteration_share_an_entry(virtual: Virtual) -> None
 @pytest.mark.parametrize(
     ("trip_s", "in_flight", "is_sent"), [(0.02, 7, True), (0.02, 20, True), (0.002, 7, False), (0.02, 40, False)]
 )
-def test_command_is_sent_without_waiting_for_a_slow_round_trip(
+def test_command_is_not_held_for_batching_if_latency_is_high_and_load_is_low(
     virtual: Virtual, trip_s: float, in_flight: int, is_sent: bool
 ) -> None:
     """Between near members, and under load, the command waits for a larger group."""
@@ -162,7 +162,7 @@ def test_full_queue_refuses_commands_immediately(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_entry_from_before_a_restart_resolves_no_command(virtual: Virtual) -> None:
+def test_outcome_of_an_entry_from_before_a_restart_is_not_given_to_a_new_command(virtual: Virtual) -> None:
     """Sequence numbers begin again at each start, so an outcome counts only for its own incarnation."""
 
     async def work() -> None:
@@ -237,7 +237,7 @@ def test_wait_for_a_leader_ends_at_the_deadline(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_engine_refusal_arrives_before_the_deadline(virtual: Virtual) -> None:
+def test_command_fails_with_the_engine_error_rather_than_timing_out_without_a_leader(virtual: Virtual) -> None:
     """The engine's `not_applied` arrives before the deadline, at which the outcome would be unknown."""
 
     async def work() -> None:
@@ -269,7 +269,7 @@ def test_lost_entry_is_detected_when_its_index_is_reused(virtual: Virtual) -> No
     virtual(work())
 
 
-def test_lost_entries_keep_their_order(virtual: Virtual) -> None:
+def test_entries_lost_in_a_leader_change_are_resubmitted_in_order(virtual: Virtual) -> None:
     """Several entries that were on their way to a dead leader are resent in order."""
 
     async def work() -> None:
@@ -327,7 +327,7 @@ def test_pending_entry_is_resubmitted_once_a_later_term_is_applied(virtual: Virt
     virtual(work())
 
 
-def test_entry_whose_index_was_already_used_is_not_applied(virtual: Virtual) -> None:
+def test_command_is_resubmitted_if_a_different_entry_was_already_applied_at_its_index(virtual: Virtual) -> None:
     """The engine may report an entry's position only after another entry was applied there."""
 
     async def work() -> None:
@@ -341,7 +341,7 @@ def test_entry_whose_index_was_already_used_is_not_applied(virtual: Virtual) -> 
     virtual(work())
 
 
-def test_apply_resolves_an_outcome_that_the_engine_reported_as_unknown(virtual: Virtual) -> None:
+def test_command_succeeds_if_applied_after_the_engine_reported_an_unknown_outcome(virtual: Virtual) -> None:
     """The engine lost track of the entry, but apply sees it before the deadline, so the outcome is known."""
 
     async def work() -> None:
@@ -388,7 +388,7 @@ def test_only_commands_with_similar_timeouts_share_an_entry(virtual: Virtual) ->
     virtual(work())
 
 
-def test_many_different_timeouts_do_not_fill_the_window(virtual: Virtual) -> None:
+def test_commands_with_many_different_timeouts_are_all_submitted_without_waiting(virtual: Virtual) -> None:
     """With an entry for each half second, they would fill the window, and a renewal would wait many round trips."""
 
     async def work() -> None:
@@ -420,7 +420,7 @@ def test_expired_command_is_dropped_when_its_entry_is_resubmitted(virtual: Virtu
     virtual(work())
 
 
-def test_deadline_distinguishes_unknown_from_not_applied(virtual: Virtual) -> None:
+def test_timed_out_command_has_an_unknown_outcome_only_if_it_was_submitted(virtual: Virtual) -> None:
     """A command in flight is unknown, and one never submitted is not applied. Others in its entry keep waiting."""
 
     async def work() -> None:
@@ -442,7 +442,7 @@ def test_deadline_distinguishes_unknown_from_not_applied(virtual: Virtual) -> No
     virtual(work())
 
 
-def test_abandoned_entry_frees_its_window_slot(virtual: Virtual) -> None:
+def test_timed_out_entry_frees_its_in_flight_slot(virtual: Virtual) -> None:
     """After the last deadline of an entry the window has room again."""
 
     async def work() -> None:
@@ -500,7 +500,9 @@ def test_entry_covered_by_an_installed_snapshot_has_an_unknown_outcome(virtual: 
 class TestNobodyAnswered:
     """The leader does not answer, so the engine knows only the term in which the entry may enter the log."""
 
-    def test_entry_is_committed_by_the_next_leader(self, virtual: Virtual) -> None:
+    def test_command_succeeds_without_resubmission_if_the_next_leader_commits_its_entry(
+        self, virtual: Virtual
+    ) -> None:
         """The leader replicated the entry before it died, and the next one commits it, however late."""
 
         async def work() -> None:
@@ -517,7 +519,7 @@ class TestNobodyAnswered:
 
         virtual(work())
 
-    def test_entry_is_lost_once_a_later_term_is_applied(self, virtual: Virtual) -> None:
+    def test_entry_is_resubmitted_only_after_an_entry_of_a_later_term_is_applied(self, virtual: Virtual) -> None:
         """The entry is lost once any entry of a later term is applied; a new term alone proves nothing."""
 
         async def work() -> None:
@@ -535,7 +537,7 @@ class TestNobodyAnswered:
 
         virtual(work())
 
-    def test_snapshot_makes_the_outcome_unknown(self, virtual: Virtual) -> None:
+    def test_only_entries_submitted_before_a_snapshot_install_get_an_unknown_outcome(self, virtual: Virtual) -> None:
         """Only a stream that came after the entry was submitted can contain it."""
 
         async def work() -> None:
@@ -569,7 +571,7 @@ class TestNobodyAnswered:
         virtual(work())
 
 
-def test_new_term_frees_in_flight_slots(virtual: Virtual) -> None:
+def test_new_commands_do_not_wait_for_in_flight_entries_after_a_term_change(virtual: Virtual) -> None:
     """Entries of a term that ended may never come; new commands do not wait behind them."""
 
     async def work() -> None:

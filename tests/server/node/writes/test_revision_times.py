@@ -220,7 +220,7 @@ def test_clock_set_back_does_not_break_lookups_of_earlier_times(leader: Leader, 
     assert leader.revision_at(1_005_000) == 1
 
 
-def test_lookup_past_the_last_valid_timestamp_is_ambiguous_if_clock_is_behind(leader: Leader) -> None:
+def test_strict_lookup_of_a_revision_by_time_is_refused_if_the_clock_was_set_back(leader: Leader) -> None:
     """That time is in the future by the node's clock, but must not silently give the newest revision."""
     leader.put(10)
     leader.wall_s = 0.0
@@ -230,7 +230,7 @@ def test_lookup_past_the_last_valid_timestamp_is_ambiguous_if_clock_is_behind(le
         revision_at(Pending(leader.node.machine), 1_005_000, 2_000, strict=True)
 
 
-def test_new_leader_records_when_it_first_saw_a_change(leader: Leader) -> None:
+def test_new_leader_timestamps_a_change_with_the_time_it_saw_it_as_a_follower(leader: Leader) -> None:
     """A follower proposes nothing, and a long election does not make the time late."""
     leader.keeper.leads = False
     leader.put(30)
@@ -240,7 +240,7 @@ def test_new_leader_records_when_it_first_saw_a_change(leader: Leader) -> None:
     assert leader.times() == [1_002_125]
 
 
-def test_replayed_change_gets_no_wrong_timestamp(leader: Leader) -> None:
+def test_change_replayed_from_the_log_is_not_timestamped_with_the_replay_time(leader: Leader) -> None:
     """The log is replayed a day later, after the new process has begun to poll."""
     leader.put()
     leader.wall_s += 86_400
@@ -258,7 +258,7 @@ def test_stopping_leader_records_the_last_timestamp(leader: Leader) -> None:
     assert leader.times() == [1_002_125, 1_002_250]
 
 
-def test_timestamps_survive_a_restore_until_compaction(leader: Leader) -> None:
+def test_revision_timestamps_are_kept_after_a_restore_until_the_next_compaction(leader: Leader) -> None:
     """A restored key keeps its time until the new epoch compacts. No older time resolves."""
     leader.put()
     node = leader.node

@@ -47,7 +47,7 @@ def test_large_lease_can_be_revoked_in_a_mixed_version_cluster(
     run(work())
 
 
-def test_revoke_is_refused_for_a_key_without_permission(run: Run, start_node: Any) -> None:
+def test_user_cannot_revoke_a_lease_that_has_a_key_the_user_may_not_write(run: Run, start_node: Any) -> None:
     """The name's revoke is refused, and the key stays."""
     red = principal_head(encode_principal("red", 1))
 

@@ -28,7 +28,9 @@ def refusing(node: Any, monkeypatch: pytest.MonkeyPatch, *errors: RequestError) 
     return made
 
 
-def test_seal_is_retried_through_an_election(run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seal_command_is_retried_after_a_leader_change(
+    run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A seal that was certainly not applied is proposed until it succeeds. Asking again returns the same seal."""
 
     async def work() -> None:

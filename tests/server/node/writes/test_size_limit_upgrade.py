@@ -24,7 +24,7 @@ LONG = b"k" * LONG_KEY_BYTES_MAX
 LARGE = b"v" * LARGE_VALUE_BYTES_MAX
 
 
-def test_each_limit_is_raised_by_the_first_write_that_needs_it(run: Run, connected: Any) -> None:
+def test_key_and_value_size_limits_are_raised_by_the_first_write_that_exceeds_them(run: Run, connected: Any) -> None:
     """Reads and writes at the usual limits leave the way back to an older release open."""
 
     async def work() -> None:
@@ -64,7 +64,7 @@ def test_each_limit_is_raised_by_the_first_write_that_needs_it(run: Run, connect
     ],
     ids=["silent", "older", "short keys", "small values"],
 )
-def test_member_without_support_blocks_raising_the_size_limits(
+def test_size_limits_are_not_raised_until_every_member_supports_them(
     run: Run, start_node: Any, monkeypatch: Any, formats: Any, command: bytes, code: str, text: str
 ) -> None:
     """The error reports the member, and nothing changes. Once the member reports more, the command passes."""

@@ -68,7 +68,7 @@ def test_the_slow_log_is_rate_limited() -> None:
     assert lines == [{}] * LINES_MAX + [{"suppressed": 7}]
 
 
-def test_overlapping_waits_for_storage_count_once(tmp_path: Path) -> None:
+def test_storage_wait_time_does_not_double_count_overlapping_waits(tmp_path: Path) -> None:
     """The time in which applying is paused includes a wait that has not ended."""
 
     async def work() -> list[float]:

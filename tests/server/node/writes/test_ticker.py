@@ -72,7 +72,7 @@ class Bench:
         await asyncio.sleep(0)
 
 
-def test_tick_carries_elapsed_time_and_allows_for_commit_latency(virtual: Virtual) -> None:
+def test_leader_proposes_a_clock_tick_with_the_elapsed_time_before_the_interval_ends(virtual: Virtual) -> None:
     """The ticker waits three quarters of the interval that every expiry allows for."""
 
     async def work() -> None:
@@ -103,7 +103,7 @@ def test_commit_latency_counts_towards_the_next_tick(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_delayed_tick_advances_the_clock_by_one_interval(virtual: Virtual) -> None:
+def test_time_lost_while_a_tick_is_delayed_is_not_added_to_the_next_tick(virtual: Virtual) -> None:
     """A tick that took five seconds to apply moves the clock by one interval, and the rest is never counted."""
 
     async def work() -> None:
@@ -119,7 +119,7 @@ def test_delayed_tick_advances_the_clock_by_one_interval(virtual: Virtual) -> No
     virtual(work())
 
 
-def test_failed_tick_is_followed_by_an_empty_tick_before_time_advances(virtual: Virtual) -> None:
+def test_failed_tick_is_followed_by_a_tick_that_does_not_advance_the_clock(virtual: Virtual) -> None:
     """The lost tick may still be applied, so time is counted again only once earlier proposals are settled."""
 
     async def work() -> None:

@@ -52,7 +52,7 @@ def add(bench: Bench, command: bytes, cost: int, timeout_s: float = 60.0) -> Non
     bench.proposer.add(batch)
 
 
-def test_throttle_queues_alternate_and_cheap_commands_bypass_them(virtual: Any) -> None:
+def test_cheap_commands_bypass_the_throttle_and_costly_ones_take_turns_by_size(virtual: Any) -> None:
     """Small costly commands go together, after one of the large ones that came before them."""
 
     async def work() -> None:
@@ -70,7 +70,7 @@ def test_throttle_queues_alternate_and_cheap_commands_bypass_them(virtual: Any) 
     virtual(work())
 
 
-def test_locks_have_their_own_queue_in_a_large_store(virtual: Any) -> None:
+def test_lock_transaction_overtakes_queued_large_transactions_in_a_large_store(virtual: Any) -> None:
     """One range may then cost as much as the largest transaction."""
     lock, large = c.txn([], [PUT, c.op_range(b"lock/", b"lock0")]), c.txn([ALL_EXIST] * 128, [PUT])
 
@@ -102,7 +102,7 @@ def test_next_entry_is_delayed_after_a_slow_entry(virtual: Any) -> None:
     virtual(work())
 
 
-def test_timed_out_entry_still_occupies_the_throttle(virtual: Any) -> None:
+def test_timed_out_entry_still_delays_the_next_costly_command(virtual: Any) -> None:
     """The entry still has to be applied. Commands that waited until their deadline or a stop were not applied."""
 
     async def work() -> None:
@@ -176,7 +176,7 @@ def test_cost_of_a_small_range_is_independent_of_store_size() -> None:
 @pytest.mark.parametrize(
     ("row", "read_rows"), [(SMALL_ROW, 513), ((bytes(4_096), b"", 50), 31), ((b"lock/1", b"", 1 << 20), 4)]
 )
-def test_estimate_reads_fewer_rows_if_they_are_large(row: tuple[bytes, bytes, int], read_rows: int) -> None:
+def test_cost_estimator_samples_fewer_rows_when_rows_are_large(row: tuple[bytes, bytes, int], read_rows: int) -> None:
     """The event loop waits for the look. A range whose end the look does not reach counts as the whole store."""
     rows = iter([row] * 1_000)
     assert CostEstimator(machine_with(rows), logger=None).cost_of(LOCK) > 1_000_000
@@ -187,7 +187,7 @@ def test_estimate_reads_fewer_rows_if_they_are_large(row: tuple[bytes, bytes, in
     ("keys", "history_bytes", "live_bytes", "growth"),
     [(2, 100 << 20, 0, 0), (30_000, 100 << 20, 0, 20_000), (1_000_000, 3_200, 100 << 20, 12_900)],
 )
-def test_range_estimate_grows_with_writes_up_to_the_store_size(
+def test_estimated_cost_of_a_range_grows_with_new_writes_up_to_the_store_size(
     keys: int, history_bytes: int, live_bytes: int, growth: int
 ) -> None:
     """A busy writer does not hold back the locks of a small store, and new values count by their size."""
