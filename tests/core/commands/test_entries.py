@@ -243,6 +243,6 @@ def test_command_weight_is_the_number_of_records_it_may_replace(command: bytes, 
     assert decode_command(command).operation.weight() == entries.command_weight(msgpack.unpackb(command)) == weight
 
 
-def test_entry_weight_limit_is_at_least_16() -> None:
+def test_entry_weight_limit_admits_the_heaviest_command() -> None:
     """No command weighs more than an entry may, or it could never be proposed."""
-    assert entries.ENTRY_WEIGHT_MAX >= 16
+    assert max(entries.COMMAND_WEIGHT_MAX, entries.WIDE_WEIGHT_MAX) <= entries.ENTRY_WEIGHT_MAX
