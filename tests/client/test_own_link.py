@@ -16,7 +16,7 @@ from raftkv_client.health.models import Survey
         pytest.param("ab", "a", "", True, False, id="either of two may be at fault"),
     ],
 )
-def test_doctor_blames_the_queried_node_only_if_it_gets_no_reply_from_two_voters(
+def test_doctor_blames_the_queried_nodes_link_only_if_all_its_connected_peers_are_silent(
     voters, responding, down, has_asked_all, is_blamed
 ):
     """The asked node is named only if at least two connected voters were asked in vain."""

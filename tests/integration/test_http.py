@@ -33,7 +33,7 @@ def raw(node: Deployment, *requests: bytes) -> bytes:
     return answer
 
 
-def test_legacy_client_works(node: Deployment) -> None:
+def test_legacy_insert_val_and_get_val_routes_set_read_and_delete_a_key(node: Deployment) -> None:
     """Set, read, delete as the first version's README shows; a bad command answers `error`, another type 404."""
     headers = {"Content-Type": "application/msgpack"}
 

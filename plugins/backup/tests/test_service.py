@@ -240,7 +240,7 @@ def test_backup_gap_is_reported_and_followed_by_a_full_backup(play: Any, caplog:
 
 
 def test_backup_failed_warning_clears_soon_after_retention_works_again(play: Any, monkeypatch: Any) -> None:
-    """So its warning ends with its cause, and not ten minutes later."""
+    """A failed retention pass is retried soon, and not ten minutes later."""
 
     def refuse(*_arguments: object) -> None:
         raise TargetError("refused")

@@ -338,7 +338,7 @@ class TestChanges:
     def test_changes_request_waits_for_storage_to_catch_up_unless_it_is_a_long_poll(
         self, served: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """It waits for storage to show them. A long poll does not, because it continues with a watch."""
+        """The page must include events that watchers already got. A long poll continues with a watch instead."""
         served.call(lambda: served.store.set_up(a=b"1"))
         read, asked = type(served.store).changes, []
 

@@ -119,7 +119,9 @@ def test_task_is_delayed_until_its_run_can_be_recorded(hosts: Hosts, monkeypatch
     assert hosts.sent == [beat]
 
 
-def test_corrupt_record_is_reset(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_last_run_record_is_logged_and_the_task_runs_one_interval_later(
+    hosts: Hosts, caplog: pytest.LogCaptureFixture
+) -> None:
     """The log names its key."""
     hosts.db.put(RECORD, "[]")
     beat = hosts.start()

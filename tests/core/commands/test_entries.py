@@ -238,8 +238,8 @@ def test_command_below_the_maximum_weight_replaces_no_more_records_than_its_weig
         (commands.txn([], [commands.op_put(b"a", b""), commands.op_delete(b"", b"")]), 16),
     ],
 )
-def test_command_weight_is_the_number_of_records_it_may_replace(command: bytes, weight: int) -> None:
-    """Each named key may replace one record, and a range any number."""
+def test_command_weight_grows_with_the_keys_it_touches_up_to_a_cap(command: bytes, weight: int) -> None:
+    """Compares and gets count too, and a range weighs as much as the cap."""
     assert decode_command(command).operation.weight() == entries.command_weight(msgpack.unpackb(command)) == weight
 
 

@@ -7,7 +7,7 @@ from raftkv_server.node.writes.batches import OVERDUE_S_MAX
 
 
 def test_pause_detector_reports_a_process_pause_only_briefly_after_it_ends() -> None:
-    """The distrust is brief, and a process that is merely busy or idle is trusted."""
+    """A process that is merely busy or idle does not count as paused."""
     now = 1_000.0
     standstill = PauseDetector(lambda: now)
 

@@ -306,7 +306,7 @@ def test_engine_metadata_of_an_overwritten_entry_is_discarded(begun: Node) -> No
     assert begun.machine.engine_state == b"two"
 
 
-def test_uncommitted_engine_metadata_is_lost_in_a_crash(begun: Node) -> None:
+def test_consensus_engine_state_is_lost_in_a_crash_before_the_storage_commit(begun: Node) -> None:
     """A crash loses an uncommitted state together with its entry."""
     begun.commit()
     begun.machine.set_engine_state(b"lost", position(begun.next_index))

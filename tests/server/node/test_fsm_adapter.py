@@ -214,7 +214,7 @@ def test_snapshot_install_replaces_position_and_data(run: Run, tmp_path: Path, t
 def test_pending_proposal_has_an_unknown_outcome_after_a_snapshot_install(
     run: Run, tmp_path: Path, tape: Any
 ) -> None:
-    """The stream may or may not contain their entry."""
+    """The snapshot may or may not contain the proposal's entry."""
 
     async def work() -> None:
         chunks = await source(tmp_path, tape, 20)

@@ -35,7 +35,7 @@ def reach(node, after_s, *, leads=True):
     )
 
 
-def test_warning_about_short_history_retention_names_the_user_who_wrote_the_most(node):
+def test_warning_about_short_history_names_the_user_who_wrote_the_most_bytes(node):
     """The rates are half of what keeps an hour, split between two nodes. A history that is young, or long
     enough, is no finding."""
     assert reach(node, 0).status() == {"reach_s": None}

@@ -187,8 +187,8 @@ def engine_of(config: Config) -> str:
     return identity.consensus
 
 
-def test_migration_is_refused_if_the_store_is_empty_unsealed_or_in_use(config: Config) -> None:
-    """An empty directory, an unsealed store and a running node are refused, each with the remedy."""
+def test_migration_is_refused_if_the_data_directory_is_empty_or_in_use(config: Config) -> None:
+    """Each error gives the reason or remedy. Migrating an unsealed store to its current engine does nothing."""
     with pytest.raises(DataDirectoryError, match="nothing to migrate"):
         do_migrate(config, "solo")
     asyncio.run(fill(config, seal=False))

@@ -253,7 +253,7 @@ def test_store_that_is_ahead_of_the_log_is_kept(node, offered, has_file):
 
 
 @pytest.mark.parametrize("engine", ["solo"])
-def test_torn_store_that_is_ahead_of_the_log_is_rebuilt(node):
+def test_partly_written_store_is_rebuilt_even_if_the_log_lost_its_last_write(node):
     """Without any sync, a power loss may lose the newest write, but the node starts."""
     node.disable_log_sync()
     node.run(OFF, crash=True)

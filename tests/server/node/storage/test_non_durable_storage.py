@@ -368,7 +368,7 @@ def test_closing_a_snapshot_early_releases_its_read_transaction(
     run(work())
 
 
-def test_receiver_that_disconnects_early_leaks_nothing(
+def test_cancelled_snapshot_send_leaves_no_open_read_transaction_or_thread(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path
 ) -> None:
     """It leaves no pin and no thread, and does not spool the whole store needlessly."""

@@ -252,7 +252,7 @@ def test_command_fails_with_the_engine_error_rather_than_timing_out_without_a_le
     virtual(work())
 
 
-def test_lost_entry_is_detected_when_its_index_is_reused(virtual: Virtual) -> None:
+def test_lost_entry_is_resubmitted_even_if_a_later_proposal_got_the_same_index(virtual: Virtual) -> None:
     """The next leader may place another write at that index before the loss of the first is known."""
 
     async def work() -> None:
