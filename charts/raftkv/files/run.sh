@@ -1,20 +1,21 @@
 # Runs the node, and starts it again when it fails. The container stays up meanwhile, so that `kubectl exec` works.
 config=/etc/raftkv/raftkv.toml
-child=
+running=
 pause=1
 
+# Uses $! itself, because the signal can arrive before a copy of it is made.
 stop() {
-  [ -z "$child" ] || { kill -TERM "$child"; wait "$child"; }
+  [ -z "$running" ] || { kill -TERM $!; wait $!; }
   exit $?
 }
 
 # The shell handles a signal only while it waits for a background job.
 run() {
+  running=yes
   "$@" &
-  child=$!
-  wait "$child"
+  wait $!
   status=$?
-  child=
+  running=
 }
 
 serve() {
