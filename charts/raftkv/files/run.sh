@@ -1,21 +1,20 @@
 # Runs the node, and starts it again when it fails. The container stays up meanwhile, so that `kubectl exec` works.
 config=/etc/raftkv/raftkv.toml
-running=
+child=
 pause=1
 
-# Uses $! itself, because the signal can arrive before a copy of it is made.
 stop() {
-  [ -z "$running" ] || { kill -TERM $!; wait $!; }
+  [ -z "$child" ] || { kill -TERM "$child"; wait "$child"; }
   exit $?
 }
 
 # The shell handles a signal only while it waits for a background job.
 run() {
-  running=yes
   "$@" &
-  wait $!
+  child=$!
+  wait "$child"
   status=$?
-  running=
+  child=
 }
 
 serve() {

@@ -246,7 +246,8 @@ def test_ignored_signals_stay_ignored(run: Run) -> None:
 def test_command_gets_ctrl_c_once_from_the_terminal(served: Any) -> None:
     """The command gets Ctrl-C once, and can read from the terminal."""
     terminal, inner = pty.openpty()
-    script = "n=0; trap 'n=$((n+1)); echo told' INT; echo ready; read x; read x; echo got $n $x"
+    until_told = "while [ $n = 0 ]; do sleep 0.01; done"  # a signal just before `read` would not interrupt it
+    script = f"n=0; trap 'n=$((n+1)); echo told' INT; echo ready; {until_told}; read x; read x; echo got $n $x"
     words = ["raftkv", "lock", "job", "--url", f"http://127.0.0.1:{served.port}", "--", "sh", "-c", script]
     code = f"import os, sys; os.open({os.ttyname(inner)!r}, os.O_RDWR); sys.argv = {words}\n"  # it controls us now
     process = subprocess.Popen(
