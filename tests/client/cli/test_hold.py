@@ -246,8 +246,8 @@ def test_ignored_signals_stay_ignored(run: Run) -> None:
 def test_command_gets_ctrl_c_once_from_the_terminal(served: Any) -> None:
     """The command gets Ctrl-C once, and can read from the terminal."""
     terminal, inner = pty.openpty()
-    until_told = "while [ $n = 0 ]; do sleep 0.01; done"  # a signal just before `read` would not interrupt it
-    script = f"n=0; trap 'n=$((n+1)); echo told' INT; echo ready; {until_told}; read x; read x; echo got $n $x"
+    traps = "n=0 m=0; trap 'n=$((n+1)); echo told' INT; trap 'm=$((m+1)); echo mark $m' USR1"
+    script = f"{traps}; echo ready; until [ $m = 2 ]; do sleep 0.01; done; read x; echo got $n $x."
     words = ["raftkv", "lock", "job", "--url", f"http://127.0.0.1:{served.port}", "--", "sh", "-c", script]
     code = f"import os, sys; os.open({os.ttyname(inner)!r}, os.O_RDWR); sys.argv = {words}\n"  # it controls us now
     process = subprocess.Popen(
@@ -266,14 +266,18 @@ def test_command_gets_ctrl_c_once_from_the_terminal(served: Any) -> None:
             shown += os.read(terminal, 1_000)
 
     wait_to_see(b"ready")
+    process.send_signal(signal.SIGSTOP)  # so that a forwarded SIGINT could not merge with the terminal's
     os.write(terminal, b"\x03")
     wait_to_see(b"told")
-    os.write(terminal, b"a\nb\n")
-    wait_to_see(b"got")
-    wait_to_see(b"\n")
+    process.send_signal(signal.SIGCONT)
+    for mark in (b"mark 1", b"mark 2"):  # the first can overtake a forwarded SIGINT, and the second cannot
+        process.send_signal(signal.SIGUSR1)
+        wait_to_see(mark)
+    os.write(terminal, b"input\n")
+    wait_to_see(b".")
     assert process.wait() == 0, shown
     os.close(terminal)
-    assert b"got 1 " in shown
+    assert b"got 1 input." in shown
 
 
 def test_lease_command_keeps_its_key_registered_until_the_child_process_exits(
