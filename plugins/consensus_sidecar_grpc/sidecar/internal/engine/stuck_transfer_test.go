@@ -54,10 +54,15 @@ func (m *member) refusesWritesForTransfer() bool {
 func TestFailedTransferDoesNotBlockWrites(t *testing.T) {
 	t.Parallel()
 	leader, follower, resume := stallLeadersSync(t, nil)
-	response := leader.change(transferTo(follower.config.NodeID))
-	if response.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED || !strings.Contains(response.GetReason(), "has not synced") {
-		t.Error(response)
-	}
+	// The reason is that of the last attempt, which the deadline may cut short before the follower has responded.
+	waitFor(t, "a failed transfer that names the leader's sync", func() bool {
+		response := leader.change(transferTo(follower.config.NodeID))
+		t.Log(response)
+		if response.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED {
+			t.Fatal("the transfer was not refused")
+		}
+		return strings.Contains(response.GetReason(), "has not synced")
+	})
 	if leader.refusesWritesForTransfer() {
 		t.Fatal("the transfer is stuck")
 	}
