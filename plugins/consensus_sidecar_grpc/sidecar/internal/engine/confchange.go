@@ -434,13 +434,14 @@ func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID strin
 	reason, wasRequested := errors.New("the deadline passed before the first attempt"), false
 	for try := 0; ctx.Err() == nil; try++ { // the first candidate may be suspended, or must not lead
 		nextAttempt := time.After(changeRetryInterval)
+		isShortened := timeLeft(ctx)/2 < e.config.TransfereeTimeout() // see transfereeWait
 		requested, err := e.transferTo(ctx, raftNode, asked[try%len(asked)])
 		switch {
 		case raftNode.State() != raft.Leader:
 			return nil, fmt.Errorf("%s %w", e.config.NodeID, errNotLeader)
 		case errors.Is(err, peers.ErrMustNotLead) && nodeID != "":
 			return changeFailed(unavailable("%s declines leadership: %v", nodeID, peers.ErrMustNotLead), ""), nil
-		case err != nil:
+		case err != nil && (try == 0 || requested || !isShortened): // a healthy member may miss a shortened wait
 			reason = err
 		}
 		wasRequested = wasRequested || requested

@@ -50,19 +50,24 @@ func (m *member) refusesWritesForTransfer() bool {
 	return result.GetReason() == raft.ErrLeadershipTransferInProgress.Error()
 }
 
+// mustFailTransferOnOwnSync repeats a transfer that blames the follower, which may really be late on a slow machine.
+func (m *member) mustFailTransferOnOwnSync(follower *member) {
+	m.t.Helper()
+	waitFor(m.t, "a failed transfer that names the leader's sync", func() bool {
+		response := m.change(transferTo(follower.config.NodeID))
+		m.t.Log(response)
+		if response.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED {
+			m.t.Fatal("the transfer was not refused")
+		}
+		return strings.Contains(response.GetReason(), "has not synced")
+	})
+}
+
 // A transfer that times out on the leader's own fsync names that cause, and leaves Raft accepting writes and transfers.
 func TestFailedTransferDoesNotBlockWrites(t *testing.T) {
 	t.Parallel()
 	leader, follower, resume := stallLeadersSync(t, nil)
-	// The reason is that of the last attempt, which the deadline may cut short before the follower has responded.
-	waitFor(t, "a failed transfer that names the leader's sync", func() bool {
-		response := leader.change(transferTo(follower.config.NodeID))
-		t.Log(response)
-		if response.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED {
-			t.Fatal("the transfer was not refused")
-		}
-		return strings.Contains(response.GetReason(), "has not synced")
-	})
+	leader.mustFailTransferOnOwnSync(follower)
 	if leader.refusesWritesForTransfer() {
 		t.Fatal("the transfer is stuck")
 	}
@@ -70,6 +75,14 @@ func TestFailedTransferDoesNotBlockWrites(t *testing.T) {
 	leader.mustChange(transferTo(follower.config.NodeID))
 	follower.mustSubmit("later")
 	agree(t, []*member{leader, follower}, "unsynced", "later")
+}
+
+// The last attempts before the deadline are shorter than a round trip, but the response does not blame the follower.
+func TestFailedTransferDoesNotBlameDistantFollower(t *testing.T) {
+	testnode.Long(t)
+	t.Parallel()
+	leader, follower, _ := stallLeadersSync(t, apart(t, func() { time.Sleep(100 * time.Millisecond) }))
+	leader.mustFailTransferOnOwnSync(follower)
 }
 
 // If a second attempt blocks inside Raft, a refused write makes the sidecar exit for a restart.
