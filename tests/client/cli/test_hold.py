@@ -23,6 +23,7 @@ from raftkv_client.cli.locks import child_process
 from raftkv_client.cli.locks import lease as cli_lease
 from raftkv_client.client import Client, Flag
 from raftkv_client.errors import Lost
+from raftkv_client.steps import keepalive
 from raftkv_client.steps.leases import Hold, clock
 from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import DEADLINE_S, wait_for
@@ -44,6 +45,13 @@ def meanwhile(action: Callable[[], object]) -> Iterator[None]:
 @pytest.fixture
 def started(tmp_path: Path) -> Path:
     return tmp_path / "started"
+
+
+@pytest.fixture
+def ttl(monkeypatch: pytest.MonkeyPatch) -> str:
+    """A TTL that outlasts the test, with a renewal every 0.1 s, so that a revoked lease is noticed quickly."""
+    monkeypatch.setattr(keepalive, "RENEWALS", 6_000)
+    return "600"
 
 
 def test_lock_runs_the_command_and_returns_its_exit_status(run: Run, tmp_path: Path) -> None:
@@ -104,7 +112,7 @@ def test_elect_without_a_command_prints_the_leader(run: Run, served: Any, starte
 
 @pytest.mark.parametrize("stubborn", [False, True])
 def test_command_is_terminated_when_its_lock_is_lost(
-    run: Run, served: Any, started: Path, stubborn: bool, monkeypatch: pytest.MonkeyPatch
+    run: Run, served: Any, started: Path, ttl: str, stubborn: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The command and its children get SIGTERM, and after a grace time SIGKILL."""
     monkeypatch.setattr(child_process, "_LOST_GRACE_S", 0.1 if stubborn else 60.0)
@@ -115,7 +123,7 @@ def test_command_is_terminated_when_its_lock_is_lost(
         assert served.request("DELETE", "/v1/kv?prefix=locks/job/").status == 200
 
     with meanwhile(take_away):
-        result = run("lock", "job", "--ttl", "1", "--", "sh", "-c", f"{trap}; {WAITING}", started)
+        result = run("lock", "job", "--ttl", ttl, "--", "sh", "-c", f"{trap}; {WAITING}", started)
     assert result.returncode == ExitCode.ERROR
     assert b"others may have held it" in result.stderr
     assert Path(f"{started}.term").exists() is not stubborn
@@ -248,7 +256,8 @@ def test_command_gets_ctrl_c_once_from_the_terminal(served: Any) -> None:
     terminal, inner = pty.openpty()
     traps = "n=0 m=0; trap 'n=$((n+1)); echo told' INT; trap 'm=$((m+1)); echo mark $m' USR1"
     script = f"{traps}; echo ready; until [ $m = 2 ]; do sleep 0.01; done; read x; echo got $n $x."
-    words = ["raftkv", "lock", "job", "--url", f"http://127.0.0.1:{served.port}", "--", "sh", "-c", script]
+    url = f"http://127.0.0.1:{served.port}"
+    words = ["raftkv", "lock", "job", "--ttl", "600", "--url", url, "--", "sh", "-c", script]
     code = f"import os, sys; os.open({os.ttyname(inner)!r}, os.O_RDWR); sys.argv = {words}\n"  # it controls us now
     process = subprocess.Popen(
         [sys.executable, "-c", f"{code}from raftkv_server.cli import main; sys.exit(main())"],
@@ -265,23 +274,28 @@ def test_command_gets_ctrl_c_once_from_the_terminal(served: Any) -> None:
         while text not in shown:
             shown += os.read(terminal, 1_000)
 
-    wait_to_see(b"ready")
-    process.send_signal(signal.SIGSTOP)  # so that a forwarded SIGINT could not merge with the terminal's
-    os.write(terminal, b"\x03")
-    wait_to_see(b"told")
-    process.send_signal(signal.SIGCONT)
-    for mark in (b"mark 1", b"mark 2"):  # the first can overtake a forwarded SIGINT, and the second cannot
-        process.send_signal(signal.SIGUSR1)
-        wait_to_see(mark)
-    os.write(terminal, b"input\n")
-    wait_to_see(b".")
-    assert process.wait() == 0, shown
-    os.close(terminal)
+    try:
+        wait_to_see(b"ready")
+        # Pause raftkv, so that a wrongly forwarded SIGINT cannot merge with the terminal's SIGINT.
+        process.send_signal(signal.SIGSTOP)
+        os.write(terminal, b"\x03")
+        wait_to_see(b"told")
+        process.send_signal(signal.SIGCONT)
+        for mark in (b"mark 1", b"mark 2"):  # the first SIGUSR1 can overtake a forwarded SIGINT
+            process.send_signal(signal.SIGUSR1)
+            wait_to_see(mark)
+        os.write(terminal, b"input\n")
+        wait_to_see(b".")
+        assert process.wait() == 0, shown
+    finally:
+        process.kill()
+        process.wait()
+        os.close(terminal)
     assert b"got 1 input." in shown
 
 
 def test_lease_command_keeps_its_key_registered_until_the_child_process_exits(
-    run: Run, served: Any, started: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, served: Any, started: Path, ttl: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The key is set again if its lease was lost. The command's exit status is passed on."""
     monkeypatch.setattr(cli_lease, "_POLL_INTERVAL_S", 0.01)
@@ -294,7 +308,7 @@ def test_lease_command_keeps_its_key_registered_until_the_child_process_exits(
         started.with_suffix(".end").touch()
 
     with meanwhile(lose):
-        words = ("web", "10.0.0.5:443", "--ttl", "1", "--", "sh", "-c", f"{WAITING}; exit 5")
+        words = ("web", "10.0.0.5:443", "--ttl", ttl, "--", "sh", "-c", f"{WAITING}; exit 5")
         assert run("lease", *words, started).returncode == 5
     assert served.get("/v1/kv/web").status == 404
     assert run("lease", "", "x", "--", "touch", f"{started}.never").returncode == ExitCode.CONFIGURATION

@@ -6,8 +6,8 @@ import contextlib
 import os
 import signal
 import subprocess
-from pathlib import Path
 
+import psutil
 import pytest
 
 from raftkv_testing.deployment import wait_for
@@ -42,16 +42,13 @@ def held(tmp_path):
                 os.killpg(shell.pid, signal.SIGKILL)
 
 
-def is_sleeping(process):
-    return Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[0] == "S"
-
-
 def test_container_starts_the_node_once_its_debug_hold_file_is_removed(held, tmp_path):
     """The container forwards SIGTERM, waits for the node, and exits with its status."""
     (tmp_path / "hold").rename(tmp_path / "mended")
     assert held.stdout.readline() == "serving\n"
-    # Until the script has noted the node's process id, SIGTERM ends only the script, which in a container ends all.
-    wait_for(lambda: is_sleeping(held), "the script to wait for the node")
+    # Until the script has stored the node's PID, it exits on SIGTERM without forwarding it. In a container the script
+    # is PID 1, so the kernel then kills the node.
+    wait_for(lambda: psutil.Process(held.pid).status() == psutil.STATUS_SLEEPING, "the script to wait for the node")
     held.terminate()
     assert held.wait() == 7
     assert held.stdout.read() == "stopped\n"
