@@ -39,6 +39,9 @@ const (
 // errNotLeader: another member leads now or soon, so retry there. Nothing was done here, except perhaps a transfer.
 var errNotLeader = errors.New("is no longer the leader")
 
+// errNoResponse: a probe of a member failed, or timed out.
+var errNoResponse = errors.New("does not answer")
+
 // Change changes the members or the leader. Any member accepts the request; the leader carries it out.
 func (e *Engine) Change(ctx context.Context, request *pb.ChangeRequest) *pb.ChangeResponse {
 	ctx, cancel := withTimeoutMS(ctx, request.GetTimeoutMs())
@@ -434,14 +437,15 @@ func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID strin
 	reason, wasRequested := errors.New("the deadline passed before the first attempt"), false
 	for try := 0; ctx.Err() == nil; try++ { // the first candidate may be suspended, or must not lead
 		nextAttempt := time.After(changeRetryInterval)
-		isShortened := timeLeft(ctx)/2 < e.config.TransfereeTimeout() // see transfereeWait
+		isShortened := try > 0 && timeLeft(ctx) < time.Second // its wait may be less than a long round trip
 		requested, err := e.transferTo(ctx, raftNode, asked[try%len(asked)])
 		switch {
 		case raftNode.State() != raft.Leader:
 			return nil, fmt.Errorf("%s %w", e.config.NodeID, errNotLeader)
 		case errors.Is(err, peers.ErrMustNotLead) && nodeID != "":
 			return changeFailed(unavailable("%s declines leadership: %v", nodeID, peers.ErrMustNotLead), ""), nil
-		case err != nil && (try == 0 || requested || !isShortened): // a healthy member may miss a shortened wait
+		case isShortened && errors.Is(err, errNoResponse): // the member may be healthy, so keep the earlier reason
+		case err != nil:
 			reason = err
 		}
 		wasRequested = wasRequested || requested
@@ -506,7 +510,7 @@ func (e *Engine) waitForTransferee(ctx context.Context, raftNode *raft.Raft, ser
 	if err != nil {
 		return err
 	}
-	reason := fmt.Errorf("%s does not answer", server.ID)
+	reason := fmt.Errorf("%s %w", server.ID, errNoResponse)
 	for {
 		response, err := e.probe(ctx, address)
 		switch {
@@ -517,7 +521,7 @@ func (e *Engine) waitForTransferee(ctx context.Context, raftNode *raft.Raft, ser
 		case err == nil:
 			reason = fmt.Errorf("%s is behind: its log ends at index %d of %d", server.ID, e.matchIndex(response), last)
 		case ctx.Err() == nil: // otherwise there was no time to query the member
-			reason = fmt.Errorf("%s does not answer: %s", server.ID, status.Convert(err).Message())
+			reason = fmt.Errorf("%s %w: %s", server.ID, errNoResponse, status.Convert(err).Message())
 		}
 		select {
 		case <-ctx.Done():
