@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import pty
 import re
@@ -139,6 +140,32 @@ def test_command_is_terminated_before_its_lock_can_expire(started: Path, monkeyp
     with pytest.raises(Lost):
         child_process.run(["sh", "-c", WAITING, str(started)], {}, lost=lost, ttl=hold.ttl)
     assert not lost
+
+
+def test_command_is_not_terminated_if_the_ttl_is_shorter_than_the_grace_time(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SIGTERM is due only in the last quarter of such a TTL."""
+    monkeypatch.setattr(child_process, "_LOST_GRACE_S", 1_200.0)
+    assert run("lock", "job", "--ttl", "600", "--", "true").returncode == 0
+
+
+def test_lock_that_is_revoked_during_a_check_gives_the_usual_grace_time() -> None:
+    """The command does not get the rest of the TTL to exit."""
+    no_node: Any = None
+    hold = Hold(no_node, ttl=600)
+    hold.until = clock() + hold.ttl
+
+    class RevokedAfterRead(Flag):
+        @property
+        def left(self) -> float:
+            left_s, hold.until = super().left, -math.inf
+            return left_s
+
+    waits: list[Any] = []
+    lost = RevokedAfterRead(hold, threading.Event())
+    assert child_process._terminate_when_lost(lost, hold.ttl, waits.append, lambda: None, lambda: None)
+    assert waits == [child_process._LOST_GRACE_S, 0.0]
 
 
 WORKER = """
