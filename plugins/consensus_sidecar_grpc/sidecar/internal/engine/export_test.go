@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"context"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -58,6 +59,9 @@ func (e *Engine) WrapDisk(wrap func(logstore.Disk) logstore.Disk) error {
 	}
 	return err
 }
+
+// SaveMarksUntil runs a second loop that saves the marks.
+func (e *Engine) SaveMarksUntil(ctx context.Context) { e.rollback.saveLoop(ctx) }
 
 // AttemptTransfer runs one attempt of Raft, without the checks that precede it.
 func (e *Engine) AttemptTransfer(nodeID string) error {

@@ -146,12 +146,14 @@ func (d *rollbackDetector) advance(nodeID string, mark *peerpb.Mark) {
 }
 
 func (d *rollbackDetector) saveLoop(ctx context.Context) {
-	for ctx.Err() == nil {
+	defer d.save() // also if the stop comes during a periodic save, whose marks are older
+	for {
 		select {
 		case <-ctx.Done():
+			return
 		case <-time.After(probeInterval):
+			d.save()
 		}
-		d.save()
 	}
 }
 

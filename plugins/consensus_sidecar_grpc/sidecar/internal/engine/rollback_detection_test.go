@@ -1,6 +1,7 @@
 package engine_test
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"slices"
@@ -111,6 +112,20 @@ func TestRollbackIsDetectedAfterARestart(t *testing.T) {
 	marks[len(marks)-1] ^= 1
 	putMarks()
 	cut.again()
+}
+
+// The marks are saved at a stop even if it came while the loop was not waiting, as during a slow save.
+func TestMarksAreSavedAtEveryStop(t *testing.T) {
+	t.Parallel()
+	leader := begin(t, 1, nil).leader()
+	index := leader.mustSubmit("newest")[0].GetIndex()
+	stopped, stop := context.WithCancel(t.Context())
+	stop()
+	leader.engine.SaveMarksUntil(stopped)
+	saved, err := state.LoadMarks(leader.config.Directory)
+	if err != nil || saved.GetMarks()[leader.config.NodeID].GetIndex() < index {
+		t.Fatal(saved, err)
+	}
 }
 
 // A rollback that no running member can detect loses writes. The member that still has them exits with an error
