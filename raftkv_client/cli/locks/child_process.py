@@ -162,9 +162,8 @@ def _terminate_when_lost(
     while (left_s := lost.left) > warning_s and not lost:
         if has_ended(min(_POLL_INTERVAL_S, left_s - warning_s)):
             return False
-    left_s = lost.left  # the lease may have been revoked since the loop read this
     # If the claim was removed, the next holder may have started already, so the usual grace time does no more harm.
-    grace_s = _LOST_GRACE_S if left_s == -math.inf else max(0.0, left_s)
+    grace_s = _LOST_GRACE_S if left_s == -math.inf else min(_LOST_GRACE_S, max(0.0, left_s))
     for end, wait_s in ((terminate, grace_s), (kill, 0.0)):
         with suppress(OSError):  # the process has just exited
             end()
