@@ -7,7 +7,7 @@
     python -m tests.simulation --seeds 1000 --tenants           # with clients that set quotas and fill them
     python -m tests.simulation --seeds 1 --start 4711 --trace   # one again, with everything that happened
 
-A seed gives the same run in every process and on every machine.
+A seed gives the same run in every process and on every machine, with the same version of Python.
 """
 
 from __future__ import annotations

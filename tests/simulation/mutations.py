@@ -533,7 +533,11 @@ def _() -> Patches:
 # -------------------------------------------------------------------- writes that were given up
 
 
-@bug("unsettled", "a client goes on without settling what it gave up", seeds=5, **{**WRITERS, "writers": 16})
+SHORT_PAUSES: Mapping[str, Any] = MappingProxyType({**WRITERS, "writers": 16, "faults": ("freeze",), "step_s": 1.0})
+"""A node does not notice such pauses, so it applies the writes that were abandoned meanwhile."""
+
+
+@bug("unsettled", "a client goes on without settling what it gave up", seeds=10, **SHORT_PAUSES)
 def _() -> Patches:
     return [(retry_loop, "settle", lambda *_: ())]
 
