@@ -73,6 +73,8 @@ def test_request_whose_lock_expired_cannot_write_after_the_next_holder_finishes(
 
 
 @pytest.mark.long
+# The FastAPI that is pinned for Python 3.10 imports the deprecated module.
+@pytest.mark.filterwarnings("ignore:The opentelemetry._logs module is deprecated:DeprecationWarning")
 @pytest.mark.parametrize("dependency", [entering, acquiring, wrapping])
 async def test_fastapi_dependency_holds_the_lock(store, dependency):
     """Concurrent handlers write with the shared object's fence."""
