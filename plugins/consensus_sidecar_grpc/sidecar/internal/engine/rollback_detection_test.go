@@ -119,6 +119,7 @@ func TestMarksAreSavedAtEveryStop(t *testing.T) {
 	t.Parallel()
 	leader := begin(t, 1, nil).leader()
 	index := leader.mustSubmit("newest")[0].GetIndex()
+	waitFor(t, "the commit", func() bool { return leader.has("newest") })
 	stopped, stop := context.WithCancel(t.Context())
 	stop()
 	leader.engine.SaveMarksUntil(stopped)
