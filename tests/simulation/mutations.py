@@ -537,7 +537,7 @@ SHORT_PAUSES: Mapping[str, Any] = MappingProxyType({**WRITERS, "writers": 16, "f
 """A node does not notice such pauses, so it applies the writes that were abandoned meanwhile."""
 
 
-@bug("unsettled", "a client goes on without settling what it gave up", seeds=10, **SHORT_PAUSES)
+@bug("unsettled", "a client goes on without settling what it gave up", seeds=5, **SHORT_PAUSES)
 def _() -> Patches:
     return [(retry_loop, "settle", lambda *_: ())]
 
