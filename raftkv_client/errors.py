@@ -61,10 +61,10 @@ class Lost(ClientError):
 class RequestError(ClientError):
     """A call failed.
 
-    code: the server's error code, which is stable (`key_too_long`, `held`, …). outcome: `not_applied`: the change was
-    certainly not made; `unknown`: it may have been made, or may still be. retryable: whether the same call may
-    succeed later. The client has already retried until the timeout. details: the server's whole problem document;
-    empty if no node responded.
+    code: the server's error code, which is stable (`key_too_long`, `held`, …).
+    outcome: `not_applied`: the change was certainly not made; `unknown`: it may have been made, or may still be.
+    retryable: whether the same call may succeed later. The client has already retried until the timeout.
+    details: the server's whole problem document; empty if no node responded.
     """
 
     def __init__(

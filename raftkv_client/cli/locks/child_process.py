@@ -163,6 +163,7 @@ def _terminate_when_lost(
         if has_ended(min(_POLL_INTERVAL_S, left_s - warning_s)):
             return False
     # If the claim was removed, the next holder may have started already, so the usual grace time does no more harm.
+    # If that happened just after `left_s` was read, `left_s` is still most of the TTL.
     grace_s = _LOST_GRACE_S if left_s == -math.inf else min(_LOST_GRACE_S, max(0.0, left_s))
     for end, wait_s in ((terminate, grace_s), (kill, 0.0)):
         with suppress(OSError):  # the process has just exited
