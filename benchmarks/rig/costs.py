@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from benchmarks.rig.peers import answer
@@ -28,6 +29,8 @@ _COUNTERS: Final = {
 """The group and name of each counter in a node's status."""
 _STATUS_AGE_S: Final = 1.2
 """A sidecar reports its counters once a second."""
+_EXITED: Final = (FileNotFoundError, ProcessLookupError)
+"""A listed process can exit before it is read: a node that has just started runs `raftkv-sidecar try`."""
 
 
 class Sample(NamedTuple):
@@ -53,7 +56,11 @@ def take_sample(work: Work, server: Server, seconds: float, *, with_details: boo
 
 def measure_memory_mib(server: Server) -> float:
     """Return the proportional set size of all processes of the cluster."""
-    return sum(map(proportional_memory_mib, _list_processes(server)))
+    total = 0.0
+    for pid in _list_processes(server):
+        with suppress(*_EXITED):
+            total += proportional_memory_mib(pid)
+    return total
 
 
 def _list_processes(server: Server) -> list[int]:
@@ -63,11 +70,12 @@ def _list_processes(server: Server) -> list[int]:
 def _read_usage(server: Server, *, with_details: bool) -> Counter[str]:
     usage: Counter[str] = Counter()
     for pid in _list_processes(server):
-        cpu_us = round(1e6 * cpu_seconds(pid))
-        usage[CPU_US] += cpu_us
-        if with_details:
-            kind = next((kind for word, kind in _PROCESS_KINDS.items() if word in command_line(pid)), "others")
-            usage.update({f"{CPU_US} of {kind}": cpu_us, f"wake-ups of {kind}": count_wakeups(pid)})
+        with suppress(*_EXITED):
+            cpu_us = round(1e6 * cpu_seconds(pid))
+            usage[CPU_US] += cpu_us
+            if with_details:
+                kind = next((kind for word, kind in _PROCESS_KINDS.items() if word in command_line(pid)), "others")
+                usage.update({f"{CPU_US} of {kind}": cpu_us, f"wake-ups of {kind}": count_wakeups(pid)})
     return usage
 
 
