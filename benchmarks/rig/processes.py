@@ -26,8 +26,8 @@ def processes(root: int) -> list[int]:
     found = [root]
     for pid in found:
         with suppress(FileNotFoundError, ProcessLookupError):  # the process has just exited
-            for task in Path(f"/proc/{pid}/task").iterdir():
-                found += map(int, (task / "children").read_text().split())
+            for children in _thread_texts(pid, "children"):
+                found += map(int, children.split())
     return found
 
 
@@ -87,7 +87,7 @@ def cpu_seconds(pid: int) -> float:
 
 def count_wakeups(pid: int) -> int:
     """Return the number of voluntary context switches of the process's current threads."""
-    statuses = ((task / "status").read_text() for task in Path(f"/proc/{pid}/task").iterdir())
+    statuses = _thread_texts(pid, "status")
     return sum(int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0]) for status in statuses)
 
 
@@ -102,3 +102,12 @@ def _stat(pid: int) -> list[str]:
 
 def _text(pid: int, name: str) -> str:
     return Path(f"/proc/{pid}/{name}").read_text()
+
+
+def _thread_texts(pid: int, name: str) -> list[str]:
+    """Return the file `name` of each of the process's threads."""
+    texts = []
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has just exited
+            texts.append((task / name).read_text())
+    return texts

@@ -1,13 +1,15 @@
-"""A cluster's memory and CPU time are measured although one of its processes has just exited."""
+"""A cluster's memory and CPU time are measured although one of its processes or threads has just exited."""
 
 import os
 import subprocess
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from benchmarks.rig import costs
+from benchmarks.rig.processes import count_wakeups, processes
 from benchmarks.rig.work import Server
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
@@ -32,3 +34,11 @@ def test_cpu_time_of_the_running_processes_is_measured(server):
 
     sample = costs.take_sample(SimpleNamespace(measure=measure), server, 1, with_details=False)
     assert sample.costs[costs.CPU_US] > 0
+
+
+def test_exited_thread_hides_neither_wakeups_nor_children(monkeypatch):
+    list_folder = Path.iterdir
+    monkeypatch.setattr(Path, "iterdir", lambda folder: iter([folder / "0", *list_folder(folder)]))
+    with subprocess.Popen([sys.executable, "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE) as child:
+        assert child.pid in processes(os.getpid())
+    assert count_wakeups(os.getpid()) > 0
