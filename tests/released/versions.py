@@ -17,6 +17,7 @@ FORMATS = {
     "0.1.7": 9,
     "0.1.8": 10,
     "0.1.9": 10,
+    "0.1.10": 10,
 }
 """The newest data format of each release."""
 
