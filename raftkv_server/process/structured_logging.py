@@ -5,7 +5,7 @@
     log.info("ready", port=8080)
 
 Logs of libraries that use `logging` have the same format; `extra={"fields": {...}}` adds fields. Values of keys that
-name a secret are masked, and tracebacks never show local variables.
+name a secret are masked, tracebacks never show local variables, and the debug records of dependencies are dropped.
 
 structlog takes tens of milliseconds to import, so this module imports it on
 first use; the supervisor, which logs only a few lines, does not use it (`process/log_format.py`).
@@ -76,6 +76,10 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
     root = logging.getLogger()
     root.handlers[:] = [handler, _incident_handler(str(bound.get("process", "node")))]
     handler.setLevel(level)
+    if level < logging.INFO:
+        from raftkv_server.process.dependency_logs import DependencyDebugFilter  # noqa: PLC0415 - it imports logging
+
+        handler.addFilter(DependencyDebugFilter())
     level = min(level, logging.WARNING)  # incidents count even if they are not shown
     root.setLevel(level)
     logging.captureWarnings(True)

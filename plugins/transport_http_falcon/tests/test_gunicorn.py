@@ -83,6 +83,19 @@ def test_gunicorn_environment_variables_have_no_effect(gunicorn: Start, tmp_path
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("has_hooks", [False, True])
+def test_node_starts_with_variables_that_gunicorn_cannot_parse(tmp_path: Path, has_hooks: bool) -> None:
+    """They are meant for another server. A gunicorn configuration file still sees them."""
+    hooks = "import os\ndef when_ready(server): server.log.info('saw %s', os.environ['FORWARDED_ALLOW_IPS'])"
+    (tmp_path / "gunicorn.conf.py").write_text(hooks)
+    extra = "workers = 1\n" + ('gunicorn_config_file = "gunicorn.conf.py"' if has_hooks else "")
+    environ = {"WEB_CONCURRENCY": "", "FORWARDED_ALLOW_IPS": "nginx", "PORT": "tcp://10.0.0.1:80"}
+    with Deployment(tmp_path, storage="memory", extra=extra, environ=environ).started() as node:
+        assert node.served("PUT", "/v1/kv/a", b"1").status == 204
+    assert ("saw nginx" in node.output()) == has_hooks
+
+
+@pytest.mark.long
 def test_a_dead_worker_is_replaced(gunicorn: Start) -> None:
     """After kill -9 of a worker, another one answers, and the counters continue."""
     server = gunicorn()

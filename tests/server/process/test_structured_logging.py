@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+import hpack
 import pytest
 import structlog
 
@@ -65,6 +66,23 @@ def test_events_below_the_log_level_are_dropped() -> None:
     assert stream.getvalue() == ""
     get_logger("raftkv").error("loud")
     assert "loud" in stream.getvalue()
+
+
+def test_debug_records_of_dependencies_are_dropped() -> None:
+    """hpack logs each header that it decodes, and so each token."""
+    stream = configured(level="debug")
+    hpack.Decoder().decode(hpack.Encoder().encode([("token", "sesame")]))
+    assert stream.getvalue() == ""
+
+
+@pytest.mark.parametrize("name", ["", "mine", "hpack", "grpc.mine", "raftkv.mine"])
+def test_debug_records_of_plugins_pass_under_any_logger_name(name: str) -> None:
+    """They pass through `logging` and through structlog."""
+    stream = configured(level="debug")
+    logging.getLogger(name).debug("through logging")
+    get_logger(name).debug("through structlog")
+    assert "through logging" in stream.getvalue()
+    assert "through structlog" in stream.getvalue()
 
 
 def test_stdlib_logging_uses_the_same_format() -> None:

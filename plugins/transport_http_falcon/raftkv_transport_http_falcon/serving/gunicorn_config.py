@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import reason_of
+from raftkv_transport_http_falcon.serving.gunicorn_environment import hide_default_variables
 
 __all__ = ["find_ignored_settings", "merge_settings", "read_gunicorn_config"]
 
@@ -67,7 +68,8 @@ def read_gunicorn_config(path: str) -> dict[str, Any]:
     """
     if not path:
         return {}
-    from gunicorn.config import Config  # type: ignore[import-untyped]  # noqa: PLC0415 - only Linux has gunicorn
+    with hide_default_variables():
+        from gunicorn.config import Config  # type: ignore[import-untyped]  # noqa: PLC0415 - only Linux has it
 
     where = f"[transport.http] gunicorn_config_file {path}"
     try:

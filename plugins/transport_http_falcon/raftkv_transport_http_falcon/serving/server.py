@@ -1,7 +1,7 @@
 """Embeds gunicorn: its master binds the listeners and keeps the workers running.
 
-Environment variables have no effect: those of gunicorn are removed, and settings that it would read from other
-variables are set here. Nothing is preloaded, because each worker opens the storage and connects to the node itself.
+gunicorn's environment variables have no effect (`gunicorn_environment.py`). Nothing is preloaded, because each worker
+opens the storage and connects to the node itself.
 """
 
 from __future__ import annotations
@@ -18,9 +18,6 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 import msgspec
-from gunicorn.app.base import BaseApplication  # type: ignore[import-untyped]
-from gunicorn.arbiter import Arbiter  # type: ignore[import-untyped]
-from gunicorn.glogging import Logger  # type: ignore[import-untyped]
 
 from raftkv_core.config import Config
 from raftkv_server.frontend.connections import allow_files, hold_files
@@ -43,14 +40,23 @@ from raftkv_transport_http_falcon.serving.gunicorn_config import (
     merge_settings,
     read_gunicorn_config,
 )
+from raftkv_transport_http_falcon.serving.gunicorn_environment import (
+    hide_default_variables,
+    remove_inheritance_variables,
+)
 from raftkv_transport_http_falcon.serving.plugin_routes import find_routes
 from raftkv_transport_http_falcon.serving.routes import route_labels
 from raftkv_transport_http_falcon.serving.socket_assignment import adjust, choose, listen
-from raftkv_transport_http_falcon.serving.worker import HttpWorker
+
+with hide_default_variables():
+    from gunicorn.app.base import BaseApplication  # type: ignore[import-untyped]
+    from gunicorn.arbiter import Arbiter  # type: ignore[import-untyped]
+    from gunicorn.glogging import Logger  # type: ignore[import-untyped]
+
+    from raftkv_transport_http_falcon.serving.worker import HttpWorker
 
 __all__ = ["HttpServer", "serve"]
 
-_ENVIRONMENT_OF_GUNICORN: Final = ("GUNICORN_PID", "GUNICORN_FD", "LISTEN_PID", "LISTEN_FDS")
 _BOOT_FAILURES: Final = (Arbiter.WORKER_BOOT_ERROR, Arbiter.APP_LOAD_ERROR)
 _BOOT_RETRY_S: Final = 1.0
 
@@ -175,6 +181,11 @@ class _Logger(Logger):  # type: ignore[misc]  # gunicorn is not typed
         self.error_log.handlers.clear()
         self.error_log.propagate = True
 
+    def debug(self, msg: object, *arguments: object, **options: Any) -> None:
+        """Attribute the record to the caller, so that a hook's message is not dropped like gunicorn's own."""
+        options.setdefault("stacklevel", 2)
+        self.error_log.debug(msg, *arguments, **options)
+
     def info(self, msg: object, *arguments: object, **options: Any) -> None:
         """Log a hook's message. gunicorn logs each of its own steps here too, which only the level `debug` shows."""
         caller = sys._getframe(1).f_globals.get("__name__", "")
@@ -196,8 +207,7 @@ def serve(config: Config, connect: Connect) -> int:
 
     `connect` is called in each worker.
     """
-    for name in _ENVIRONMENT_OF_GUNICORN:
-        os.environ.pop(name, None)
+    remove_inheritance_variables()
     keep_logging()
     configure_logging(config.logging, node=config.node.id, process="http")
     table = next(selected.settings for selected in config.transports if selected.name == "http")
