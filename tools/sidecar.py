@@ -36,7 +36,7 @@ BINARY = PLUGIN / "raftkv_consensus_sidecar_grpc" / "bin" / "raftkv-sidecar"
 """Ignored by git, but packed into the wheel."""
 
 GENERATORS = (
-    "google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.11",
+    "google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12",
     "google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.1",
 )
 PROTOS = (PLUGIN / "proto" / "consensus.proto", MODULE / "internal" / "peerpb" / "peer.proto")

@@ -222,6 +222,25 @@ def test_outdated_go_toolchain_is_skipped(
         find_go(program.module)
 
 
+@pytest.mark.install
+def test_outdated_download_of_go_is_replaced(
+    program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """A module may come to need a newer Go than both the machine's and that of an earlier download."""
+    fetched = tmp_path / "fetched"
+    outdated = fetched / "go/bin/go"
+    outdated.parent.mkdir(parents=True)
+    outdated.write_text("#!/bin/sh\necho go version go1.20.0 linux/amd64\n")
+    outdated.chmod(0o755)
+    monkeypatch.setattr(go_programs, "FETCHED", fetched)
+    monkeypatch.setattr(go_programs, "FETCHED_BIN", outdated.parent)
+    usable = go_programs._usable
+    monkeypatch.setattr(
+        go_programs, "_usable", lambda path, asked: usable(path, asked) if path == str(outdated) else None
+    )
+    assert find_go(program.module).version >= (1, 21, 0)
+
+
 @pytest.mark.needs("go")
 @pytest.mark.parametrize(
     ("source", "error"),
