@@ -1,10 +1,11 @@
-"""Helpers for request handlers: key ranges, read-only transactions, pacing of large responses, and backups."""
+"""Helpers for request handlers: key ranges, read-only transactions, large responses, backups, and status errors."""
 
 from raftkv_server._util.prefixes import above_prefix
 from raftkv_server.fsm.keys.read_only_txn import only_reads
 from raftkv_server.fsm.parsed_command import first_revision_command
 from raftkv_server.reads.backups import BackupStream, open_backup
 from raftkv_server.reads.pacing import Pacer, build_from, is_small
+from raftkv_server.reads.status_errors import status_errors
 from raftkv_server.reads.watch_range_index import KeyRange
 
 __all__ = [
@@ -18,6 +19,7 @@ __all__ = [
     "is_small",
     "only_reads",
     "open_backup",
+    "status_errors",
 ]
 
 Range = KeyRange

@@ -20,7 +20,7 @@ ROUTES = {name: each.routes.split()[0] for name, each in METHODS.items() if each
 FACTS = {
     "commit_index": 8,
     "applied_index": 7,
-    "alarms": [],
+    "findings": [],
     "digest": "00000000000000ff",
     "compacted_revision": 0,
     "leader_changes": 2,

@@ -10,6 +10,8 @@ from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core.errors import StreamInvalid
 from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_core.interfaces.transport import Standing
+from raftkv_core.values import Finding
+from raftkv_server.fsm.apply import MOVING, SEALED
 from raftkv_server.node.storage.backup import read_backup
 from raftkv_testing.waiting import wait_for
 
@@ -39,6 +41,29 @@ def test_member_list_returns_advertised_client_urls(server, etcd, three):
     assert (status.version, status.raftTerm, status.raftIndex, status.raftAppliedIndex) == ("3.6.11", 3, 8, 7)
     assert (status.dbSize, status.dbSizeInUse) == (4, 1)
     assert (status.storageVersion, status.dbSizeQuota, status.HasField("downgradeInfo")) == ("3.6.0", 10, True)
+
+
+@pytest.mark.parametrize(
+    ("check", "severity", "summary", "is_error"),
+    [
+        ("certificates", "warning", "a certificate expires in ten days", False),
+        ("alarm", "warning", "the history fills the disk", False),
+        ("digests", "critical", "the data of another member differs", False),
+        ("certificates", "critical", "a certificate has expired", True),
+        ("disk_space", "critical", "only deletes and locks are accepted", True),
+        ("alarm", "warning", SEALED, True),
+        ("alarm", "warning", MOVING, True),
+    ],
+)
+def test_status_errors_have_only_what_stops_requests(server, etcd, check, severity, summary, is_error):
+    """Tools call a member with any error unhealthy, so early warnings are left out."""
+    alarm = Finding(check, severity, summary, "A remedy", listed_in="alarms")
+    server.store.facts |= {"findings": [alarm._asdict()], "alarms": [summary]}
+    expected = [summary] if is_error else []
+    assert etcd("Maintenance/Status").errors == expected
+
+    server.store.facts["reasons"] = ["no leader is known"]
+    assert etcd("Maintenance/Status").errors == ["no leader is known", *expected]
 
 
 @pytest.mark.parametrize(

@@ -78,6 +78,37 @@ def test_field_of_the_wrong_type_is_rejected(document, said):
         message_of(pb.TxnRequest, document)
 
 
+@pytest.mark.parametrize("route", ["lease/grant", "lease/keepalive"])
+@pytest.mark.parametrize(
+    ("number", "expected"),
+    [
+        *((each, 30) for each in ("30.0", '"30.0"', "3e1", '"3E+1"', "300e-1")),
+        ("9007199254740993.0", (1 << 53) + 1),
+    ],
+)
+def test_integer_field_accepts_a_whole_number_in_any_notation(server, route, number, expected):
+    """etcd3gw sends a TTL of 30.0. A number that no float can hold is not rounded, in a stream neither."""
+    document = json.load(ask(server, "POST", f"/v3/{route}", f'{{"ID": {number}, "TTL": 30.0}}'))
+    assert document.get("result", document)["ID"] == str(expected)
+
+
+@pytest.mark.parametrize(
+    "number", ["2.5", '"2.5"', "1e-1", "30.000000000000000001", "1e19", "1e999999999", '"1e999"']
+)
+def test_integer_field_refuses_fractions_and_huge_numbers(server, number):
+    """Nothing is rounded or cut off."""
+    response = ask(server, "POST", "/v3/lease/grant", f'{{"TTL": {number}}}')
+    assert (response.status, response.headers["raftkv-code"]) == (400, "malformed")
+
+
+def test_websocket_handshake_is_refused_with_the_alternatives(server):
+    """etcd's gateway serves watches over WebSocket, so the error says that this one does not."""
+    headers = {"Connection": "Upgrade", "Upgrade": "websocket", "Origin": "http://localhost"}
+    response = ask(server, "GET", "/v3/watch", **headers)
+    message = json.load(response)["message"]
+    assert (response.status, "no WebSocket" in message, "POST /v3/watch" in message) == (404, True, True)
+
+
 def test_gateway_accepts_unquoted_numbers_nulls_unknown_fields_and_url_safe_base64():
     """The gateway accepts unquoted numbers, null, unknown fields, and base64 that is URL-safe or has line breaks."""
     document = {"key": "-_8=", "value": "YW\nJj\n", "lease": 5, "prev_kv": None, "newer": 1}

@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import WIDE_PARTS_MAX
 from raftkv_server.frontend.connections import TIME_SLICE_S
-from raftkv_transport_etcd.calls.json_mapping import PART_BYTES, document_of, message_of, parts_of
+from raftkv_transport_etcd.calls.json_mapping import PART_BYTES, document_of, message_of, parse_float, parts_of
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.headers import Fields
 from raftkv_transport_etcd.error_mapping import Failure, GrpcStatus
@@ -53,7 +53,8 @@ _HTTP_STATUS: Final = {
 _TYPE: Final = (b"content-type", b"application/json"), (b"x-content-type-options", b"nosniff")
 _OK: Final = Fields(200, *_TYPE)
 _encode: Final = msgspec.json.Encoder().encode
-_decode_first: Final = json.JSONDecoder().raw_decode
+_decode: Final = msgspec.json.Decoder(float_hook=parse_float).decode
+_decode_first: Final = json.JSONDecoder(parse_float=parse_float).raw_decode
 
 
 class Gateway:
@@ -66,7 +67,7 @@ class Gateway:
         if len(body) > VALUES_MAX and body.count(b",") + body.count(b"{") > VALUES_MAX:
             raise InvalidRequest(f"the request has more than {VALUES_MAX} values; split it", code="command_too_large")
         try:
-            document = msgspec.json.decode(body)
+            document = _decode(body)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise InvalidRequest(f"the body is not JSON: {error}", code="malformed") from None
         return message_of(kind, document)

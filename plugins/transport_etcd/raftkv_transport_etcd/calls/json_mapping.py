@@ -12,6 +12,7 @@ import binascii
 import re
 from base64 import b64decode
 from collections.abc import Callable, Iterator
+from fractions import Fraction
 from functools import cache
 from typing import Any, Final
 
@@ -22,14 +23,15 @@ from google.protobuf.message import Message
 from raftkv_core.errors import InvalidRequest
 from raftkv_transport_etcd.services.rpc_types import RequestT
 
-__all__ = ["PART_BYTES", "document_of", "message_of", "parts_of"]
+__all__ = ["PART_BYTES", "document_of", "message_of", "parse_float", "parts_of"]
 
 DEPTH_MAX: Final = 100
 """protobuf's own limit on nested messages."""
 PART_BYTES: Final = 16 << 10
 """A message up to this size is converted in one step."""
 
-_NUMBER: Final = re.compile(r"-?[0-9]{1,20}")
+_NUMBER: Final = re.compile(r"-?[0-9]{1,40}(\.[0-9]{1,40})?([eE][-+]?[0-9]{1,2})?")
+"""A number as JSON writes it. The lengths keep its conversion cheap."""
 _URL_SAFE: Final = str.maketrans("-_", "+/")
 
 # The types of descriptors differ between protobuf's implementations, hence `Any`.
@@ -74,6 +76,15 @@ def _writer(field: Any) -> tuple[str, Callable[[Any], Any]]:
     }
     write = writers.get(field.type, lambda value: value)
     return field.name, (lambda values: [*map(write, values)]) if field.is_repeated else write
+
+
+def parse_float(text: str) -> int | float:
+    """Parse a JSON number such as 30.0 or 3e1. A whole number becomes an int, without the rounding of a float."""
+    if _NUMBER.fullmatch(text):
+        number = Fraction(text)
+        if number.denominator == 1:
+            return number.numerator
+    return float(text)
 
 
 def message_of(kind: type[RequestT], document: Any) -> RequestT:
@@ -123,7 +134,8 @@ def _value(field: Any, value: Any, depth: int) -> Any:
         names = field.enum_type.values_by_name
         fits, expected = type(value) is int or (is_text and value in [*names]), f"one of {', '.join(names)}"
     else:
-        value = int(value) if is_text and _NUMBER.fullmatch(value) else value
+        if is_text and _NUMBER.fullmatch(value):
+            value = int(value) if value.isdecimal() else parse_float(value)
         fits, expected = type(value) is int, "a whole number"
     if not fits:
         raise InvalidRequest(f'"{field.name}" must be {expected}', code="malformed")

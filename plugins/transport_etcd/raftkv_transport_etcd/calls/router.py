@@ -21,6 +21,10 @@ from raftkv_transport_etcd.services.rpc_types import Method, ServerStreaming, Un
 __all__ = ["Router"]
 
 PREFIXES: Final = ("/v3/", "/v3beta/")
+_ONLY_POST: Final = (
+    "no such route; this gateway takes only POST, and unlike etcd's offers no WebSocket. "
+    "To watch, use gRPC, or POST /v3/watch and read its streamed response"
+)
 
 
 class Router:
@@ -65,6 +69,8 @@ class _Unknown(BaseRoute):
             raise InvalidRequest(remedy, code="unimplemented")
         if head.is_grpc:
             raise InvalidRequest("unknown service or method; this port serves the etcd 3.6 API", code="unimplemented")
+        if head.method == b"GET" and head.path.decode("latin-1").startswith(PREFIXES):
+            raise InvalidRequest(_ONLY_POST, code="no_such_route")
         raise InvalidRequest(
             "no such route; this port serves the etcd API, such as POST /v3/kv/range", code="no_such_route"
         )

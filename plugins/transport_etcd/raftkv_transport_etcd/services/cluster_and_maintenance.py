@@ -11,6 +11,7 @@ from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.paging import Pages
+from raftkv_server.frontend.requests import status_errors
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.response_header import Node, id_of
 
@@ -66,7 +67,7 @@ class Cluster:
             raftIndex=status["commit_index"],
             raftTerm=status["term"],
             raftAppliedIndex=status["applied_index"],
-            errors=status["reasons"] + status["alarms"],
+            errors=status_errors(status),
             isLearner=status["role"] in ("learner", "observer"),
             storageVersion=CLUSTER_VERSION,
             dbSizeQuota=quota_of(status),
