@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from raftkv_backup.async_target import Connection
 from raftkv_backup.backup_loop import Leader
+from raftkv_backup.errors import TargetError
 from raftkv_backup.manifest import fingerprint
 from raftkv_backup.outage_marker import Outage
 from raftkv_backup.plugin import BACKUP
@@ -165,5 +166,16 @@ def _exchange_markers(own: str, content: bytes, leaders: str, target: Target) ->
     If it is, both members use the same directory or bucket.
     """
     if read_marker(target, own) != content:
-        target.put(own, content)
+        _write_marker(target, own, content)
     return own == leaders or read_marker(target, leaders) is not None
+
+
+def _write_marker(target: Target, name: str, content: bytes) -> None:
+    """Azure overwrites no archived object, but deletes it. Other buckets may permit only the overwrite."""
+    try:
+        target.put(name, content)
+    except TargetError:
+        if not target.is_archived(name):
+            raise
+        target.delete([name])
+        target.put(name, content)

@@ -13,6 +13,9 @@ class Bucket(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.folder = folder
         self.archived = set()
+        self.overwrites_archived = False
+        """Whether an archived object can be overwritten, as in S3. Azure only deletes it."""
+        self.permits_deletes = True
         self.lock_status = 0
         """The status with which overwrites and deletes are refused; 0 allows them."""
         self.loses_responses = False
@@ -42,6 +45,10 @@ class Bucket(ThreadingHTTPServer):
         path = self.folder / name
         if self.lock_status and path.exists():
             return self.lock_status, _error("RetentionPolicyNotMet")
+        if method == "DELETE" and not self.permits_deletes:
+            return 403, _error("AccessDenied")
+        if method == "PUT" and name in self.archived and not self.overwrites_archived:
+            return 409, _error("BlobArchived")
         self.archived.discard(name)
         if method == "DELETE":
             path.unlink(missing_ok=True)

@@ -130,6 +130,24 @@ def test_idle_leader_makes_a_new_full_backup_if_the_newest_is_archived(play, buc
     assert drill_and_restore(rig, bucket)[0] == 0
 
 
+@pytest.mark.parametrize("overwrites", [False, True], ids=["only deletes it, as Azure", "only overwrites it"])
+def test_archived_member_marker_is_written_again(play, bucket, overwrites):
+    """Retention stops while a member's marker cannot be read, so the member replaces it in the way that works."""
+    bucket.overwrites_archived, bucket.permits_deletes = overwrites, not overwrites
+    marker = f"{EPOCH}/members/node1"
+
+    async def scenario(rig):
+        async with service(rig):
+            await until(lambda: marker in bucket.names())
+            content = bucket.read(marker)
+            bucket.archived.add(marker)
+            await until(lambda: bucket.read(marker) == content or rig.findings)
+            await rig.put("a")
+            assert (bucket.read(marker), rig.findings) == (content, {})
+
+    play(scenario)
+
+
 def test_store_rollback_starts_a_new_epoch_even_if_existing_backups_are_archived(play, bucket):
     """A rollback is reported, and the new backups are not hidden behind the archived one."""
 
