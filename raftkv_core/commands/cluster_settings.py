@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest
 
-__all__ = ["DEFAULTS", "SETTINGS", "SETTINGS_ADDED", "Setting", "check_settings"]
+__all__ = ["DEFAULTS", "SETTINGS", "SETTINGS_ADDED", "Setting", "check_settings", "settings_warnings"]
 
 
 class Setting(NamedTuple):
@@ -56,4 +56,14 @@ def check_settings(changes: Mapping[str, int]) -> None:
             raise InvalidRequest(
                 f"{name} must be an integer from {setting.minimum} to {setting.maximum}, not {safe_repr(value)}",
                 code="bad_setting",
+            )
+
+
+def settings_warnings(settings: Mapping[str, int]) -> Iterator[str]:
+    """Yield a warning for each valid setting that makes ordinary requests fail."""
+    for name in ("dedupe_keys", "dedupe_bytes"):
+        if settings.get(name) == 0:
+            yield (
+                f"{name} = 0 refuses every write with an idempotency key, "
+                "and so those of the Python client and the command line"
             )

@@ -251,7 +251,7 @@ class LimitSettings(Struct, forbid_unknown_fields=True, kw_only=True):
         Meta(
             description="Bytes of commands that may wait; further ones are refused at once. Never more than a "
             "quarter of space_low_bytes, divided by the number of cluster.members, so that accepted commands "
-            "can be stored.",
+            "can be stored; and never less than the largest command.",
             ge=1 << 20,
         ),
     ] = 64 << 20

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raftkv_core._util.suggest import did_you_mean
 from raftkv_core.addresses import Address
-from raftkv_core.commands.cluster_settings import check_settings
+from raftkv_core.commands.cluster_settings import check_settings, settings_warnings
 from raftkv_core.config import Config
 from raftkv_core.config.cluster_secret import read_secret
 from raftkv_core.config.sources import variable
@@ -31,6 +31,7 @@ __all__ = [
     "config_finding",
     "config_warnings",
     "insecure_listeners",
+    "is_storage_durable",
     "listeners",
     "load_selected",
 ]
@@ -42,13 +43,23 @@ def capabilities(config: Config, registry: Registry) -> frozenset[str]:
     """Return the capabilities of the configured storage and consensus engines together.
 
     `durable` requires both a storage engine that declares it and `log.sync`: without the sync, a power loss loses the
-    newest acknowledged writes, even if the storage survives.
+    newest acknowledged writes, even if the storage survives. Only `is_storage_durable` says how the store is kept.
     """
-    storage, consensus = registry.storage(config.storage.name), registry.consensus(config.consensus.name)
-    found: set[str] = set(storage.capabilities(registry.settings(storage, config.storage.settings)))
+    consensus = registry.consensus(config.consensus.name)
+    found: set[str] = set(_storage_capabilities(config, registry))
     if not config.log.sync:
         found.discard("durable")
     return frozenset(found | consensus.capabilities(registry.settings(consensus, config.consensus.settings)))
+
+
+def is_storage_durable(config: Config, registry: Registry) -> bool:
+    """Return whether the storage engine keeps its own files, so that the node needs no snapshot file for it."""
+    return "durable" in _storage_capabilities(config, registry)
+
+
+def _storage_capabilities(config: Config, registry: Registry) -> frozenset[str]:
+    storage = registry.storage(config.storage.name)
+    return storage.capabilities(registry.settings(storage, config.storage.settings))
 
 
 def listeners(config: Config, registry: Registry) -> list[tuple[str, Listener]]:
@@ -426,6 +437,8 @@ def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
                 yield f"other members cannot connect to {at}; give {member} a reachable address in cluster.members"
     if not config.log.sync:
         yield "log.sync = false: a power loss loses the newest acknowledged writes"
+    for warning in settings_warnings(config.cluster.settings):
+        yield f"cluster.settings.{warning}"
 
 
 def config_finding(warning: str) -> Finding:

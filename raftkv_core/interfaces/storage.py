@@ -83,6 +83,8 @@ class Space:
     """Maximum size of the store in the engine's own settings; 0 if there is none."""
     file_bytes: int = 0
     """Size of the engine's files, with their free pages; 0 if it is no more than `used_bytes`."""
+    page_bytes: int = 4_096
+    """How much the engine copies to change one small row. The node estimates the space for deletes from it."""
 
 
 _COUNT_KEYS_MIN: Final = 64

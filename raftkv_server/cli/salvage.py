@@ -12,7 +12,7 @@ import typer
 
 from raftkv_core._util.files import saving
 from raftkv_core.config import Config, load_config
-from raftkv_core.config.checks import capabilities
+from raftkv_core.config.checks import is_storage_durable
 from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.registry import Registry
 from raftkv_core.values import Record
@@ -52,7 +52,7 @@ def salvage(
 
 
 def _read(found: Salvage, config: Config, registry: Registry, data: DataDirectory) -> Iterator[tuple[bytes, Record]]:
-    is_durable = "durable" in capabilities(config, registry)
+    is_durable = is_storage_durable(config, registry)
     files = RepairFiles(data, is_durable=is_durable)
     folder = files.damaged if files.is_set_aside else files.store
     if not is_durable:

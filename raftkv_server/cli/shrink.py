@@ -10,7 +10,7 @@ import typer
 from raftkv_client.cli.progress_bar import progress_bar
 from raftkv_client.health import size
 from raftkv_core.config import load_config
-from raftkv_core.config.checks import capabilities
+from raftkv_core.config.checks import is_storage_durable
 from raftkv_core.errors import DataDirectoryError
 from raftkv_core.registry import Registry
 from raftkv_server.cli.offline.stopped_node import rewrite_store
@@ -33,7 +33,7 @@ def shrink(
     folder = resolved.node.data_dir
     if read_identity(Layout(folder)) is None:
         raise DataDirectoryError(f"{folder} holds no data to shrink; check node.data_dir in {config}")
-    if "durable" not in capabilities(resolved, registry):
+    if not is_storage_durable(resolved, registry):
         typer.echo(f"{folder}: storage {resolved.storage.name!r} keeps no free space in files; nothing to do")
         return
     with DataDirectory.open(resolved) as data, progress_bar("shrinking") as progress:

@@ -84,6 +84,7 @@ USERS_TIMEOUT_S: Final = 5.0
 """Timeout for the long poll of the user list, to which the node responds within a second."""
 STATUSES_TIMEOUT_S: Final = 10.0
 """Timeout for fetching all members' statuses; the node waits two seconds for them."""
+_PENDING_MIN: Final = 1_000
 
 ResultT = TypeVar("ResultT")
 
@@ -219,7 +220,7 @@ class WorkerStore:
         self._client = NodeClient(
             layout.node_socket,
             config.node.id,
-            pending_max=config.limits.queue_commands,
+            pending_max=_pending_max(config),
             timeout_s=config.limits.request_timeout_s,
             protocol=PROTOCOL,
         )
@@ -381,7 +382,7 @@ class SocketStore(WorkerStore):
         self._client.feed.changes = self.changes
         self.progress = self._client.feed.progress
         self.quiet_until = self._client.feed.quiet_until
-        self._gets = _GetBatcher(self._get_rows, config.limits.queue_commands)
+        self._gets = _GetBatcher(self._get_rows, _pending_max(config))
         self.checks = make_checks(self, self.propose)
         self.propose = self.checks.propose
 
@@ -492,6 +493,14 @@ class SocketStore(WorkerStore):
 
 
 _PendingGet = tuple[bytes, asyncio.Future[tuple[Record | None, ReadInfo]]]
+
+
+def _pending_max(config: Config) -> int:
+    """Return how many commands, and how many reads, a worker lets wait for the node.
+
+    The node itself enforces `queue_commands`. A low value must not refuse reads, or the worker's own requests.
+    """
+    return max(config.limits.queue_commands, _PENDING_MIN)
 
 
 class _GetBatcher:

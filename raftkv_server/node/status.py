@@ -14,6 +14,7 @@ import msgspec
 
 from raftkv_core import __version__
 from raftkv_core.addresses import Address
+from raftkv_core.commands.cluster_settings import DEFAULTS, settings_warnings
 from raftkv_core.commands.principal import LABELS_FORMAT
 from raftkv_core.config import Config, read_tokens
 from raftkv_core.config.checks import capabilities, config_finding, insecure_listeners, listeners
@@ -252,6 +253,10 @@ class NodeStatus:
         for finding in map(config_finding, self.warnings):
             is_open = any(listener in finding.summary for listener in self.insecure_listeners)
             yield finding._replace(check="open_listener", severity="critical") if is_open else finding
+        for warning in settings_warnings(self.machine.settings):
+            command = f"raftkv settings dedupe_keys={DEFAULTS['dedupe_keys']} dedupe_bytes={DEFAULTS['dedupe_bytes']}"
+            summary = f"the cluster's setting {warning}"
+            yield Finding("configuration", "warning", summary, "Raise it", command, listed_in="warnings")
 
     def _admin_findings(self) -> Iterator[Finding]:
         end_s = self.machine.users.admins_expiry_s()

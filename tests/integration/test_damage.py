@@ -180,6 +180,18 @@ def test_a_member_starts_on_a_damaged_file_and_repairs_it(nodes, storage):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("nodes", ["pysyncobj"], indirect=True)
+def test_member_without_log_sync_repairs_a_corrupt_header(nodes):
+    """The repair treats the store as LMDB's file, although the status does not claim `durable`."""
+    _leader, _other, sick = start(nodes, options={"log.sync": False, "log.unsafe": True})
+    sick.stop()
+    with store_file(sick).open("r+b") as file:
+        file.write(bytes(2 * PAGE_BYTES))
+    sick.start(wait=False)
+    wait_repaired(sick)
+
+
+@pytest.mark.long
 @on_both_engines
 def test_running_member_repairs_itself_after_row_corruption_or_file_truncation(nodes):
     """It is one of two that run, so every write also needs its log."""

@@ -53,6 +53,16 @@ def test_shrink_gives_the_space_back(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.long
+def test_shrink_and_salvage_find_the_store_of_a_node_without_log_sync(tmp_path: Path) -> None:
+    """The status does not claim `durable` then, but LMDB still keeps the data in its own file."""
+    with Deployment(tmp_path, storage="lmdb", extra="[log]\nsync = false").started() as node:
+        bloat(node)
+        assert "durable" not in node.status()["capabilities"]
+    assert "and now takes 16 MiB" in said_here("shrink", "--config", node.config).stdout
+    assert "1 of 1 keys" in said_here("salvage", tmp_path / "keys", "--config", node.config, check=True).stdout
+
+
+@pytest.mark.long
 def test_kill_during_shrink_leaves_an_intact_store(tmp_path: Path) -> None:
     """The next opening also removes the file that is not needed."""
     with Deployment(tmp_path, storage="lmdb").started() as node:

@@ -126,7 +126,7 @@ class LmdbStorage(Storage):
         held = self._reserve.size_bytes if self._reserve.held else 0
         if limit:
             free = min(free, max(0, limit - pages.used * pages.size_bytes - held))
-        return Space(pages.used * pages.size_bytes, free, held, limit, pages.end_bytes)
+        return Space(pages.used * pages.size_bytes, free, held, limit, pages.end_bytes, pages.size_bytes)
 
     def release_reserve(self) -> None:
         """Free the reserved disk space.

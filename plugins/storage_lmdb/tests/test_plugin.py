@@ -91,6 +91,14 @@ def test_the_slot_of_a_dead_reader_is_freed(opens: Opens, directory: Path) -> No
     assert storage.figures()["readers"] == before
 
 
+def test_space_reports_the_page_size_of_the_file(opens: Opens, monkeypatch: pytest.MonkeyPatch) -> None:
+    """LMDB takes it from the kernel that created the file, which has large pages on some arm64 systems."""
+    storage = opens()
+    pages = storage._database.pages()._replace(size_bytes=32 << 10)
+    monkeypatch.setattr(storage._database, "pages", lambda: pages)
+    assert storage.space().page_bytes == 32 << 10
+
+
 def test_metrics_match_the_stored_data(opens: Opens) -> None:
     """The figures for rows, pages and the file match the stored data."""
     storage = opens()

@@ -46,6 +46,25 @@ def test_list_returns_sorted_rows_with_values_and_revisions(filled: Any) -> None
     assert "next" not in document
 
 
+@pytest.mark.parametrize("query", ["", "?limit=1000"])
+def test_low_page_rows_max_shortens_pages_instead_of_refusing_the_limit(
+    serve: Callable[..., Any], query: str
+) -> None:
+    """Released clients request 1,000 rows, whatever the server's setting, and follow `next`."""
+    served = fill(serve(page_rows_max=3))
+    first = served.get(f"/v1/kv{query}").json()
+    assert (keys(first), first["more"]) == (["a1", "a2", "a3"], True)
+    assert keys(served.get(first["next"]).json()) == ["b1", "b2"]
+    served.get("/v1/kv?limit=1001").assert_problem(400, "bad_parameter")
+
+
+def test_low_page_rows_max_shortens_the_parts_of_a_range_delete(serve: Callable[..., Any]) -> None:
+    """The error for a delete that is too large advises limit=1000, so that limit is accepted."""
+    served = fill(serve(page_rows_max=3))
+    part = served.request("DELETE", "/v1/kv?all=true&limit=1000").json()
+    assert (part["deleted"], part["more"]) == (3, True)
+
+
 @pytest.mark.parametrize(
     ("query", "expected"),
     [

@@ -15,6 +15,7 @@ from raftkv_core.commands.decode import parse_command
 from raftkv_core.commands.entries import decode_entry, operation_of
 from raftkv_core.commands.opcodes import NO_BASE, Base, Op
 from raftkv_core.commands.typed.cluster import Genesis
+from raftkv_core.config.checks import is_storage_durable
 from raftkv_core.errors import ConfigError, StorageDamaged, StorageFull, StreamInvalid
 from raftkv_core.interfaces.consensus import EntryKind, SurvivingLog
 from raftkv_core.interfaces.storage import Storage
@@ -41,7 +42,7 @@ async def select_store(env: NodeEnvironment) -> None:
     Raises ConfigError, with nothing changed, if the file would replace the only copy of a write.
     """
     plugin = env.registry.storage(env.config.storage.name)
-    is_durable = "durable" in plugin.capabilities(env.registry.settings(plugin, env.config.storage.settings))
+    is_durable = is_storage_durable(env.config, env.registry)
     if env.data.damaged.exists() or (is_durable and not (env.data.streams / FILE_NAME).exists()):
         return
     blame = Blame.of(plugin, env.registry, env.logger)

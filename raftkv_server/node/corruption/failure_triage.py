@@ -6,7 +6,7 @@ from contextlib import closing
 from typing import Any, Final
 
 from raftkv_core.config import Config
-from raftkv_core.config.checks import capabilities
+from raftkv_core.config.checks import capabilities, is_storage_durable
 from raftkv_core.errors import MachineFault, RaftkvError, StorageDamaged, StorageError, StorageFull, StreamNeeded
 from raftkv_core.generations import OtherEngine
 from raftkv_core.interfaces.consensus import Consensus
@@ -58,7 +58,7 @@ class Triage:
         self._data = data
         self._logger = logger
         self._offered = capabilities(config, registry)
-        self.files = RepairFiles(data, is_durable="durable" in self._offered)
+        self.files = RepairFiles(data, is_durable=is_storage_durable(config, registry))
         self.met = ""
         """Corruption that a read in this process has hit since the last scrub began. Any thread may set it."""
         self.is_repairing = False

@@ -1,11 +1,12 @@
 """Estimates the disk space needed to delete keys, and encodes each member's budget for deletes.
 
 A removal copies its records into the history, and a copy-on-write storage reuses their old pages only after the
-commit. The estimates assume a B+tree with pages of 4 KiB.
+commit. The estimates assume a B+tree, and the page size of the store of the member that estimates.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final
@@ -30,9 +31,9 @@ __all__ = [
 ONE_KEY_BYTES_MAX: Final = 2 << 20
 """The disk space needed to delete the largest record. No budget is lower, as the storage's reserve covers this."""
 AMPLE_BYTES: Final = 1 << 30
-"""With this much free space, the removals of any entry fit."""
-_PAGE_BYTES: Final = 4_096
-_PAGE_PAYLOAD_BYTES: Final = 4_000
+"""With this much free space, the removals of any entry fit, if pages have at most `_USUAL_PAGE_BYTES`."""
+_USUAL_PAGE_BYTES: Final = 4_096
+_PAGE_OVERHEAD_BYTES: Final = 96
 _HEADERS_BYTES: Final = 100
 """The headers of a change and of its tombstone."""
 _SCANNED_ROWS_MAX: Final = 16
@@ -45,13 +46,14 @@ _BUDGET_BITS: Final = 4
 """The precision of a budget. Each change costs a report in the log."""
 
 
-def budget_of(free_bytes: int) -> int | None:
+def budget_of(free_bytes: int, page_bytes: int) -> int | None:
     """Return how much of `free_bytes` of disk space the deletes in one log entry may use; None if space is ample.
 
     Deletes need space because they copy records into the history. A quarter of the free space is left for the write
     buffer, which shares their commit.
     """
-    if free_bytes >= AMPLE_BYTES:
+    ample_bytes = AMPLE_BYTES * max(1, page_bytes // _USUAL_PAGE_BYTES)
+    if free_bytes >= ample_bytes:
         return None
     budget = max(ONE_KEY_BYTES_MAX, free_bytes * 3 // 4)
     return budget - budget % (1 << (budget.bit_length() - _BUDGET_BITS))
@@ -78,7 +80,7 @@ def deletes_of(operation: TypedOperation) -> list[KeyDelete]:
     return [each for each in operation.key_operations() if isinstance(each, KeyDelete)]
 
 
-def needed_bytes(machine: StateMachine, operation: TypedOperation) -> Iterator[int]:
+def needed_bytes(machine: StateMachine, operation: TypedOperation, page_bytes: int) -> Iterator[int]:
     """Yield the space needed for each key that the operation may remove, in order, up to the limits of a command.
     The store may change between two keys. Raises StorageError."""
     if isinstance(operation, LeaseEnd):
@@ -88,18 +90,20 @@ def needed_bytes(machine: StateMachine, operation: TypedOperation) -> Iterator[i
     records_bytes = 0
     uncopied_bytes = 2 * machine.state.live_bytes  # pages are at least half full
     for key, size, follows_on in islice(_scan(machine, ranges), WIDE_KEYS_MAX):
-        copied_bytes = 0 if follows_on else min(_PAGE_BYTES, uncopied_bytes)  # the rest of the key's page
+        copied_bytes = 0 if follows_on else min(page_bytes, uncopied_bytes)  # the rest of the key's page
         uncopied_bytes -= copied_bytes
-        yield copied_bytes + _stored_bytes(_HEADERS_BYTES + 2 * len(key) + size)
+        yield copied_bytes + _stored_bytes(_HEADERS_BYTES + 2 * len(key) + size, page_bytes)
         records_bytes += size
         if records_bytes > WIDE_BYTES_MAX:
             return
 
 
-def _stored_bytes(size: int) -> int:
-    if size < _PAGE_PAYLOAD_BYTES // 2:
+def _stored_bytes(size: int, page_bytes: int) -> int:
+    """Return the space of a row. Small rows share pages that are partly empty; a large row has pages of its own."""
+    payload_bytes = page_bytes - _PAGE_OVERHEAD_BYTES
+    if size < payload_bytes // 2:
         return size * 3 // 2
-    return -(-size // _PAGE_PAYLOAD_BYTES) * _PAGE_BYTES
+    return math.ceil(size / payload_bytes) * page_bytes
 
 
 def _ranges_of_lease(machine: StateMachine, lease: int) -> Iterator[Bounds]:

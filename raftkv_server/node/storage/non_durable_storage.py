@@ -17,6 +17,7 @@ from typing import Any, Final
 from raftkv_core import system
 from raftkv_core._util.files import sync
 from raftkv_core.config import Config
+from raftkv_core.config.checks import is_storage_durable
 from raftkv_core.errors import StorageDamaged, StorageFull, StreamInvalid
 from raftkv_core.interfaces.consensus import Position
 from raftkv_core.interfaces.storage import Storage
@@ -48,7 +49,7 @@ def make_storage(
     """
     plugin = registry.storage(config.storage.name)
     settings = registry.settings(plugin, config.storage.settings)
-    durable = "durable" in plugin.capabilities(settings)
+    durable = is_storage_durable(config, registry)
     make = registry.load(plugin)
     with Blame.of(plugin, registry, logger).refusing("__init__", sure=True):
         storage = CheckedStorage(make(data.storage, settings))

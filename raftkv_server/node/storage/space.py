@@ -104,11 +104,13 @@ def queue_bytes_max(limits: LimitSettings, low_bytes: int, members: int) -> int:
     """Return the limit on the total bytes of commands that wait for their outcome on this node.
 
     Such commands must still be stored even if free space falls below `low_bytes` meanwhile. The limit shrinks with
-    the number of `members`, because each member admits its own commands but stores those of all members.
+    the number of `members`, because each member admits its own commands but stores those of all members. The
+    largest command always fits.
     """
-    if not low_bytes:
-        return limits.queue_bytes
-    return min(limits.queue_bytes, max(QUEUE_BYTES_MIN, low_bytes // (COMMITS_IN_ROOM * members)))
+    bytes_max = limits.queue_bytes
+    if low_bytes:
+        bytes_max = min(bytes_max, low_bytes // (COMMITS_IN_ROOM * members))
+    return max(QUEUE_BYTES_MIN, bytes_max)
 
 
 class Reserves:
@@ -228,6 +230,7 @@ class SpaceMonitor:
         self.used_bytes = 0
         self.file_bytes = 0
         self.free_bytes = 0
+        self.page_bytes = storage.space().page_bytes
         self._lacking_bytes = 0
         """The bytes to free until space is no longer low, at the location with the largest shortfall."""
         self._room_bytes = 0
@@ -321,6 +324,7 @@ class SpaceMonitor:
         self._measured_history_total = self._machine.state.history_total
         space = self._storage.space()
         self.used_bytes = space.used_bytes
+        self.page_bytes = space.page_bytes
         self.file_bytes = max(space.file_bytes, space.used_bytes)
         places = [(space.free_bytes, self.store_low_bytes)]
         places += [(self._free(directory), self._low_bytes) for directory in self._directories]
@@ -332,7 +336,7 @@ class SpaceMonitor:
         self._room_bytes = min([in_storage, *for_files])
         if self._is_durable and self.store_low_bytes:
             usable_bytes = space.free_bytes + space.reserve_bytes
-            self._own_budget = budget_of(usable_bytes)
+            self._own_budget = budget_of(usable_bytes, space.page_bytes)
             self._committer.limit_buffer(max(BUFFER_BYTES_MIN, usable_bytes // COMMITS_IN_ROOM))
         was = self.low
         self.low = any(free < low * (_RECOVERED if was else 1) for free, low in places)

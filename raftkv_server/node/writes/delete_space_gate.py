@@ -246,7 +246,7 @@ class RemovalGate:
     async def _measure(self, operation: TypedOperation, bytes_max: int, keys_max: int) -> _Fit:
         keys = size_bytes = 0
         await self._pace(operation.count_parts())
-        for needed in needed_bytes(self._machine, operation):
+        for needed in needed_bytes(self._machine, operation, self._space.page_bytes):
             if keys == keys_max or size_bytes + needed > bytes_max:
                 return _Fit(keys, size_bytes, is_whole=False)
             keys += 1

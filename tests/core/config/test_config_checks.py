@@ -407,3 +407,11 @@ def test_previous_secret_file_is_refused_if_missing_or_set_without_secret_file(
     (tmp_path / "good").write_text("a secret that is long enough")
     with pytest.raises(ConfigError, match=said):
         check_machine(resolve(tmp_path, RAFT + text).config, registry(), prepare=False)
+
+
+@pytest.mark.parametrize("name", ["dedupe_keys", "dedupe_bytes"])
+def test_idempotency_limit_of_zero_is_accepted_with_a_warning(tmp_path: Path, name: str) -> None:
+    """The warning names the setting and its effect."""
+    (warning,) = resolve(tmp_path, f"cluster.settings.{name} = 0").warnings
+    assert warning.startswith(f"cluster.settings.{name} = 0 refuses every write with an idempotency key")
+    assert resolve(tmp_path, f"cluster.settings.{name} = 1").warnings == []

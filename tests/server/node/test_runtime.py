@@ -288,6 +288,32 @@ def test_commands_beyond_the_queue_limit_are_refused_and_the_rest_applied(run: R
     run(work())
 
 
+def test_queue_of_one_command_does_not_limit_the_reads_of_a_worker(run: Run, connected: Any) -> None:
+    """A worker always has a request of its own waiting, so a limit of one would refuse all others."""
+
+    async def work() -> None:
+        async with connected(limits=LimitSettings(queue_commands=1)) as (_node, store):
+            results = await asyncio.gather(store.status(), store.status(), store.get(b"a"), store.get(b"b"))
+            assert [status["ready"] for status in results[:2]] == [True, True]
+
+    run(work())
+
+
+def test_status_warns_while_the_idempotency_limit_is_zero(run: Run, start_node: Any) -> None:
+    """The setting can be changed in a running cluster, so the warning does not depend on the file."""
+
+    async def work() -> None:
+        async with start_node() as node:
+            await node.store.propose(commands.settings({"dedupe_keys": 0}))
+            (warning,) = (await node.store.status())["warnings"]
+            assert "dedupe_keys = 0 refuses every write with an idempotency key" in warning
+
+            await node.store.propose(commands.settings({"dedupe_keys": 10}))
+            assert (await node.store.status())["warnings"] == []
+
+    run(work())
+
+
 def test_puts_are_refused_on_a_full_disk_until_space_is_freed(run: Run, start_node: Any, monkeypatch: Any) -> None:
     """Puts are refused, and the status shows it before any is tried. Deletes pass and history is compacted. Once
     there is room again, puts pass.

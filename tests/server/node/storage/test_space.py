@@ -520,6 +520,12 @@ def test_queued_writes_are_limited_by_free_space() -> None:
     assert COMMAND_BYTES_MAX < queue_bytes_max(limits, 1 << 20, 3) < 2 * COMMAND_BYTES_MAX
 
 
+@pytest.mark.parametrize("low_bytes", [0, 256 << 20])
+def test_largest_command_fits_into_the_smallest_queue(low_bytes: int) -> None:
+    """With `queue_bytes = "1MiB"`, a legal value of 1.2 MB is not refused for ever."""
+    assert queue_bytes_max(LimitSettings(queue_bytes=1 << 20), low_bytes, 1) > COMMAND_BYTES_MAX
+
+
 def test_most_of_a_size_limited_store_is_usable() -> None:
     """Three quarters of the store are usable, however small it is compared with the threshold."""
     storage = Store(Path(), None)

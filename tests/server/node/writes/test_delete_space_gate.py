@@ -1,16 +1,18 @@
 """Removing keys from a full store never stops the node. `start_node` raises if the node has failed."""
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
+from dataclasses import replace
 
 import pytest
+from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 
 from raftkv_core import commands as c
 from raftkv_core.config import Selected
 from raftkv_core.errors import InvalidRequest, NoSpace
 from raftkv_core.limits import FORMATS_REPORTED
 from raftkv_server.node.runtime import NodeFailed
-from raftkv_server.node.storage.delete_space_estimate import encode_budget
+from raftkv_server.node.storage.delete_space_estimate import AMPLE_BYTES, budget_of, encode_budget
 from tests.support.waiting import until
 
 SIZE_MAX = 24 << 20
@@ -207,3 +209,37 @@ def test_full_member_trims_history_before_applying_more(run, full_node, monkeypa
             assert (machine.visible_compacted, machine.trim_pending) == (revision, False)
 
     run(work())
+
+
+@pytest.mark.parametrize(("page_bytes", "fits"), [(4 << 10, True), (32 << 10, False)])
+def test_revoke_of_scattered_keys_is_estimated_with_the_page_size_of_the_store(
+    run, start_node, monkeypatch, page_bytes, fits
+):
+    """Each scattered key copies a whole page, so a revoke that fits with small pages is refused with large ones."""
+    measure = LmdbStorage.space
+
+    async def work():
+        async with start_node(storage=Selected(name="lmdb", settings={})) as node:
+            await node.store.propose(c.format_10())
+            await node.store.propose(c.lease_grant(LEASE, 600_000))
+            for number in range(200):
+                await asyncio.gather(
+                    node.store.propose(c.put(b"k%03d-leased" % number, b"", lease=LEASE)),
+                    node.store.propose(c.put(b"k%03d-other" % number, bytes(20_000))),
+                )
+            await commit(node)
+            nearly_full = {"free_bytes": 4 << 20, "reserve_bytes": 0, "page_bytes": page_bytes}
+            monkeypatch.setattr(LmdbStorage, "space", lambda self: replace(measure(self), **nearly_full))
+            node.parts.writes.space.measure()
+
+            with nullcontext() if fits else pytest.raises(InvalidRequest, match="not enough free space"):
+                await node.store.propose(c.lease_revoke(LEASE))
+            assert node.parts.machine.state.keys == (200 if fits else 400)
+
+    run(work())
+
+
+def test_large_pages_need_more_free_space_before_deletes_go_unmeasured():
+    """100,000 scattered keys copy 3 GiB of pages of 32 KiB."""
+    assert budget_of(AMPLE_BYTES, 4 << 10) is None
+    assert budget_of(3 * AMPLE_BYTES, 32 << 10) is not None

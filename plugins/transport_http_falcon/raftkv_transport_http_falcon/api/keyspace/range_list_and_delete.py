@@ -34,6 +34,8 @@ from raftkv_transport_http_falcon.problems import Problem
 __all__ = ["RangeResource"]
 
 _LIMIT: Final = 100
+_CLIENTS_LIMIT: Final = 1_000
+"""Clients request up to this many rows. If `page_rows_max` is lower, they get a shorter page instead of an error."""
 _STEP_ROWS: Final = 100
 
 
@@ -51,9 +53,9 @@ class RangeResource(Resource):
         options = read_options(query)
         start, end = read_range(query)
         req.store.require_range("read", start, end)  # all of it, not only the part after `after`
-        limit = query.number("limit", maximum=settings.page_rows_max)
+        limit = query.number("limit", maximum=max(settings.page_rows_max, _CLIENTS_LIMIT))
         keys_only, reverse = query.flag("keys_only"), query.flag("reverse")
-        limit = _LIMIT if limit is None else limit
+        limit = min(_LIMIT if limit is None else limit, settings.page_rows_max)
         folders = Folders.from_query(query)
         after = query.get("after")
         if after is not None:
@@ -100,7 +102,8 @@ class RangeResource(Resource):
             raise Problem(400, "whole_store", "this would remove every key; add all=true if you mean that")
         req.store.require_range("write", start, end)  # all of it, not only the part within `limit`
         timeout_s = query.seconds("timeout_s")
-        limit = query.number("limit", maximum=min(self._service.settings.page_rows_max, COMMAND_KEYS_MAX))
+        rows_max = min(self._service.settings.page_rows_max, COMMAND_KEYS_MAX)
+        limit = query.number("limit", maximum=max(rows_max, _CLIENTS_LIMIT))
         idempotency_key = req.fields.get(b"idempotency-key")
         part: dict[str, Any] = {}
         if limit is not None:
@@ -112,7 +115,7 @@ class RangeResource(Resource):
                 req.store.range,
                 start,
                 end,
-                limit=limit,
+                limit=min(limit, rows_max),
                 bytes_max=self._service.settings.page_bytes_max,
                 timeout_s=timeout_s,
             )
