@@ -13,11 +13,13 @@ from __future__ import annotations
 import re
 from codecs import BOM_UTF8
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib import import_module
 from types import ModuleType
 from typing import Final
 
-from raftkv_client.cli.formats.detection import decode, detect, warn_of_base64
+from raftkv_client.cli.formats import properties_file
+from raftkv_client.cli.formats.detection import decode, detect, is_properties, warn_of_base64
 from raftkv_client.cli.formats.nesting import nest
 from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, Unfit, key_name
 from raftkv_client.errors import ClientError
@@ -36,16 +38,11 @@ def read(data: bytes, name: str, given: Format | None, *, typed: bool = False) -
     text = decode(data)
     if not text.strip():
         return Contents(Format.env, [])
-    found = given or detect(text, name)
-    try:
-        contents = _parse(text, found, typed=typed)
-    except BadFile as error:
-        hint = "" if given else f" (read as {found.value}; --format chooses another format)"
-        for letter, what in _INVISIBLE.items():
-            if letter in text:
-                line = text.count("\n", 0, text.index(letter)) + 1
-                hint += f". Line {line} has {what}"
-        raise BadFile(f"{error}{hint}") from error
+    if not given and not typed and is_properties(text, name):
+        contents = _read_properties(text, name)
+    else:
+        contents = _read_as(text, given or detect(text, name), is_given=given is not None, typed=typed)
+    found = contents.format
     if typed and contents.rows and not found.has_types:
         raise BadFile(f"the file was read as {found.value}, which has no types; --typed needs JSON, YAML or TOML")
     if found is Format.ndjson and not given and (warning := warn_of_base64(text)):
@@ -76,6 +73,33 @@ def write(rows: Sequence[Row], chosen: Format, *, typed: bool = False) -> bytes:
 def warn_of_readers(rows: Sequence[Row], chosen: Format) -> list[str]:
     """Return warnings about values that other programs, such as a shell, would misread in the exported file."""
     return list(_module(chosen).warn_of_readers(rows)) if chosen is Format.env else []
+
+
+def _read_as(text: str, chosen: Format, *, is_given: bool, typed: bool) -> Contents:
+    """Parse a file, and add the likely causes to an error."""
+    try:
+        return _parse(text, chosen, typed=typed)
+    except BadFile as error:
+        hint = "" if is_given else f" (read as {chosen.value}; --format chooses another format)"
+        for letter, what in _INVISIBLE.items():
+            if letter in text:
+                line = text.count("\n", 0, text.index(letter)) + 1
+                hint += f". Line {line} has {what}"
+        raise BadFile(f"{error}{hint}") from error
+
+
+def _read_properties(text: str, name: str) -> Contents:
+    """Parse a file as Java does. If it is also TOML or YAML with other keys, as in `db.port = 1`, say so."""
+    contents = properties_file.read(text)
+    with suppress(BadFile):
+        other = _parse(text, detect(text, name), typed=False)
+        other_keys = {row.key for row in other.rows} - {row.key for row in contents.rows}
+        if other.format.has_types and other_keys:
+            contents.notes.append(
+                f"warning: the file was read as Java's properties; pass --format {other.format.value} for keys such "
+                f"as {key_name(min(other_keys))}"
+            )
+    return contents
 
 
 def _write_exactly(rows: Sequence[Row], chosen: Format, *, typed: bool) -> str | None:

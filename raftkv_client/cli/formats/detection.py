@@ -13,7 +13,15 @@ from typing import Any, Final
 from raftkv_client.cli.formats.ndjson_file import FIELDS
 from raftkv_client.cli.formats.shared_types import BadFile, Format
 
-__all__ = ["decode", "detect", "format_of_lines", "may_be_settings", "refuse_other_files", "warn_of_base64"]
+__all__ = [
+    "decode",
+    "detect",
+    "format_of_lines",
+    "is_properties",
+    "may_be_settings",
+    "refuse_other_files",
+    "warn_of_base64",
+]
 
 _OTHER_FILES: Final = (
     (rb"RAFTKVST", "it is a backup of RaftKV; load it into an empty data directory with `raftkv restore`"),
@@ -93,6 +101,11 @@ def detect(text: str, name: str) -> Format:
     path = PurePath(name.lower())
     found = _SUFFIXES.get(path.suffix) or (Format.env if ".env" in f".{path.name}" else _format_of_start(text))
     return _format_of_document(text) if found is Format.json else found
+
+
+def is_properties(text: str, name: str) -> bool:
+    """Return whether to read a file as Java does: it has that suffix, and does not start like JSON or a table."""
+    return name.lower().endswith(".properties") and not re.match(r"\s*[{\[]", text)
 
 
 def format_of_lines(text: str) -> Format | None:

@@ -278,3 +278,45 @@ def test_missing_yaml_library_error_names_the_extra_to_install(monkeypatch: pyte
     monkeypatch.setitem(sys.modules, "yaml", None)
     with pytest.raises(ClientError, match=r"needs the module yaml.*raftkv_client\[cli\]"):
         read("a.yaml", "a: 1")
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("db.port=5432\nempty=\nhome=${HOME}\n", {"db.port": "5432", "empty": "", "home": "${HOME}"}),
+        ("url=https\\://a\\=b\nname=M\\u00fcller \\ud83d\\ude00", {"url": "https://a=b", "name": "Müller 😀"}),
+        ('a=ab #1\nb=x \nc=it\'s\nd="x" or "y"', {"a": "ab #1", "b": "x ", "c": "it's", "d": '"x" or "y"'}),
+        ("! x\\\n # y\na.b = c d\ne: f\n\tg h\ni\nj==", {"a.b": "c d", "e": "f", "g": "h", "i": "", "j": "="}),
+        ("a=1,\\\r\n   #2,\\\r  3\nb=C:\\\\\nc=\\\n\nd=x\\", {"a": "1,#2,3", "b": "C:\\", "c": "", "d": "x"}),
+        ('a\\ b\\:c=\\t\\n\\q\\\\u0041\nd=\\"x"\nexport=1', {"a b:c": "\t\nq\\u0041", "d": '"x"', "export": "1"}),
+        ("\ufeffa=1\n\ufeffb=é\n", {"a": "1", "b": "é"}),
+        ('{"a": {"b": 1}}', {"a/b": "1"}),
+    ],
+)
+def test_properties_file_gets_the_values_that_java_reads(text: str, expected: dict[str, str]) -> None:
+    """Escapes, separators, comments and continued lines follow Java's rules, unless the content is JSON."""
+    assert read("application.properties", text) == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "cause", "as_env"),
+    [
+        ('a="x y" # z', "keeps the quotes", "x y"),
+        ("a='x'", "keeps the quotes", "x"),
+        ("export a=1", "`export` as a name", "1"),
+        ("a=C:\\users #1", "four hexadecimal digits", "C:\\users"),
+        ("a=\\ud83d", "surrogate", "\\ud83d"),
+    ],
+)
+def test_ambiguous_properties_file_is_refused_unless_its_format_is_given(line: str, cause: str, as_env: str) -> None:
+    """The error names line and cause, and --format env reads the same file as a .env file."""
+    with pytest.raises(BadFile, match=f"line 2: .*{cause}"):
+        read("a.properties", f"\n{line}\n")
+    assert read("a.properties", line, Format.env) == {"a": as_env}
+
+
+def test_properties_file_that_is_also_toml_warns_if_its_keys_differ() -> None:
+    """TOML would split a name at its dots."""
+    (note,) = formats.read(b"db.port = 1\n", "a.properties", None).notes
+    assert "--format toml for keys such as 'db/port'" in note
+    assert formats.read(b"port = 1\n", "a.properties", None).notes == []

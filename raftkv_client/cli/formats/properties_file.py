@@ -1,0 +1,72 @@
+"""Java's `.properties` files, as `java.util.Properties` reads them. They look like `.env` files, but their escapes,
+comments and quotes differ. They are only imported, and only recognized by their name."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, unix_lines
+
+__all__ = ["read"]
+
+_BLANKS: Final = " \t\f"
+_ENTRY: Final = re.compile(r"((?:\\.|[^\\=: \t\f])*)[ \t\f]*[=:]?[ \t\f]*(.*)")
+_ESCAPE: Final = re.compile(r"\\(u[0-9A-Fa-f]{4}|.)")
+_CONTROL_CHARACTERS: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
+_QUOTED: Final = re.compile(r"""("(\\.|[^"\\])*"|'(\\.|[^'\\])*')\s*(#.*)?""")
+
+
+def read(text: str) -> Contents:
+    """Parse the file. Raises BadFile, also if it seems to be written for a shell, which would read other values."""
+    rows = []
+    for number, line in _join_lines(text):
+        entry = _ENTRY.fullmatch(line)
+        assert entry is not None
+        name, value = entry.groups()
+        if re.match(r"export\s+[\w.-]+=", line):
+            raise BadFile("Java reads `export` as a name; pass --format env to read this as a shell does", number)
+        if _QUOTED.fullmatch(value):
+            raise BadFile(
+                "Java keeps the quotes around this value, but a .env file does not; write a backslash before the "
+                "first quote to keep them, or pass --format env to drop them",
+                number,
+            )
+        rows.append(Row(_unescape(name, number), _unescape(value, number), number))
+    return Contents(Format.env, rows)
+
+
+def _join_lines(text: str) -> Iterator[tuple[int, str]]:
+    """Yield each entry with the number of its first line. An unpaired backslash at the end continues a line."""
+    entry, first_number = "", 0
+    for number, indented in enumerate([*unix_lines(text).split("\n"), ""], 1):
+        line = indented.lstrip(_BLANKS)
+        if not entry:
+            line = line.removeprefix("\ufeff")  # each of several joined files may have a byte order mark
+            first_number = number
+            if not line or line.startswith(("#", "!")):
+                continue
+
+        backslashes = len(line) - len(line.rstrip("\\"))
+        if backslashes % 2:
+            entry += line[:-1]
+        else:
+            yield first_number, entry + line
+            entry = ""
+
+
+def _unescape(text: str, line: int) -> bytes:
+    def replace(escape: re.Match[str]) -> str:
+        code = escape[1]
+        if code == "u":
+            raise BadFile("\\u needs four hexadecimal digits; write a backslash as \\\\", line)
+        if code.startswith("u"):
+            return chr(int(code[1:], 16))
+        return _CONTROL_CHARACTERS.get(code, code)
+
+    code_units = _ESCAPE.sub(replace, text).encode("utf-16", "surrogatepass")  # two escapes may be one character
+    try:
+        return code_units.decode("utf-16").encode()
+    except UnicodeDecodeError as error:
+        raise BadFile("a \\u escape is half of a surrogate pair; correct it", line) from error
