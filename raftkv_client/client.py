@@ -321,7 +321,8 @@ class Client:
     def revert(self, plan: RevertPlan, *, in_parts: bool = False, timeout: Seconds | None = None) -> int:
         """Apply a plan from `plan_revert`, writing the old values as a new change. Returns the revision.
 
-        Raises PreconditionFailed if a key with the prefix was created, changed or deleted since the plan was made.
+        Raises PreconditionFailed if a key with the prefix was created, changed or deleted since the plan was made,
+        and ValueError if a client with another `namespace` made the plan.
 
         in_parts: allow a plan that takes several transactions. If one fails, those before it stay applied, and a new
             plan has the rest. `timeout` is for each.

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta, timezone
 from itertools import count
 from operator import index
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from raftkv_client.connections.http_codec import Request, document
 from raftkv_client.connections.retry_loop import Call, Steps, attempts
@@ -29,6 +29,7 @@ __all__ = [
     "revision_at",
 ]
 
+T = TypeVar("T")
 Time = datetime | timedelta
 """A time, local unless it has a zone; or how long ago."""
 
@@ -75,6 +76,17 @@ class RevertPlan(NamedTuple):
         if not self.changes:
             warn_of_truth("a plan is true even though it changes nothing; test its `.changes`")
         return True
+
+
+class _Relative(list[T]):
+    """A plan's list of keys or changes, which remembers the namespace that its keys are relative to.
+
+    Programs unpack `RevertPlan`, so it can gain no field. An attribute of the plan would be lost in `_replace`.
+    """
+
+    def __init__(self, items: Iterable[T] = (), namespace: str | None = None) -> None:
+        super().__init__(items)
+        self.namespace = namespace
 
 
 def history(operations: Operations, key: Data, *, limit: int | None, timeout: Seconds | None) -> Steps[list[Version]]:
@@ -134,8 +146,9 @@ def plan_revert(
         for unit, room in part["history_room"].items()
         if (amount := sum(need[unit] for need in needs[:-1]) - room) > 0
     }
-    changes = operations.namespace.strip_keys(changes)
-    leased = [key.removeprefix(operations.namespace.prefix) for key in leased]
+    namespace = operations.namespace
+    changes = _Relative(namespace.strip_keys(changes), namespace.prefix)
+    leased = _Relative((key.removeprefix(namespace.prefix) for key in leased), namespace.prefix)
     return RevertPlan(prefix, to, part["revision"], changes, leased, len(needs), missing)
 
 
@@ -157,7 +170,18 @@ def check_quotas(plan: RevertPlan, quotas: list[Quota]) -> None:
         require_room(quotas, zip(plan.changes), "the final state would fit, so first revert the folders that shrink")
 
 
+def _check_namespace(plan: RevertPlan, namespace: str) -> None:
+    """Raise ValueError if the plan is from another namespace, where its prefix means other keys than it lists."""
+    for keys in (plan.changes, plan.leased):
+        if isinstance(keys, _Relative) and keys.namespace not in (None, namespace):
+            raise ValueError(
+                f"this plan was made with namespace={keys.namespace!r}, but this client has namespace={namespace!r}, "
+                "so nothing was changed; call `revert` on the client that made the plan"
+            )
+
+
 def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout: Seconds | None) -> Steps[int]:
+    _check_namespace(plan, operations.namespace.prefix)
     if plan.transactions > 1 and not in_parts:
         raise ValueError(f"this revert needs {plan.transactions} transactions; pass in_parts=True to allow that")
     check_room(plan)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import inspect
 import json
 import math
@@ -13,7 +14,7 @@ from datetime import timedelta
 
 import pytest
 
-from raftkv_client import AsyncClient, Client, Forbidden, QuotaExceeded, RequestError
+from raftkv_client import AsyncClient, Client, Forbidden, QuotaExceeded, RequestError, RevertPlan
 from raftkv_client import transactions as t
 from raftkv_client.steps import bulk, pagination
 from raftkv_testing.waiting import wait_for
@@ -258,6 +259,49 @@ def test_watch_returns_keys_without_the_namespace_prefix_after_a_compaction(serv
             db.delete("gone")
             served.store.compact(db.put("new", ""))
             assert [next(watch)[:2] for _ in range(2)] == [("delete", "gone"), ("put", "new")]
+
+
+@pytest.mark.parametrize(("planner", "other"), [("staging", ""), ("", "staging"), ("staging", "production")])
+def test_revert_plan_of_another_namespace_is_refused(db, store_url, planner, other):
+    """No copy of the plan changes a key, and another client of the plan's own namespace can still apply it."""
+    revision = db.put("staging/theme", "dark")
+    db.put_many({"staging/theme": "pink", "production/order": "paid"})
+    with Client(store_url, namespace=planner) as client:
+        plan = client.plan_revert("", revision)
+    prefix, to, planned_at, changes, leased, transactions, missing_history = plan
+    copies = [
+        RevertPlan(prefix, to, planned_at, changes, leased, transactions, missing_history),
+        copy.copy(plan),
+        copy.deepcopy(plan),
+        plan._replace(changes=changes[:1]),
+        plan._replace(leased=[]),
+        *(pickle.loads(pickle.dumps(plan, protocol)) for protocol in (0, pickle.HIGHEST_PROTOCOL)),
+    ]
+
+    async def revert_async():
+        async with AsyncClient(store_url, namespace=other) as client:
+            await client.revert(plan)
+
+    with pytest.raises(ValueError, match="namespace"):
+        asyncio.run(revert_async())
+    for each in (plan, *copies):
+        with Client(store_url, namespace=other) as client, pytest.raises(ValueError, match="namespace"):
+            client.revert(each)
+    assert db.txn().revision == planned_at
+
+    with Client(store_url, namespace=planner and f"{planner}/") as client:
+        client.revert(copies[-1])
+    assert db.get("staging/theme").text == "dark"
+
+
+def test_lease_and_operation_mean_the_same_in_another_namespace(db, store_url):
+    """A lease is valid in all namespaces, and an operation's key is relative to the client that executes it."""
+    with Client(store_url, namespace="staging") as staging, db.lease(600) as lease:
+        operation = t.put("a", "", lease=lease)
+        for client in (staging, db):
+            client.txn([], [operation])
+        assert [(entry.key, entry.lease) for entry in db.range()] == [("a", lease.lease), ("staging/a", lease.lease)]
+        assert staging.keep_alive(lease)
 
 
 def test_quota_and_usage_prefixes_are_not_relative_to_the_namespace(store_url):
