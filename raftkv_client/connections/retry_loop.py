@@ -71,6 +71,10 @@ SETTLE_ALONE_S: Final = 1.0
 """How long other callers leave an abandoned write to the caller that is settling it, whose loop may be blocked."""
 _SETTLE_POLL_S: Final = 0.02
 
+_NO_NODE_HINT: Final = (
+    "no node has ever responded to this client, so it gave up before its timeout. To wait for a store that is "
+    "starting, give the first call its own timeout, as in `db.get(key, timeout=120)`"
+)
 _NODE_FAILURES: Final = (502, 503, 504)
 _OVERLOAD_CODES: Final = ("overloaded", "dedupe_full", "too_many_leases", "too_many_watches")
 
@@ -397,14 +401,18 @@ class _RetryState:
         has_tried_all = self.error.code == "unreachable" and call.tried >= len(nodes.all)
         if self._timeouts and len(nodes.all) == 1:  # the address may lead to other members than the hung one
             has_tried_all = False
+        finds_no_node = has_tried_all and call.timeout is None and not nodes.have_answered
+        timeout_s = self._until - self._began
         window_s = retry_window_s(
-            self._until - self._began,
+            timeout_s,
             answer_s=self._response_s,
             may_be_applied=self._may_be_applied,
             is_first_write=self.sequence is not None and self.sequence.number == 1,
-            finds_no_node=has_tried_all and call.timeout is None and not nodes.have_answered,
+            finds_no_node=finds_no_node,
         )
         if self._clock() + pause_s >= self._began + window_s:
+            if finds_no_node and window_s < timeout_s:
+                self.error.args = (f"{self.error}; {_NO_NODE_HINT}",)
             self._give_up()
         if pause_s:
             yield Pause(pause_s)

@@ -234,6 +234,20 @@ def test_watch_and_lock_raise_instead_of_waiting_if_the_server_never_responded()
                 waits()
 
 
+def test_error_explains_why_a_new_client_gave_up_before_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error names the remedy, unless the call has waited for its whole timeout."""
+    monkeypatch.setattr("raftkv_client.connections.retry_rules.REFUSED_S", 0.1)
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.1", 0))  # nobody listens
+        url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        with pytest.raises(Unavailable, match=r"nothing answers.*no node has ever responded.*get\(key, timeout="):
+            Client(url, timeout=120).put("a", "")
+        for client_s, call_s in ((120, 0.05), (0.05, None)):
+            with pytest.raises(Unavailable) as raised:
+                Client(url, timeout=client_s).get("a", timeout=call_s)
+            assert "gave up" not in str(raised.value)
+
+
 def test_client_fails_over_from_an_unresponsive_node(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node accepts connections but never answers, like one whose processes hang."""
     monkeypatch.setattr(retry_loop, "ATTEMPT_S", 0.1)
