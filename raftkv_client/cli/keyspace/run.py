@@ -8,7 +8,7 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import Annotated, Final
 
@@ -23,7 +23,7 @@ from raftkv_client.values import Entry
 
 __all__ = ["run"]
 
-_REFUSED_NAMES: Final = re.compile(r"(LD|DYLD)_.*|PATH|BASH_ENV|PYTHONPATH|NODE_OPTIONS")
+_REFUSED_NAMES: Final = re.compile(r"(LD|DYLD)_.*|PATH|BASH_ENV|PYTHONPATH|NODE_OPTIONS", re.IGNORECASE)
 
 
 @client_command
@@ -32,6 +32,13 @@ def run(
     command: Annotated[list[str], typer.Argument(help="The command to run, after --.", show_default=False)],
     *,
     prefixes: Annotated[list[str], typer.Option("--env", help="A prefix, such as app/. Later ones override.")],
+    keep_case: Annotated[
+        bool, typer.Option("--keep-case", help="Do not change names to upper case, as for TF_VAR_region.")
+    ] = False,
+    allowed: Annotated[
+        list[str] | None,
+        typer.Option("--allow", metavar="NAME", help="Permit this refused variable, such as LD_SDK_KEY. Repeatable."),
+    ] = None,
 ) -> None:
     """Run a command with keys as environment variables, all as of one revision.
 
@@ -46,19 +53,26 @@ def run(
     with connect(if_missing=IfMissing.REFUSE) as db:
         for prefix in prefixes:
             entries = db.range(os.fsencode(prefix), revision=revision)
-            variables |= _to_variables(prefix, entries)
+            variables |= _to_variables(prefix, entries, allowed or (), keep_case=keep_case)
             revision = entries.revision
     _execute(command, {**variables, **os.environ})
 
 
-def _to_variables(prefix: str, entries: Iterable[Entry]) -> dict[str, str]:
+def _to_variables(
+    prefix: str, entries: Iterable[Entry], allowed: Collection[str], *, keep_case: bool
+) -> dict[str, str]:
     by_name: dict[str, Entry] = {}
     for entry in entries:
-        name = re.sub(r"[^A-Za-z0-9]", "_", entry.key.removeprefix(prefix)).upper()
+        name = re.sub(r"[^A-Za-z0-9]", "_", entry.key.removeprefix(prefix))
+        if not keep_case:
+            name = name.upper()
         if not name or (entry.key.endswith("/") and not entry.value):  # a folder, as Consul stores it
             continue
-        if _REFUSED_NAMES.fullmatch(name):
-            raise InvalidRequest(f"{entry.key!r} would set {name}, which selects code to run; rename the key")
+        if _REFUSED_NAMES.fullmatch(name) and name not in allowed:
+            raise InvalidRequest(
+                f"{entry.key!r} would set {name}, and such a name selects code to run; remove the key, or pass "
+                f"`--allow {name}` if the program needs it"
+            )
         if name in by_name:
             raise InvalidRequest(f"both {by_name[name].key!r} and {entry.key!r} would set {name}; rename one")
         by_name[name] = entry
@@ -69,7 +83,10 @@ def _to_variables(prefix: str, entries: Iterable[Entry]) -> dict[str, str]:
 
 def _to_text(entry: Entry) -> str:
     value = entry.value
-    if entry.content_type.partition(";")[0] == "application/json" and value.lstrip().startswith(b'"'):
+    is_json = entry.content_type.partition(";")[0] == "application/json"
+    if is_json and value.strip() == b"null":
+        return ""
+    if is_json and value.lstrip().startswith(b'"'):
         with suppress(ValueError):  # a value that is not valid JSON is passed as it is stored
             value = json.loads(value).encode()
     if b"\0" in value:

@@ -71,4 +71,6 @@ def test_nginx_routes_to_a_backend_only_while_its_leased_key_exists(served, db, 
             wait_for(lambda: fetch_status() == 502, "nginx without backends")
             with running(lease):
                 wait_for(lambda: fetch_status() == 204, "the backend's response")
+                # With a second entry, nginx would stop using the backend for ten seconds after one error.
+                assert (tmp_path / "web.servers").read_text() == f"server 127.0.0.1:{back};\n"
             wait_for(lambda: fetch_status() == 502, "the backend's removal")

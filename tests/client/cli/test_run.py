@@ -48,6 +48,46 @@ def test_later_prefixes_override_earlier_ones_but_not_existing_env_vars(run, db,
     }
 
 
+def test_keep_case_keeps_the_letters_of_names(run, db, execute):
+    """Names that differ only in case are separate variables, and punctuation still becomes an underscore."""
+    db.put_many({"a/APP_region": "1", "a/APP_REGION": "2", "a/APP/pool-size": "3"})
+    assert run("run", "--keep-case", "--env", "a/", "--", "true").returncode == 0
+    found = {name: value for name, value in execute.call_args.args[1].items() if name.startswith("APP_")}
+    assert found == {"APP_region": "1", "APP_REGION": "2", "APP_pool_size": "3"}
+
+
+@pytest.mark.parametrize(
+    ("options", "refused"),
+    [
+        ("", "LD_SDK_KEY"),
+        ("--allow LD_SDK_KEY", "LD_SDK_KEY_2"),
+        ("--allow LD_SDK_KEY --allow LD_SDK_KEY_2", ""),
+        ("--keep-case --allow LD_SDK_KEY", "ld_sdk_key"),
+        ("--keep-case --allow ld_sdk_key --allow ld_sdk_key_2", ""),
+    ],
+)
+def test_allow_permits_exactly_the_given_names(run, db, execute, options, refused):
+    """A name is refused in any case of letters, and the error has the option that permits it."""
+    db.put_many({"a/ld_sdk_key": "1", "a/ld_sdk_key_2": "2"})
+    result = run("run", *options.split(), "--env", "a/", "--", "true")
+    if refused:
+        assert f"`--allow {refused}`" in result.stderr.decode()
+        assert not execute.called
+    else:
+        assert execute.call_args.args[1][options.split()[-1]] == "2"
+
+
+def test_json_null_becomes_an_empty_variable(run, db, execute):
+    """The text `null` stays, whether it is stored as a JSON string or without a type."""
+    document = b"app_empty:\napp_text: 'null'\n"
+    assert run("import", "--typed", "--format", "yaml", "--prefix", "a/", stdin=document).returncode == 0
+    db.put("a/app_plain", "null")
+    run("run", "--env", "a/", "--", "true")
+    found = {name: value for name, value in execute.call_args.args[1].items() if name.startswith("APP_")}
+    assert found == {"APP_EMPTY": "", "APP_TEXT": "null", "APP_PLAIN": "null"}
+    assert db.get("a/app_empty").value == b"null"
+
+
 def test_all_prefixes_are_read_at_one_revision(run, db, execute, monkeypatch):
     """A transaction between two reads is not half visible."""
     db.put_many({"a/first": "old", "b/second": "old"})
