@@ -20,6 +20,8 @@ __all__ = ["watch"]
 
 _STATE_INTERVAL_S: Final = 1.0
 _BACKOFF_MAX_S: Final = 30.0
+_NOTICE_S: Final = 10.0
+"""How long a command's background jobs may delay the next delivery before the user is told."""
 
 
 @client_command
@@ -107,7 +109,7 @@ def _run_child(command: list[str], environ: dict[str, str], stdin_data: bytes) -
     from raftkv_client.cli.locks.child_process import run  # noqa: PLC0415 - not needed to print, and slow to import
 
     signals: list[int] = []
-    status = run(command, environ, stdin_data, on_stop=signals.append)
+    status = run(command, environ, stdin_data, notice_s=_NOTICE_S, on_stop=signals.append)
     return status, bool(signals)
 
 

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import IO, Any, Final
 
@@ -32,6 +32,8 @@ _LOST_GRACE_S: Final = 5.0
 """Time from SIGTERM to SIGKILL after the lock is lost."""
 _WARNING_PART: Final = 4
 """The command gets SIGTERM when 1/4 of the time to live is left, or `_LOST_GRACE_S` if that is less."""
+_HANG_UP_S: Final = 0.5
+"""How long after a SIGHUP its terminal may close. A shell signals its jobs before it exits."""
 _POLL_INTERVAL_S: Final = 0.5
 _READ_BYTES: Final = 4_096
 _WITHOUT_REAPER: Final = (
@@ -47,6 +49,7 @@ def run(
     *,
     lost: Flag | None = None,
     ttl: float = math.inf,
+    notice_s: float = math.inf,
     on_stop: Callable[[int], None] = lambda _number: None,
 ) -> int:
     """Run a command. Returns its exit status, or 128 plus the number of the signal that killed it.
@@ -56,16 +59,18 @@ def run(
     terminated because of `lost`.
 
     environ: variables to add to its environment. stdin_data: its standard input; by default, ours. lost, ttl:
-    describe the lock that it needs. All its processes end before the time to live is over. on_stop: called with each
-    signal that asks this process to exit; the command gets the signal too.
+    describe the lock that it needs. All its processes end before the time to live is over. notice_s: how long to wait
+    for its background jobs before telling the user. on_stop: called with each signal that asks this process to exit;
+    the command gets the signal too. SIGHUP counts only if it killed the command, or the terminal was closed.
     """
     if not system.IS_LINUX:
         return _run_without_reaper(command, environ, stdin_data, lost, ttl, on_stop=on_stop)
-    has_terminal = _is_in_foreground()
+    has_terminal = _find_foreground_group() == os.getpgrp()  # so this process gets Ctrl-C
     ours, theirs = socket.socketpair()
-    with ours, _signals(ours, on_stop):
+    hangup = _Hangup(ours)
+    with ours, closing(hangup), _signals(ours, on_stop, hangup):
         with theirs:
-            options = [str(theirs.fileno()), str(_GRACE_S), str(has_terminal)]
+            options = [str(theirs.fileno()), str(_GRACE_S), str(notice_s), str(has_terminal)]
             blocked = signal.pthread_sigmask(signal.SIG_BLOCK, reaper.PASSED_ON)
             try:
                 process = _start(
@@ -87,6 +92,8 @@ def run(
             status = process.wait()
     if complaint:
         raise InvalidRequest(f"{command[0]} cannot be run: {complaint.decode()}")
+    if hangup.is_received and (status == 128 + signal.SIGHUP or hangup.is_terminal_closed()):
+        on_stop(signal.SIGHUP)
     return _exit_status(status, was_lost=was_lost)
 
 
@@ -186,14 +193,45 @@ def _read_all(reaping: socket.socket) -> bytes:
     return reason
 
 
+class _Hangup:
+    """Distinguishes the SIGHUP of a closed terminal, which ends all processes, from a request to reload."""
+
+    def __init__(self, reaping: socket.socket) -> None:
+        self.is_received = False
+        self._reaping = reaping
+        self._had_terminal = _find_foreground_group() is not None
+        self._checks: list[threading.Timer] = []
+
+    def is_terminal_closed(self) -> bool:
+        return self._had_terminal and _find_foreground_group() is None
+
+    def note_signal(self) -> None:
+        self.is_received = True
+        if self._had_terminal:
+            check = threading.Timer(_HANG_UP_S, self._tell_reaper)
+            self._checks.append(check)
+            check.start()
+
+    def _tell_reaper(self) -> None:
+        if self.is_terminal_closed():
+            with suppress(OSError):  # the reaper has just exited
+                self._reaping.send(bytes([reaper.HANG_UP]))
+
+    def close(self) -> None:
+        for check in self._checks:
+            check.cancel()
+
+
 @contextmanager
-def _signals(reaping: socket.socket, on_stop: Callable[[int], None]) -> Iterator[None]:
+def _signals(reaping: socket.socket, on_stop: Callable[[int], None], hangup: _Hangup) -> Iterator[None]:
     """While the block runs, Python forwards the number of each signal to the reaper, whichever thread gets it.
     Ignored signals stay ignored, for example under nohup."""
 
     def note_signal(number: int, _frame: object) -> None:
         if number in reaper.STOPPING:
             on_stop(number)
+        elif number == signal.SIGHUP:
+            hangup.note_signal()
 
     reaping.setblocking(False)
     woken = signal.set_wakeup_fd(reaping.fileno(), warn_on_full_buffer=False)
@@ -207,13 +245,10 @@ def _signals(reaping: socket.socket, on_stop: Callable[[int], None]) -> Iterator
         signal.set_wakeup_fd(woken)
 
 
-def _is_in_foreground() -> bool:
-    """Whether this process is in the terminal's foreground, and gets Ctrl-C."""
-    try:
+def _find_foreground_group() -> int | None:
+    """Return the process group in the foreground of this process's terminal, or None if it has no open terminal."""
+    with suppress(OSError), ExitStack() as undo:
         terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY)
-    except OSError:
-        return False
-    try:
-        return os.tcgetpgrp(terminal) == os.getpgrp()
-    finally:
-        os.close(terminal)
+        undo.callback(os.close, terminal)
+        return os.tcgetpgrp(terminal)
+    return None

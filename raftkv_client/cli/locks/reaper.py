@@ -1,10 +1,10 @@
 """A subreaper process between `raftkv lock` and the user's command. It exits when all descendants have exited.
 
-    python reaper.py SOCKET GRACE_S HAS_TERMINAL COMMAND...
+    python reaper.py SOCKET GRACE_S NOTICE_S HAS_TERMINAL COMMAND...
 
 The kernel makes it the parent of the command's orphaned processes, so that none escapes. `raftkv` sends it single
-bytes: the number of a signal for the command, `END_ALL`, or SIGKILL, which ends everything at once. A closed socket
-has the same effect as SIGKILL: it means that `raftkv` was killed, and nothing renews the lock any more.
+bytes: the number of a signal for the command, `END_ALL`, `HANG_UP`, or SIGKILL, which ends everything at once. A
+closed socket has the same effect as SIGKILL: it means that `raftkv` was killed, and nothing renews the lock any more.
 
 The command runs in this program's session and process group. Every command waits for this program to start, so it is
 a separate file with few imports.
@@ -24,12 +24,16 @@ TYPE_CHECKING = False  # avoids the import of typing
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-__all__ = ["END_ALL", "PASSED_ON", "main"]
+__all__ = ["END_ALL", "HANG_UP", "PASSED_ON", "main"]
 
 END_ALL = 0
 """Send SIGTERM to every process that has not had it yet."""
-STOPPING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
-PASSED_ON = (*STOPPING, signal.SIGUSR1, signal.SIGUSR2)
+HANG_UP = 255
+"""The last SIGHUP came from a closed terminal, so it asked all processes to end."""
+STOPPING = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
+RELOADING = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+"""Signals for the command alone: a server reloads on them, but they would kill its workers."""
+PASSED_ON = (*STOPPING, *RELOADING)
 """The signals to forward to the command. They are blocked before the reaper starts, so they cannot kill it."""
 TYPED = (signal.SIGINT, signal.SIGQUIT)
 """Signals of the keyboard, which the terminal also sends to the command."""
@@ -40,12 +44,17 @@ _PARENT, _GROUP, _SESSION, _IGNORED = 1, 2, 3, 30
 _READ_BYTES = 4_096
 _POLL_INTERVAL_S = 1.0
 """Polling interval: there is no event when a process leaves the session, or when one ends that is not our child."""
+_SURVIVAL_S = 5.0
+"""A command that runs for this long after a signal of `RELOADING` has survived it."""
 _KILL_INTERVAL_S = 0.05
 """Interval between SIGKILLs: a process may have forked while the others were listed."""
 
 
-def main(channel: int, grace_s: float, has_terminal: bool, command: list[str]) -> int:
-    """Run the command. Returns its exit status, or 128 plus the number of the signal that killed it."""
+def main(channel: int, grace_s: float, notice_s: float, has_terminal: bool, command: list[str]) -> int:
+    """Run the command. Returns its exit status, or 128 plus the number of the signal that killed it.
+
+    notice_s: how long to wait for its background jobs before telling the user.
+    """
     os.set_inheritable(channel, False)
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -56,7 +65,7 @@ def main(channel: int, grace_s: float, has_terminal: bool, command: list[str]) -
     pid = os.fork()
     if pid == 0:
         _exec(command, channel)
-    tree = _ProcessTree(pid, grace_s, has_terminal)
+    tree = _ProcessTree(pid, grace_s, notice_s, has_terminal)
     for number in early:  # signals from before the fork did not reach the command
         tree.handle(number, is_typed=False)
     while not tree.has_ended():
@@ -89,10 +98,11 @@ def _exec(command: list[str], channel: int) -> None:
 class _ProcessTree:
     """The command and all processes that it started."""
 
-    def __init__(self, pid: int, grace_s: float, has_terminal: bool) -> None:
+    def __init__(self, pid: int, grace_s: float, notice_s: float, has_terminal: bool) -> None:
         self.status = 0
         self._pid = pid
         self._grace_s = grace_s
+        self._notice_s = notice_s
         self._has_terminal = has_terminal
         self._runs = True
         """Whether the command itself is running."""
@@ -101,6 +111,9 @@ class _ProcessTree:
         self._signalled: set[int] = set()
         """Processes that got a signal to end, and may still be cleaning up."""
         self._kill_at = math.inf
+        self._notice_at = math.inf
+        self._withheld: dict[int, tuple[float, set[int]]] = {}
+        """For each signal that only the command got: when it was sent, and who else was in its process group."""
 
     def has_ended(self) -> bool:
         """Whether no process is left to wait for."""
@@ -110,14 +123,34 @@ class _ProcessTree:
             except ChildProcessError:
                 return True
             if pid == self._pid:
-                self._runs = False
-                self.status = os.waitstatus_to_exitcode(status)
-                self._is_stopping |= self.status < 0
+                self._note_exit(os.waitstatus_to_exitcode(status))
             elif pid == 0:
                 break
         if self._runs or self._is_stopping:
             return False
-        return all(fields[_SESSION] != os.getsid(0) for fields in _descendants().values())
+        jobs = [pid for pid, fields in _descendants().items() if fields[_SESSION] == os.getsid(0)]
+        if jobs and time.monotonic() >= self._notice_at:
+            self._notice_at = math.inf
+            _report_wait(jobs)
+        return not jobs
+
+    def _note_exit(self, status: int) -> None:
+        """Record the command's exit. A signal that it did not survive now applies to its other processes too."""
+        now = time.monotonic()
+        self._runs = False
+        self.status = status
+        self._is_stopping |= status < 0
+        self._notice_at = now + self._notice_s
+        if self._is_stopping:
+            return
+
+        for number, (sent_at, others) in self._withheld.items():
+            if now - sent_at >= _SURVIVAL_S:
+                continue
+            if number == signal.SIGHUP:
+                self._is_stopping = True
+            else:
+                _send(number, others & _descendants().keys())
 
     def end_what_is_due(self) -> float | None:
         """While the command is being stopped, signal its remaining processes; SIGKILL after the grace period.
@@ -133,7 +166,7 @@ class _ProcessTree:
         return None if self._runs and self._kill_at == math.inf else _POLL_INTERVAL_S
 
     def handle(self, number: int, *, is_typed: bool) -> None:
-        """Handle a signal number or `END_ALL` from the parent.
+        """Handle a signal number, `END_ALL` or `HANG_UP` from the parent.
 
         `is_typed`: the terminal already signalled the command.
         """
@@ -142,29 +175,48 @@ class _ProcessTree:
         elif number == END_ALL:
             self._end_all()
             self._is_stopping = True
-        elif self._runs and number in PASSED_ON:
-            self._pass_on(number, is_typed=is_typed)
-        elif number in STOPPING:  # the second signal, or the command has already exited
+        elif number == HANG_UP:
+            self._hang_up()
+        elif self._runs and number in RELOADING:
+            self._withheld[number] = time.monotonic(), self._list_group()
+            _send(number, [self._pid])
+        elif self._runs and number in STOPPING:
+            self._stop(number, is_typed=is_typed)
+        elif number in (*STOPPING, signal.SIGHUP):  # the second signal, or the command has already exited
             if self._is_stopping:
                 self._kill_at = -math.inf
             self._is_stopping = True
 
-    def _pass_on(self, number: int, *, is_typed: bool) -> None:
+    def _list_group(self) -> set[int]:
+        """Return the other processes of the command's process group; none at a terminal, as `_stop` spares them."""
+        if self._has_terminal:
+            return set()
+        return {pid for pid, fields in _descendants().items() if fields[_GROUP] == os.getpgrp()} - {self._pid}
+
+    def _hang_up(self) -> None:
+        """Count the SIGHUP that the command got as a request to stop, and send it to the rest of its group."""
+        self._is_stopping = True
+        if self._runs:
+            self._note_signalled(signal.SIGHUP, is_for_all=not self._has_terminal)
+            _send(signal.SIGHUP, self._list_group())
+
+    def _stop(self, number: int, *, is_typed: bool) -> None:
         """Send a signal to the command's process group; at a terminal, only to the command, as `raftkv` is in that
         group."""
-        is_for_all = is_typed or not self._has_terminal
-        if number in STOPPING:
-            self._is_stopping = True
-            for pid, fields in _descendants().items():
-                is_ignored = fields[_IGNORED] >> (number - 1) & 1
-                if pid == self._pid or (is_for_all and fields[_GROUP] == os.getpgrp() and not is_ignored):
-                    self._signalled.add(pid)
+        self._is_stopping = True
+        self._note_signalled(number, is_for_all=is_typed or not self._has_terminal)
         if is_typed:
             return
         if self._has_terminal:
             _send(number, [self._pid])
         else:
             os.killpg(0, number)
+
+    def _note_signalled(self, number: int, *, is_for_all: bool) -> None:
+        for pid, fields in _descendants().items():
+            is_ignored = fields[_IGNORED] >> (number - 1) & 1
+            if pid == self._pid or (is_for_all and fields[_GROUP] == os.getpgrp() and not is_ignored):
+                self._signalled.add(pid)
 
     def _end_all(self) -> None:
         running = _descendants()
@@ -175,6 +227,17 @@ class _ProcessTree:
         remaining = running.keys() - spared
         self._signalled |= remaining
         _send(signal.SIGTERM, remaining)
+
+
+def _report_wait(jobs: list[int]) -> None:
+    message = (
+        f"raftkv: the command has exited; waiting for its background jobs (PID {', '.join(map(str, jobs))}) before "
+        "it runs again. End them, and start a process that should stay with `setsid`\n"
+    )
+    try:  # noqa: SIM105 - contextlib takes longer to import
+        os.write(2, message.encode())
+    except OSError:  # standard error is closed, and the processes still need this program
+        pass
 
 
 def _descendants() -> dict[int, list[int]]:
@@ -207,4 +270,4 @@ def _send(number: int, pids: Iterable[int]) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1]), float(sys.argv[2]), sys.argv[3] == "True", sys.argv[4:]))
+    sys.exit(main(int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3]), sys.argv[4] == "True", sys.argv[5:]))

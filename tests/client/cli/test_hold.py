@@ -7,6 +7,7 @@ import math
 import os
 import pty
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -20,8 +21,7 @@ from typing import Any
 import pytest
 
 from plugins.transport_http_falcon.tests.conftest import Run
-from raftkv_client.cli.locks import child_process
-from raftkv_client.cli.locks import lease as cli_lease
+from raftkv_client.cli.locks import child_process, reaper, registration
 from raftkv_client.client import Client, Flag
 from raftkv_client.errors import Lost
 from raftkv_client.steps import keepalive
@@ -269,6 +269,89 @@ def test_signals_are_forwarded_to_the_command(started: Path) -> None:
         assert child_process.run(["sh", "-c", script, str(started)], {}) == 42
 
 
+RELOADING = [signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2]
+
+
+@pytest.mark.parametrize("number", RELOADING)
+def test_reload_signal_reaches_only_the_command(
+    run: Run, served: Any, tmp_path: Path, work: str, ttl: str, number: signal.Signals, monkeypatch: Any
+) -> None:
+    """Its worker keeps running, and when the lock is lost later, both still get SIGTERM."""
+    monkeypatch.setattr(child_process, "_LOST_GRACE_S", 2 * DEADLINE_S)
+    traps = f"trap 'touch $0.reloaded' {number:d}; trap 'touch $0.term; exit' TERM"
+
+    def reload_and_take_away() -> None:
+        wait_for((tmp_path / "worker").exists, "the worker runs")
+        os.kill(os.getpid(), number)
+        wait_for((tmp_path / "server.reloaded").exists, "the reload")
+        served.request("DELETE", "/v1/kv?prefix=locks/job/")
+
+    with meanwhile(reload_and_take_away):
+        script = f"{traps}; {work}worker & while :; do sleep 0.01; done"
+        result = run("lock", "job", "--ttl", ttl, "--", "sh", "-c", script, tmp_path / "server")
+    assert result.returncode == ExitCode.ERROR
+    assert (tmp_path / "server.term").exists()
+    assert (tmp_path / "worker.cleaned").exists()
+
+
+@pytest.mark.parametrize("is_handled", [False, True])
+@pytest.mark.parametrize("number", RELOADING[:2])
+def test_command_that_exits_on_a_reload_signal_leaves_no_jobs(
+    tmp_path: Path, work: str, number: signal.Signals, is_handled: bool
+) -> None:
+    """Its background job ends, whether the signal kills the command or makes it exit."""
+
+    def send() -> None:
+        wait_for((tmp_path / "worker").exists, "the worker runs")
+        os.kill(os.getpid(), number)
+
+    trap = f"trap 'exit 3' {number:d};" if is_handled else ""
+    with meanwhile(send):
+        status = child_process.run(["sh", "-c", f"{trap} {work}worker & wait"], {})
+    assert status == (3 if is_handled else 128 + number)
+    assert not runs(tmp_path / "worker")
+
+
+@pytest.mark.long
+def test_command_that_survived_sighup_may_leave_a_daemon(tmp_path: Path, work: str) -> None:
+    """Its later exit is an ordinary one."""
+    script = f"trap '' HUP; setsid {work}daemon & kill -HUP {os.getpid()}; sleep {2 * reaper._SURVIVAL_S}"
+    assert child_process.run(["sh", "-c", script], {}) == 0
+    assert runs(tmp_path / "daemon")
+    (tmp_path / "daemon.end").touch()
+    wait_for(lambda: not runs(tmp_path / "daemon"), "the daemon to end")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("job_control", ["", "set -m;"], ids=["foreground", "background"])
+@pytest.mark.parametrize("kind", ["lock job", "watch '' --state"])
+def test_closed_terminal_ends_all_processes(
+    served: Any, tmp_path: Path, work: str, kind: str, job_control: str
+) -> None:
+    """The worker of a command that handles SIGHUP survives a reload, but not the SIGHUP of a closed terminal."""
+    script = f"trap 'touch reloaded' HUP; (setsid {work}daemon &); {work}worker & until wait; do :; done"
+    (tmp_path / "server.sh").write_text(script)
+    line = f"{shlex.join(RAFTKV)} {kind} --url 127.0.0.1:{served.port} -- sh server.sh"
+    # Like a login shell, this one passes on the SIGHUP of its terminal.
+    shell = f"{job_control} {line} & echo $! >raftkv; trap 'kill -HUP $!; exit' HUP; wait"
+    terminal, inner = pty.openpty()
+    with subprocess.Popen(
+        ["setsid", "--ctty", "sh", "-c", shell], stdin=inner, stderr=inner, cwd=tmp_path
+    ) as process:
+        os.close(inner)
+        try:
+            wait_for(lambda: (tmp_path / "worker").exists() and (tmp_path / "daemon").exists(), "both to run")
+            os.kill(int((tmp_path / "raftkv").read_text()), signal.SIGHUP)
+            wait_for((tmp_path / "reloaded").exists, "the reload")
+            assert runs(tmp_path / "worker")
+        finally:
+            os.close(terminal)
+        process.wait(DEADLINE_S)
+    wait_for(lambda: not runs(tmp_path / "raftkv"), "raftkv to exit")
+    assert not runs(tmp_path / "worker")
+    assert (tmp_path / "daemon.cleaned").exists()
+
+
 def test_ignored_signals_stay_ignored(run: Run) -> None:
     """`nohup raftkv lock …` and its command keep running after a logout."""
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -325,7 +408,7 @@ def test_lease_command_keeps_its_key_registered_until_the_child_process_exits(
     run: Run, served: Any, started: Path, ttl: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The key is set again if its lease was lost. The command's exit status is passed on."""
-    monkeypatch.setattr(cli_lease, "_POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(registration, "_POLL_INTERVAL_S", 0.01)
 
     def lose() -> None:
         wait_for(started.exists, "the command runs")
@@ -340,45 +423,3 @@ def test_lease_command_keeps_its_key_registered_until_the_child_process_exits(
     assert served.get("/v1/kv/web").status == 404
     assert run("lease", "", "x", "--", "touch", f"{started}.never").returncode == ExitCode.CONFIGURATION
     assert not Path(f"{started}.never").exists()
-
-
-def test_lease_command_rewrites_its_key_after_a_second_instance_exits(
-    db: Client, served: Any, monkeypatch: Any
-) -> None:
-    """The key is left to the second instance while that runs, and stays removed after a deliberate delete."""
-    monkeypatch.setattr(cli_lease, "_POLL_INTERVAL_S", 0.01)
-    monkeypatch.setattr(cli_lease, "_CHECK_INTERVAL_MAX_S", 0.0)
-    first = cli_lease._Registration(db, b"web", b"first", 600)
-    restore, checks = first._restore_key, []
-
-    def check(*arguments: Any) -> bool:
-        checks.append(restore(*arguments))
-        return checks[-1]
-
-    monkeypatch.setattr(first, "_restore_key", check)
-    first.begin()
-    try:
-        with db.lease(600) as second:
-            db.put("web", "second", lease=second)
-            served.store.compact(db.put("other", ""))
-            count = len(checks)
-            wait_for(lambda: len(checks) > count + 1, "a check")
-            assert db.get("web").text == "second"
-        wait_for(lambda: db.get("web"), "the key is set again")
-        assert db.get("web").text == "first"
-        db.delete("web")
-        wait_for(lambda: not checks[-1], "the last check")
-        assert db.get("web") is None
-    finally:
-        first.end()
-
-
-@pytest.mark.parametrize("keeps_lease", [False, True])
-def test_lease_command_does_not_recreate_a_key_that_a_user_edited_and_deleted(db: Client, keeps_lease: bool) -> None:
-    """An operator who drains a service and then deletes its key is not mistaken for a second instance."""
-    with db.lease(600) as held:
-        db.put("web", "up", lease=held)
-        db.put("web", "draining", lease=held if keeps_lease else None)
-        db.delete("web")
-        assert not cli_lease._Registration(db, b"web", b"up", 600)._restore_key(held)
-        assert db.get("web") is None

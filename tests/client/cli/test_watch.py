@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -74,6 +75,31 @@ def test_sigterm_stops_the_watch_whatever_the_command_returns(run, tmp_path, opt
     script = f"trap 'exit {status}' {name}; echo >>{out}; kill -{name} {os.getpid()}; while :; do sleep 0.01; done"
     assert run("watch", "", option, "--limit", "2", "--", "sh", "-c", script).returncode == status
     assert out.read_text() == "\n" * runs
+
+
+@pytest.mark.usefixtures("changes")
+def test_sighup_stops_the_watch_only_if_it_kills_the_command(run, tmp_path) -> None:
+    """A command that handles SIGHUP is run again for the next change."""
+    out = tmp_path / "out"
+    script = f"echo >>{out}; kill -HUP {os.getpid()}; until [ $reloaded ]; do sleep 0.01; done"
+    handling = f"trap reloaded=1 HUP; {script}"
+    assert run("watch", "", "--after=0", "--limit", "2", "--", "sh", "-c", handling).returncode == 0
+    assert run("watch", "", "--state", "--", "sh", "-c", script).returncode == 128 + signal.SIGHUP
+    assert out.read_text() == "\n" * 3
+
+
+def test_watch_says_that_it_waits_for_a_background_job(run, tmp_path, monkeypatch, capfd) -> None:
+    """The notice comes once, with the job's process id and the remedy, and not for a command without jobs."""
+    monkeypatch.setattr(watch, "_NOTICE_S", 0.0)
+    words = ("watch", "", "--state", "--limit", "1", "--", "sh", "-c")
+    assert run(*words, "true").returncode == 0
+    assert capfd.readouterr().err == ""
+
+    script = f"until [ -s /dev/stderr ]; do sleep 0.01; done & echo $! >{tmp_path}/job"
+    assert run(*words, script).returncode == 0
+    (notice,) = capfd.readouterr().err.splitlines()
+    assert f"background jobs (PID {(tmp_path / 'job').read_text().strip()}" in notice
+    assert "`setsid`" in notice
 
 
 def test_state_option_prints_the_current_keys_at_startup(run: Run, db: Client) -> None:
