@@ -60,7 +60,7 @@ class Client:
         """
         nodes = Nodes(urls, token, token_file, ca_file)
         nodes.check_avoided = start_checks
-        nodes.repeats.probe_uplink = partial(start_uplink_probe, nodes.current)
+        nodes.repeats.uplink.probe = partial(start_uplink_probe, nodes.current)
         urls = [nodes.local.address] if nodes.local else urls  # a pickled copy may run in another working directory
         self._recreate = partial(
             type(self), urls, token=token, token_file=token_file, ca_file=ca_file, timeout=timeout

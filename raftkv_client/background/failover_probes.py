@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from raftkv_client.connections.blocking_pool import BlockingPool
-from raftkv_client.connections.hedging import RepeatBudget
+from raftkv_client.connections.hedging import Uplink
 from raftkv_client.connections.http_codec import Request
 from raftkv_client.connections.nodes import Node, Nodes
 from raftkv_client.forks import is_uwsgi_master, start_daemon
@@ -46,17 +46,17 @@ def _check(nodes: Nodes, node: Node) -> None:
         nodes.leave(nodes.current, node, "the earlier URL has recovered")
 
 
-def start_uplink_probe(node: Node, budget: RepeatBudget) -> None:
+def start_uplink_probe(node: Node, uplink: Uplink) -> None:
     """Time a padded request on a thread. An upload's own socket shows no progress, as a proxy accepts it at once."""
     if not is_uwsgi_master():
         with suppress(RuntimeError):  # the program is ending
-            start_daemon(partial(_measure_uplink, node, budget))
+            start_daemon(partial(_measure_uplink, node, uplink))
 
 
-def _measure_uplink(node: Node, budget: RepeatBudget) -> None:
+def _measure_uplink(node: Node, uplink: Uplink) -> None:
     padded = Request("GET", "/livez", {"raftkv-padding": os.urandom(PADDING_BYTES // 2).hex()})
     with suppress(OSError), closing(BlockingPool()) as pool:  # the next probe may reach a member that does not hang
         pool.exchange(node, Request("GET", "/livez").encode(node.head), UPLINK_TIMEOUT_S)  # handshakes are not timed
         began = clock()
         if pool.exchange(node, padded.encode(node.head), UPLINK_TIMEOUT_S).status < 500:  # a proxy may hide this path
-            budget.byte_s = max(0.0, clock() - began - node.round_trip_s) / PADDING_BYTES
+            uplink.byte_s = max(0.0, clock() - began - node.round_trip_s) / PADDING_BYTES

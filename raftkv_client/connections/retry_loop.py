@@ -183,7 +183,10 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
             else:
                 progress.note_answer(answer)
                 if answer.status < 300:
-                    return _parse_response(call, node, answer)
+                    try:
+                        return call.read(answer)
+                    except (KeyError, TypeError, ValueError) as foreign:
+                        raise _foreign_answer_error(node) from foreign
                 refusal, progress.error = answer, error_of(answer.status, bytes(answer.body))
                 if progress.error.code in call.absent:
                     return call.absent[progress.error.code]
@@ -306,17 +309,15 @@ class _RetryState:
 
     def note_answer(self, answer: Response) -> None:
         self._node.has_answered = True
-        nodes, sent = self._nodes, self._call.sent
-        if (repeats := nodes.repeats).trial_at:
-            latency_s = self._clock() - sent if answer.status < 429 else math.inf
-            repeats.end_silence(latency_s, is_write=self._call.is_sequenced)
+        nodes, call = self._nodes, self._call
         if answer.status < 429:
-            if sent > repeats.last_served:  # noqa: PLR1730 - `max` would slow down every request
-                repeats.last_served = sent
+            nodes.repeats.note_response(call.sent, self._clock() - call.sent - call.waits, call.is_sequenced)
             if nodes.outage_log.is_failing:
                 nodes.outage_log.note_success("%s serves requests again", self._node.url)
-        elif answer.status in _NODE_FAILURES:
-            self._node.routes.retire(answer.route)
+        else:
+            nodes.repeats.note_refusal()
+            if answer.status in _NODE_FAILURES:
+                self._node.routes.retire(answer.route)
         if "raftkv-impaired" in answer.headers:
             nodes.leave_impaired(self._node, answer.route, self._clock())
         if "raftkv-succeeds" in answer.headers:
@@ -427,11 +428,8 @@ class _RetryState:
         raise self.error from None  # its message includes that of the connection's error
 
 
-def _parse_response(call: Call[T], node: Node, answer: Response) -> T:
-    try:
-        return call.read(answer)
-    except (KeyError, TypeError, ValueError) as foreign:
-        raise InvalidRequest(f"{node.url} does not answer like a RaftKV node", code="foreign_answer") from foreign
+def _foreign_answer_error(node: Node) -> InvalidRequest:
+    return InvalidRequest(f"{node.url} does not answer like a RaftKV node", code="foreign_answer")
 
 
 def _observe_exchange(exchange: Exchange, call: Call[Any], progress: _RetryState) -> Steps[Response]:

@@ -256,8 +256,8 @@ def test_upload_bandwidth_estimate_excludes_round_trip_time(balance, monkeypatch
     monkeypatch.setattr(failover_probes, "UPLINK_TIMEOUT_S", DEADLINE_S)
     with Client(balance("healthy").url) as client:
         nodes = client._operations.nodes
-        nodes.repeats.probe_uplink(nodes.repeats)
-    assert nodes.repeats.byte_s == (DEADLINE_S - nodes.current.round_trip_s) / failover_probes.PADDING_BYTES
+        nodes.repeats.uplink.probe(nodes.repeats.uplink)
+    assert nodes.repeats.uplink.byte_s == (DEADLINE_S - nodes.current.round_trip_s) / failover_probes.PADDING_BYTES
 
 
 def test_no_background_thread_starts_in_a_uwsgi_master(monkeypatch):
@@ -265,7 +265,7 @@ def test_no_background_thread_starts_in_a_uwsgi_master(monkeypatch):
     started = []
     monkeypatch.setattr(failover_probes, "is_uwsgi_master", lambda: True)
     monkeypatch.setattr(failover_probes, "start_daemon", started.append)
-    failover_probes.start_uplink_probe(None, hedging.RepeatBudget())
+    failover_probes.start_uplink_probe(None, hedging.Uplink())
     assert not started
 
 
@@ -277,9 +277,9 @@ def test_upload_bandwidth_is_measured_even_if_a_proxy_blocks_the_livez_path(
     monkeypatch.setattr(failover_probes, "start_daemon", lambda probe: probe())
     monkeypatch.setattr(failover_probes, "UPLINK_TIMEOUT_S", DEADLINE_S)
     with Client(balance(status).url) as client:
-        budget = client._operations.nodes.repeats
-        budget.probe_uplink(budget)
-    assert (budget.byte_s != float("inf")) is is_measured
+        uplink = client._operations.nodes.repeats.uplink
+        uplink.probe(uplink)
+    assert (uplink.byte_s != float("inf")) is is_measured
 
 
 @pytest.mark.usefixtures("short_attempts")

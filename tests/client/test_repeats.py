@@ -58,11 +58,11 @@ def test_large_request_is_hedged_only_after_its_estimated_upload_time(monkeypatc
     budget, now, probed_at = hedging.RepeatBudget(), 6, []
     monkeypatch.setattr(hedging, "clock", lambda: now)
 
-    def probe(budget):
+    def probe(uplink):
         probed_at.append(now)
-        budget.byte_s = 1 / bytes_per_s
+        uplink.byte_s = 1 / bytes_per_s
 
-    budget.probe_uplink = probe
+    budget.uplink.probe = probe
     while not budget.take("overlap", 900_000, 30, 30 - now):
         now += 1
     assert (now, probed_at) == (repeated_at, probes)
