@@ -242,9 +242,9 @@ def list_hung_members(timeout_s):
                 yield f"hung member after an outage of {timeouts} timeouts, {method}, {workload}", scenario
 
 
-def make_light_clients(load, timeout_s):
+def make_light_clients(load, timeout_s, clients=10):
     """Each client makes a call per timeout, and gets a quick response until the stall. It looks like an outage."""
-    clients, rounds = 10, 160
+    rounds = 160
     interval_s = timeout_s / clients
     callers = [Caller("GET", number * interval_s, 0, number % clients) for number in range(clients * rounds)]
     server = partial(Queue, load * interval_s, stall_at=2 * timeout_s, stall_s=5 * timeout_s)

@@ -86,7 +86,7 @@ def test_busy_server_recovers_from_a_stall():
 @pytest.mark.long
 def test_server_that_was_quick_recovers_from_a_stall():
     """Clients that took the stall for an outage stop their trials, so that the queue drains."""
-    assert Simulation(make_light_clients(0.5, 3), 3).run().failures == 0
+    assert Simulation(make_light_clients(0.5, 3, clients=50), 3).run().failures == 0
 
 
 @pytest.mark.parametrize("timeout_s", [3, *(pytest.param(each, marks=pytest.mark.long) for each in (2, 6))])
