@@ -60,7 +60,7 @@ class Client:
         """
         nodes = Nodes(urls, token, token_file, ca_file)
         nodes.check_avoided = start_checks
-        nodes.repeats.probe_uplink = partial(start_uplink_probe, nodes.current)
+        nodes.repeats.uplink.probe = partial(start_uplink_probe, nodes.current)
         urls = [nodes.local.address] if nodes.local else urls  # a pickled copy may run in another working directory
         self._recreate = partial(
             type(self), urls, token=token, token_file=token_file, ca_file=ca_file, timeout=timeout
@@ -321,7 +321,8 @@ class Client:
     def revert(self, plan: RevertPlan, *, in_parts: bool = False, timeout: Seconds | None = None) -> int:
         """Apply a plan from `plan_revert`, writing the old values as a new change. Returns the revision.
 
-        Raises PreconditionFailed if a key with the prefix was created, changed or deleted since the plan was made.
+        Raises PreconditionFailed if a key with the prefix was created, changed or deleted since the plan was made,
+        and ValueError if a client with another `namespace` made the plan.
 
         in_parts: allow a plan that takes several transactions. If one fails, those before it stay applied, and a new
             plan has the rest. `timeout` is for each.

@@ -71,6 +71,10 @@ SETTLE_ALONE_S: Final = 1.0
 """How long other callers leave an abandoned write to the caller that is settling it, whose loop may be blocked."""
 _SETTLE_POLL_S: Final = 0.02
 
+_NO_NODE_HINT: Final = (
+    "no node has ever responded to this client, so it gave up before its timeout. To wait for a store that is "
+    "starting, give the first call its own timeout, as in `db.get(key, timeout=120)`"
+)
 _NODE_FAILURES: Final = (502, 503, 504)
 _OVERLOAD_CODES: Final = ("overloaded", "dedupe_full", "too_many_leases", "too_many_watches")
 
@@ -179,7 +183,10 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
             else:
                 progress.note_answer(answer)
                 if answer.status < 300:
-                    return _parse_response(call, node, answer)
+                    try:
+                        return call.read(answer)
+                    except (KeyError, TypeError, ValueError) as foreign:
+                        raise _foreign_answer_error(node) from foreign
                 refusal, progress.error = answer, error_of(answer.status, bytes(answer.body))
                 if progress.error.code in call.absent:
                     return call.absent[progress.error.code]
@@ -302,17 +309,15 @@ class _RetryState:
 
     def note_answer(self, answer: Response) -> None:
         self._node.has_answered = True
-        nodes, sent = self._nodes, self._call.sent
-        if (repeats := nodes.repeats).trial_at:
-            latency_s = self._clock() - sent if answer.status < 429 else math.inf
-            repeats.end_silence(latency_s, is_write=self._call.is_sequenced)
+        nodes, call = self._nodes, self._call
         if answer.status < 429:
-            if sent > repeats.last_served:  # noqa: PLR1730 - `max` would slow down every request
-                repeats.last_served = sent
+            nodes.repeats.note_response(call.sent, self._clock() - call.sent - call.waits, call.is_sequenced)
             if nodes.outage_log.is_failing:
                 nodes.outage_log.note_success("%s serves requests again", self._node.url)
-        elif answer.status in _NODE_FAILURES:
-            self._node.routes.retire(answer.route)
+        else:
+            nodes.repeats.note_refusal()
+            if answer.status in _NODE_FAILURES:
+                self._node.routes.retire(answer.route)
         if "raftkv-impaired" in answer.headers:
             nodes.leave_impaired(self._node, answer.route, self._clock())
         if "raftkv-succeeds" in answer.headers:
@@ -397,14 +402,18 @@ class _RetryState:
         has_tried_all = self.error.code == "unreachable" and call.tried >= len(nodes.all)
         if self._timeouts and len(nodes.all) == 1:  # the address may lead to other members than the hung one
             has_tried_all = False
+        finds_no_node = has_tried_all and call.timeout is None and not nodes.have_answered
+        timeout_s = self._until - self._began
         window_s = retry_window_s(
-            self._until - self._began,
+            timeout_s,
             answer_s=self._response_s,
             may_be_applied=self._may_be_applied,
             is_first_write=self.sequence is not None and self.sequence.number == 1,
-            finds_no_node=has_tried_all and call.timeout is None and not nodes.have_answered,
+            finds_no_node=finds_no_node,
         )
         if self._clock() + pause_s >= self._began + window_s:
+            if finds_no_node and window_s < timeout_s:
+                self.error.args = (f"{self.error}; {_NO_NODE_HINT}",)
             self._give_up()
         if pause_s:
             yield Pause(pause_s)
@@ -419,11 +428,8 @@ class _RetryState:
         raise self.error from None  # its message includes that of the connection's error
 
 
-def _parse_response(call: Call[T], node: Node, answer: Response) -> T:
-    try:
-        return call.read(answer)
-    except (KeyError, TypeError, ValueError) as foreign:
-        raise InvalidRequest(f"{node.url} does not answer like a RaftKV node", code="foreign_answer") from foreign
+def _foreign_answer_error(node: Node) -> InvalidRequest:
+    return InvalidRequest(f"{node.url} does not answer like a RaftKV node", code="foreign_answer")
 
 
 def _observe_exchange(exchange: Exchange, call: Call[Any], progress: _RetryState) -> Steps[Response]:
