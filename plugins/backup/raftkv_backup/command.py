@@ -18,7 +18,7 @@ import typer
 from raftkv_backup import cli_operations, verify_and_revert
 from raftkv_backup.errors import BackupError, Damaged
 from raftkv_backup.plugin import BACKUP, REQUEST_KEY
-from raftkv_client import ClientError
+from raftkv_client import OutcomeUnknown, Overloaded, RequestError, Unavailable
 from raftkv_client.cli.plugins import (
     Connect,
     Json,
@@ -120,7 +120,8 @@ def verify(
     cannot decrypt. TMPDIR needs space for about three times the data.
 
     With --url or RAFTKV_URL, it takes that cluster's backups, and fails if they lack a change that is older than
-    --max-age, by default five minutes. Without a cluster, --max-age limits the age of the newest backup.
+    --max-age, by default five minutes, or if the cluster refuses the token. If no cluster responds, --max-age limits
+    the age of the newest backup.
     """
     from raftkv_server.backups import scratch_folder, verify_backup
 
@@ -173,16 +174,24 @@ def verify(
 def _ask_epoch_of_cluster(connect: Connect, context: typer.Context) -> str:
     """Return the id of the running cluster's Raft log (epoch), which also names its backup series.
 
-    Returns "" if no URL was given or the cluster is unreachable.
+    Returns "" if no URL was given, or the cluster does not respond or has no quorum. Raises ClientError for any other
+    error, such as a refused token or certificate: it would recur every night, and hide that the backups have stopped.
     """
     if (source := context.get_parameter_source("url")) and source.name != "DEFAULT":
         try:
             with connect() as db:
                 db.txn()  # needs a quorum
                 return str(ask_node(db).own["history_id"])
-        except ClientError as error:
+        except RequestError as error:
+            if not _is_outage(error):
+                raise
             typer.echo(printable(f"warning: the backups are not compared with the cluster: {error}"), err=True)
     return ""
+
+
+def _is_outage(error: RequestError) -> bool:
+    is_refusal = isinstance(error, Overloaded) or error.code == "issuer_keys_missing"  # a rate limit, an unknown JWT
+    return isinstance(error, Unavailable | OutcomeUnknown) and not is_refusal
 
 
 @app.command()

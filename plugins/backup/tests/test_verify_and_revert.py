@@ -14,12 +14,13 @@ from unittest.mock import Mock
 
 import pytest
 from raftkv_backup import cli_operations, restore
+from raftkv_backup.command import _ask_epoch_of_cluster
 from raftkv_backup.errors import BackupError
 from raftkv_backup.verify_and_revert import check_current
 
 from plugins.backup.tests.real_nodes import backup_options, wait_saved
 from plugins.backup.tests.rig import EPOCH, Site
-from raftkv_client import Client
+from raftkv_client import Client, errors
 from raftkv_client.cli.keyspace import revert
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.support.cluster import ClusterNode
@@ -127,6 +128,46 @@ def test_verify_and_doctor_report_backups_that_the_key_cannot_decrypt(live: Live
     site.key_file.write_text(old + private)
     assert "cannot read" not in site.command("backups", "verify")[1]
     assert "backup_key" not in site.command("doctor", "--json")[1]
+
+
+@pytest.mark.long
+def test_verify_fails_if_the_cluster_refuses_its_token_but_not_if_the_cluster_is_down(tmp_path: Path) -> None:
+    """The error names the token's file."""
+    site = Site(tmp_path)
+    (accepted := tmp_path / "accepted.token").write_text(token := "a" * 32)
+    (refused := tmp_path / "refused.token").write_text("b" * 32)
+    options = {**backup_options(site, site.target), "transport.http.token_file": accepted}
+    node = ClusterNode(tmp_path / "node", options=options, headers={"Authorization": f"Bearer {token}"})
+    verify = ("backups", "verify", "--url", f"http://127.0.0.1:{node.port}", "--token-file")
+    with node.started():
+        node.put("a", b"1")
+        wait_saved(node)
+        assert site.command(*verify, str(accepted))[0] == 0
+        code, said = site.command(*verify, str(refused))
+        assert (code, f"refuses the token in {refused}" in said, "verified" in said) == (2, True, False), said
+    code, said = site.command(*verify, str(refused), "--timeout", "1")
+    assert (code, "not compared with the cluster" in said) == (0, True), said
+
+
+@pytest.mark.parametrize(
+    ("error", "is_excused"),
+    [
+        (errors.Unavailable("no connection", code="unreachable"), True),
+        (errors.Unavailable("no leader", code="no_leader"), True),
+        (errors.OutcomeUnknown("a proxy's 502", code="foreign_answer"), True),
+        (errors.Unauthorized("unknown token", code="unauthorized"), False),
+        (errors.Forbidden("may not read", code="forbidden"), False),
+        (errors.InvalidRequest("the certificate is not trusted"), False),
+        (errors.Overloaded("too fast", code="rate_limited"), False),
+        (errors.Unavailable("unknown key id", code="issuer_keys_missing"), False),
+    ],
+    ids=repr,
+)
+def test_verify_skips_the_comparison_with_the_cluster_only_during_an_outage(error, is_excused):
+    """A refusal would recur every night, and hide that the backups have stopped."""
+    connect = Mock(side_effect=error)
+    with nullcontext() if is_excused else pytest.raises(type(error)):
+        assert _ask_epoch_of_cluster(connect, Mock()) == ""
 
 
 @pytest.mark.parametrize(("minutes_ahead", "is_current"), [(-1, True), (1, True), (-120, False), (120, False)])
