@@ -60,6 +60,7 @@ class Acceptor:
         protocol_refuses: bool = False,
         raises_file_limit: bool = True,
         make_room: Callable[[int], bool] = lambda _opening: False,
+        count_refused_handshake: Callable[[tuple[Any, ...]], None] = lambda _local_address: None,
     ) -> None:
         """Create the acceptor.
 
@@ -71,7 +72,8 @@ class Acceptor:
         `raftkv_server._util.pause_detector`).
 
         With `protocol_refuses`, the protocol refuses clients beyond `connections_max` itself, with a reason.
-        `make_room` is `Shares.make_room`. Raises ConfigError for unusable certificates.
+        `make_room` is `Shares.make_room`. `count_refused_handshake` is called for each failed TLS handshake, with the
+        connection's local address. Raises ConfigError for unusable certificates.
         """
         self.connections_max = (
             allow_files(settings.connections_max) if raises_file_limit else settings.connections_max
@@ -83,6 +85,7 @@ class Acceptor:
         self._make_room = make_room
         self._connections = connections
         self._count_refused = count_refused
+        self._count_refused_handshake = count_refused_handshake
         self._handshake_timeout_s = handshake_timeout_s
         self._listening: list[asyncio.Task[None]] = []
         self._failures = FailureLog()
@@ -170,12 +173,13 @@ class Acceptor:
             context.detach()
 
     def _report(self, client: socket.socket, peer: tuple[Any, ...], error: SSLError, alert: bytes) -> None:
-        """Log a failed TLS handshake, and send the alert to the client.
+        """Log and count a failed TLS handshake, and send the alert to the client.
 
         The connection stays open until the client closes it or its time is up, because closing with unread input
         would reset it before the client has read the alert.
         """
         self._failures.log(error, peer[0], self._loop.time())
+        self._count_refused_handshake(client.getsockname())
         with suppress(OSError):  # the client has disconnected
             client.send(alert)
             client.shutdown(socket.SHUT_WR)

@@ -12,7 +12,7 @@ from enum import IntEnum
 from itertools import islice
 from typing import Final, Generic, Protocol, TypeVar
 
-from raftkv_core.errors import Overloaded
+from raftkv_server._util.failure_streaks import ShareExceeded
 
 __all__ = ["CROWDED", "Activity", "Shares"]
 
@@ -109,7 +109,7 @@ class Shares(Generic[ConnectionT]):
             raise _refusal(share, setting)
 
 
-def _refusal(share: str, setting: str) -> Overloaded:
-    return Overloaded(
+def _refusal(share: str, setting: str) -> ShareExceeded:
+    return ShareExceeded(
         f"this worker is nearly full, and {share} has its fair share; retry later, or ask an admin to raise {setting}"
     )

@@ -4,13 +4,13 @@
 control; one `UnreadBudget` limits the memory of them all. `state_of` and a `PauseDetector` find requests whose client
 may have given up. The first process calls `hold_files` before it forks workers. `Shares` gives each user a fair
 share. A `SafeLogger` never raises, and `slow_requests` is the slow-request log. `failures_of` reports requests that
-fail before they reach the store.
+fail before they reach the store, and watches. `is_server_error` tells a failure from a caller's mistake.
 
 `StreamTransport` is easier if the protocol handles one request after the other.
 """
 
 from raftkv_core.errors import node_stopping
-from raftkv_server._util.failure_streaks import failures_of
+from raftkv_server._util.failure_streaks import PATIENT_TIMEOUT_S, failures_of, is_server_error
 from raftkv_server._util.pause_detector import DISTRUST_S, PAUSE_MIN_S, PauseDetector
 from raftkv_server._util.safe_logger import SafeLogger
 from raftkv_server._util.slow_log import slow_requests
@@ -28,6 +28,7 @@ __all__ = [
     "DISCONNECT_DELAY_S",
     "DISTRUST_S",
     "ESTABLISHED",
+    "PATIENT_TIMEOUT_S",
     "PAUSE_MIN_S",
     "RESET",
     "STATE_CACHE_S",
@@ -46,6 +47,7 @@ __all__ = [
     "failures_of",
     "head_without_upgrade",
     "hold_files",
+    "is_server_error",
     "listen",
     "listen_again",
     "node_stopping",

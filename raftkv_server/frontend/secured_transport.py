@@ -53,6 +53,7 @@ class SecuredTransport(InProcessTransport):
             handshake_timeout_s=settings.request_timeout_s,
             protocol_refuses=protocol_refuses,
             make_room=self._shares.make_room,
+            count_refused_handshake=self.figures.count_refused_handshake,
         )
         if self.listener is None:
             (self.listener,) = listen(f"transport.{settings.transport}.bind", settings.bind)

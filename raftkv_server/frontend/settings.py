@@ -34,7 +34,13 @@ class ServingSettings(ListenerSettings, kw_only=True):
 
     def figures(self) -> tuple[str, ...]:
         """Return the transport's metric names: the standard connection and request counters, then `counts`."""
-        return ("connections", "connections_refused_total", "requests_total", *self.counts)
+        return (
+            "connections",
+            "connections_refused_total",
+            "handshakes_refused_total",
+            "requests_total",
+            *self.counts,
+        )
 
     def tokens(self) -> TokenFile | None:
         """Return the accepted tokens, or None if clients need none. Raises ConfigError for an unusable file.

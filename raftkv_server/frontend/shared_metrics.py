@@ -73,6 +73,10 @@ class SharedMetrics:
         self["connections_refused_total"] += 1
         report_refused()
 
+    def count_refused_handshake(self, _local_address: object) -> None:
+        """Count a failed TLS handshake."""
+        self["handshakes_refused_total"] += 1
+
     def highest(self, name: str) -> int:
         """Return the highest value of the counter `name` among all workers."""
         return max(self._rows.column(self._columns[name]))

@@ -150,7 +150,9 @@ class NodeStatus:
         self.findings.watch(self.history.findings, self.restart_check.findings)
         self.findings.watch(self.catch_up.findings, self._copy_findings)
         self.findings.watch(self.repair.findings, self.repair.scrubber.findings, self.elections.findings)
-        self._failing_requests = FailingRequests(self.failure_streaks, self.findings, self._is_out_of_service)
+        self._failing_requests = FailingRequests(
+            self.failure_streaks, self.findings, self._is_out_of_service, self.engine.status
+        )
         self._began = time.monotonic()
         self._commit = installed_commit()
         self._python = this_python()._asdict()
@@ -197,7 +199,13 @@ class NodeStatus:
         return reasons
 
     def _is_out_of_service(self) -> bool:
-        return self.replaying() or self.is_leaderless() or bool(self.digest_check.faulty)
+        return self.replaying() or self.is_leaderless() or self._is_catching_up() or bool(self.digest_check.faulty)
+
+    def _is_catching_up(self) -> bool:
+        """Return whether a snapshot or the log is bringing this member up to date. A leader has no such excuse."""
+        if self.engine.status().role == "leader":
+            return False
+        return bool(self.incoming.reason()) or self.lag_monitor.is_catching_up
 
     def _copy_findings(self) -> Iterable[Finding]:
         return self.incoming.findings(self.space.used_bytes if len(member_ids(self.engine)) > 1 else 0)

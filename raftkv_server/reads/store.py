@@ -171,13 +171,13 @@ class ReadingStore:
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         query, loop = Query(command), asyncio.get_running_loop()
-        timeout_s = self._resolve_timeout(timeout_s)
-        deadline = loop.time() + timeout_s
+        wait_s = self._resolve_timeout(timeout_s)
+        deadline = loop.time() + wait_s
         read = self._reading.run(
             lambda txn: query.answer_if_quick(txn, QUICK_ROWS),
             level="linearizable",
             min_revision=None,
-            timeout_s=timeout_s,
+            timeout_s=wait_s,
             places=[start if end == start + b"\0" else (start, end) for start, end in query.ranges()],
         )
         quick, info = await self._counted(read, "linearizable", timeout_s)

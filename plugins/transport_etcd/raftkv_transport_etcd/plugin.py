@@ -27,7 +27,14 @@ class EtcdSettings(ServingSettings, kw_only=True):
     """The settings in `[transport.etcd]`."""
 
     transport = "etcd"
-    counts = ("connections_dropped_total", "failures_total", "watches", "_revision", *GRPC_COUNTS)
+    counts = (
+        "connections_dropped_total",
+        "failures_total",
+        "server_errors_total",
+        "watches",
+        "_revision",
+        *GRPC_COUNTS,
+    )
     serves_fleets = True
     scaled_limits = ("connections_max", "streams_max", "watches_max")
 

@@ -109,7 +109,7 @@ def test_watches_and_leases_count_towards_user_limits(server):
 
 
 def test_per_user_stream_limit_applies_across_new_connections(serve):
-    """The first stream of a connection also counts towards its user's share."""
+    """The first stream of a connection also counts towards its user's share. The refusal is no server error."""
     server = serve(access="names", streams_max=30)
     names, run = Administration(server.store), server.host.loop.run
     red, blue = (run(names.add(name, write=["*"]))["token"] for name in ("red", "blue"))
@@ -117,4 +117,5 @@ def test_per_user_stream_limit_applies_across_new_connections(serve):
     assert all(next(next(watches)).created for _ in range(27))
     with pytest.raises(Failed, match=TOO_MANY):
         next(next(watches))
+    assert server.worker.metrics["server_errors_total"] == 0
     assert server.grpc(token=blue)("KV/Put", key=b"b").header.revision

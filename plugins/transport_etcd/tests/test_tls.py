@@ -42,11 +42,12 @@ def test_grpc_and_json_are_served_over_tls(serve):
 
 
 def test_client_certificate_authenticates_its_user(serve):
-    """A client certificate gives the rights of its name, and a client without one is refused."""
+    """A client certificate gives the rights of its name, and a client without one is refused and counted."""
     server = serve(**TLS, tls_client_ca_file=CLIENTS, access="names")
     server.host.loop.run(Administration(server.store).add("app", write=["app/*"], subject="app.example", token=False))
     with pytest.raises(OSError):  # noqa: PT011 - an alert or a reset
         server.grpc(tls=context("h2"))("KV/Put", key=b"app/a")
+    assert server.worker.metrics["handshakes_refused_total"] == 1
     known = context("h2")
     known.load_cert_chain(CLIENTS)
     etcd = server.grpc(tls=known)

@@ -22,8 +22,8 @@ _CLASSES: Final = 6
 """Counters of responses by status class, 1xx to 5xx; index 0 is for any other status."""
 _PER_ROUTE: Final = _CLASSES + len(BUCKETS_S) + 2
 """Counters per route: status classes, histogram buckets, an overflow bucket, and the latency sum in microseconds."""
-_FIXED: Final = 2
-_CONNECTIONS, _REFUSED = range(_FIXED)
+_FIXED: Final = 5
+_CONNECTIONS, _REFUSED, _HTTP_HANDSHAKES, _MANAGEMENT_HANDSHAKES, _SERVER_ERRORS = range(_FIXED)
 
 
 class Counters:
@@ -85,6 +85,14 @@ class WorkerMetrics:
         self._numbers[_REFUSED] += 1
         report_refused()
 
+    def count_refused_handshake(self, *, is_management: bool) -> None:
+        """Count a failed TLS handshake at the management listener, or at that for clients."""
+        self._numbers[_MANAGEMENT_HANDSHAKES if is_management else _HTTP_HANDSHAKES] += 1
+
+    def count_server_error(self) -> None:
+        """Count a request that failed on the server's side."""
+        self._numbers[_SERVER_ERRORS] += 1
+
 
 def _requests(counters: Counters) -> Iterator[Any]:
     from prometheus_client.metrics_core import (  # noqa: PLC0415 - most workers never export metrics
@@ -98,6 +106,11 @@ def _requests(counters: Counters) -> Iterator[Any]:
     yield CounterMetricFamily(
         "raftkv_http_connections_refused", "Connections beyond connections_max", totals[_REFUSED]
     )
+    handshakes = CounterMetricFamily("raftkv_http_handshakes_refused", "Failed TLS handshakes", labels=["listener"])
+    handshakes.add_metric(["http"], totals[_HTTP_HANDSHAKES])
+    handshakes.add_metric(["management"], totals[_MANAGEMENT_HANDSHAKES])
+    yield handshakes
+    yield CounterMetricFamily("raftkv_http_server_errors", "Failures on the server's side", totals[_SERVER_ERRORS])
     responses = CounterMetricFamily(
         "raftkv_http_responses", "Responses by route and status class", labels=["route", "status"]
     )

@@ -19,6 +19,7 @@ import msgspec
 from raftkv_core import errors
 from raftkv_core.errors import RequestError, RequestOutcome
 from raftkv_server.auth import Forbidden, RateLimited
+from raftkv_server.frontend.connections import is_server_error
 from raftkv_server.locks import Held
 
 __all__ = ["CONTENT_TYPE", "Problem", "from_error", "title_of"]
@@ -26,6 +27,8 @@ __all__ = ["CONTENT_TYPE", "Problem", "from_error", "title_of"]
 CONTENT_TYPE: Final = "application/problem+json"
 
 _RETRY_AFTER_S: Final = "1"
+_UNSUPPORTED: Final = (501, 505)
+"""Statuses of class 5xx that reject the request itself."""
 
 
 class Problem(Exception):
@@ -55,6 +58,8 @@ class Problem(Exception):
         self.retryable = retryable
         self.headers = dict(headers or {})
         self.members = dict(members or {})
+        self.is_server_error = status >= 500 and status not in _UNSUPPORTED
+        """Whether the request failed on the server's side, and not by a caller's mistake or a limit."""
         if status == 401:
             self.headers.setdefault("www-authenticate", "Bearer")
         elif status in (429, 503):
@@ -133,6 +138,7 @@ def from_error(error: RequestError) -> Problem:
         (number for kind, number in _STATUS_OF if isinstance(error, kind)), 500
     )
     problem = Problem(status, error.code, str(error), outcome=error.outcome, retryable=error.retryable)
+    problem.is_server_error = is_server_error(error)
     if isinstance(error, Forbidden):
         problem.members = {"name": error.name, "right": error.right, "rule": error.rule}
     elif isinstance(error, RateLimited):

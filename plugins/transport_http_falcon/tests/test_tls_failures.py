@@ -27,9 +27,9 @@ REQUEST = b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 TLS = {"tls_cert_file": CERTIFICATE, "tls_key_file": CERTIFICATE}
 
 
-def ask(served: Any, context: ssl.SSLContext) -> bytes:
+def ask(served: Any, context: ssl.SSLContext, request: bytes = REQUEST) -> bytes:
     with served.connect() as plain, context.wrap_socket(plain, server_hostname="localhost") as secure:
-        secure.sendall(REQUEST)
+        secure.sendall(request)
         return read_all(secure)
 
 
@@ -67,6 +67,21 @@ def test_rejected_client_gets_a_tls_alert(
     [line] = caplog.messages
     assert line.startswith("TLS handshake with 127.0.0.1 failed: ")
     assert logged in line
+
+
+def test_refused_handshakes_are_counted_for_each_listener(serve: Callable[..., Any]) -> None:
+    """Every attempt counts, although the log omits repeats. A successful handshake does not."""
+    served = serve(**TLS, tls_client_ca_file=CLIENT_CERTIFICATE)
+    context = ssl.create_default_context(cafile=CERTIFICATE)
+    http, management = served.ports
+    for port in http, http, management:
+        plain = socket.create_connection(("127.0.0.1", port))
+        with pytest.raises(ssl.SSLError), context.wrap_socket(plain, server_hostname="localhost") as secure:
+            secure.recv(1)
+    context.load_cert_chain(CLIENT_CERTIFICATE)
+    metrics = ask(served, context, REQUEST.replace(b"/livez", b"/metrics"))
+    assert b'raftkv_http_handshakes_refused_total{listener="http"} 2.0' in metrics
+    assert b'raftkv_http_handshakes_refused_total{listener="management"} 1.0' in metrics
 
 
 def test_new_ca_applies_from_the_next_connection(serve: Callable[..., Any], tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Reports trouble by its symptoms, whatever the cause: failing requests and repeated elections.
+"""Reports trouble by its symptoms: failing requests and repeated elections.
 
 These findings only report. Neither the health verdict nor readiness depends on them.
 """
@@ -25,30 +25,43 @@ _STOP_WRITES: Final = _STOP_READS | {"impaired", "check_rules"}
 
 
 class FailingRequests:
-    """Reports the failure streaks that no other critical finding explains."""
+    """Reports the failing requests that neither another critical finding nor the member's state explains."""
 
     def __init__(
         self,
         streaks: FailureStreaks,
         findings: Callable[[], Iterable[Finding]],
         is_out_of_service: Callable[[], bool],
+        status: Callable[[], ConsensusStatus],
     ) -> None:
-        """`is_out_of_service` returns whether the node is starting, has wrong data, or has lost the quorum."""
+        """`is_out_of_service` returns whether the node starts, catches up, has wrong data or has lost the quorum."""
         self._streaks = streaks
         self._other_findings = findings
         self._is_out_of_service = is_out_of_service
+        self._status = status
+        self._term = 0
 
     def poll(self) -> None:
         """Forget the failures that are explained, so that they are not reported when their cause has passed."""
+        self._reset_after_leader_change()
         self._reset_if_explained(self._streaks.writes, _STOP_WRITES)
         self._reset_if_explained(self._streaks.reads, _STOP_READS)
 
+    def _reset_after_leader_change(self) -> None:
+        """Keep the brief failures of several leader changes, as in a rolling deploy, from adding up to a warning."""
+        status = self._status()
+        if status.leader is None or status.term != self._term:
+            self._streaks.writes.recurring.count = 0
+            self._streaks.reads.recurring.count = 0
+        self._term = status.term
+
     def _reset_if_explained(self, streak: Streak, checks: frozenset[str]) -> None:
-        if not streak.state.count:
+        if not streak.has_failures():
             return
         critical = {each.check for each in self._other_findings() if each.severity == "critical" and not each.member}
         if critical & checks or self._is_out_of_service():
             streak.state.count = 0
+            streak.recurring.count = 0
 
     def findings(self) -> Iterator[Finding]:
         self.poll()

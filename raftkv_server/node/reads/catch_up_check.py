@@ -49,10 +49,16 @@ class LagMonitor:
         self._waiting_since: float | None = None
         """Boot time of the first request since the last one that succeeded."""
         self._has_failed = False
+        self._was_absent = False
+        """Whether the node was paused or without a leader since it last reached the leader's index."""
 
     async def run(self) -> None:
+        asked_at = self._clock.boottime()
         while not self._alone:
+            previous_at = asked_at
             asked_at = self._clock.boottime()
+            was_paused = asked_at - previous_at > self._timeout_s + GRACE_S + BEHIND_S
+            self._was_absent |= was_paused or self._engine.status().leader is None
             if self._waiting_since is None:
                 self._waiting_since = asked_at
             try:
@@ -68,6 +74,7 @@ class LagMonitor:
                 await self._clock.sleep(POLL_INTERVAL_S)
                 self._in_step = self._in_step and self._clock.monotonic() < late
             self._complete_at = asked_at
+            self._was_absent = False
             # False: many writes arrived meanwhile, so ask again at once
             self._in_step = self._clock.monotonic() < late
             if self._in_step:
@@ -77,6 +84,14 @@ class LagMonitor:
     def lag(self) -> int:
         """Number of entries known to be committed but not applied here."""
         return max(0, max(self.wanted, self._engine.status().commit_index) - self._machine.applied.index)
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the node lags, or has not reached the leader's index since its start or an absence.
+
+        In that time it may not even learn that index, as the response waits behind the entries that it lacks.
+        """
+        return self._was_absent or not self._in_step
 
     @property
     def complete_at(self) -> float | None:

@@ -52,7 +52,12 @@ class TestWrapped(SecurityContract):
             (connection,) = served.host._transport._by_transport
             served.call(lambda: connection.set_protocol(asyncio.Protocol()))
             served.hang_up()
-            expected = {"connections": 0, "connections_refused_total": 0, "requests_total": 1}
+            expected = {
+                "connections": 0,
+                "connections_refused_total": 0,
+                "handshakes_refused_total": 0,
+                "requests_total": 1,
+            }
             wait_for(lambda: served.store.metrics.get("reference") == expected, "the metrics")
 
     def test_request_is_refused_after_a_long_accept_delay(self, tmp_path, monkeypatch):

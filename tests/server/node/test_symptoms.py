@@ -14,23 +14,35 @@ from raftkv_core import errors
 from raftkv_core.values import Finding
 from raftkv_server._util.failure_streaks import FailureStreaks
 from raftkv_server.auth import Forbidden
+from raftkv_server.locks import Held
 from raftkv_server.node.health.symptoms import FailingRequests, RepeatedElections
 from raftkv_server.reads.store import ReadingStore
 
 DOWN = errors.Unavailable("it is down")
+RECURRING = (0, 4, 8, 12, 16)
 
 
 class Member:
     def __init__(self):
         self.now, self.others, self.is_out_of_service = 0.0, [], False
         self.streaks = FailureStreaks(now=lambda: self.now)
-        self.requests = FailingRequests(self.streaks, lambda: self.others, lambda: self.is_out_of_service)
+        self.status = SimpleNamespace(term=1, leader="a")
+        self.requests = FailingRequests(
+            self.streaks, lambda: self.others, lambda: self.is_out_of_service, lambda: self.status
+        )
+        self.requests.poll()
         self.elections = RepeatedElections(lambda: self.now)
 
     def fail_writes(self, times=(0, 5, 15), error=DOWN, waited_s=0, timeout_s=None):
         for time in times:
             self.now = time
             self.streaks.writes.add_error(error, waited_s, timeout_s)
+
+    def fail_some_writes(self, times=RECURRING, **failure):
+        """Fail a write at each of `times`, and let another one succeed after it."""
+        for time in times:
+            self.fail_writes([time], **failure)
+            self.streaks.writes.state.count = 0
 
     def observe(self, term, unrequested_term, leader="a", role="follower", **figures):
         self.now += 1
@@ -81,6 +93,7 @@ def test_write_failure_finding_becomes_a_note_when_idle_and_clears_after_a_succe
         (errors.Unavailable("too new", code="revision_not_reached"), 5, None, False),
         (errors.NoSpace("full"), 0, None, False),
         (Forbidden("no"), 0, None, False),
+        (Held("another client has the lock", []), 0, None, False),
         (errors.StorageError("unreadable"), 0, None, True),
         (asyncio.CancelledError(), 2, None, True),
         (asyncio.CancelledError(), 0.05, None, False),
@@ -91,6 +104,98 @@ def test_only_server_side_errors_count_as_request_failures(member, error, waited
     """A caller's mistakes, limits and tiny timeouts raise no finding."""
     member.fail_writes(error=error, waited_s=waited_s, timeout_s=timeout_s)
     assert bool(member.severities()) == counts
+
+
+@pytest.mark.parametrize(
+    ("times", "is_reported"),
+    [
+        (RECURRING, True),
+        (range(0, 125, 25), True),
+        (range(0, 300, 30), False),
+        (range(15), False),
+        ((0, 5, 10, 15), False),
+        ([0] * 100 + [10] * 100 + [20] * 100, False),
+    ],
+    ids=["often", "seldom", "too seldom", "too brief", "too few", "three bursts"],
+)
+def test_failures_between_successes_are_a_warning_if_they_recur(member, times, is_reported):
+    """Failures must fall into five different seconds, over 15 s, and less than 30 s apart."""
+    member.fail_some_writes(times)
+    assert member.severities() == ({"writes_fail": "warning"} if is_reported else {})
+
+
+def test_warning_has_the_count_and_the_last_error_and_ends_30_seconds_after_the_last_failure(member):
+    """A late failure prolongs the warning, and one after its end does not bring it back."""
+    member.fail_some_writes()
+    member.fail_some_writes([40, 40], error=errors.Unavailable("another cause"))
+    member.now = 69
+    (finding,) = member.requests.findings()
+    assert finding.summary == "7 of its writes have failed, over 40 s; the last error, 29 s ago: another cause"
+    member.now = 70
+    assert member.severities() == {}
+    member.fail_some_writes([71])
+    assert member.severities() == {}
+
+
+def test_total_failure_is_reported_only_as_critical(member):
+    """One fault is one finding."""
+    member.fail_writes(RECURRING)
+    assert [each.severity for each in member.requests.findings()] == ["critical"]
+
+
+@pytest.mark.parametrize(
+    ("error", "waited_s", "timeout_s", "counts"),
+    [
+        (asyncio.CancelledError(), 10, None, False),
+        (errors.OutcomeUnknown("late"), 2, 2, False),
+        (errors.OutcomeUnknown("late"), 4.5, 4.5, True),
+        (DOWN, 0.001, 2, True),
+        (errors.Overloaded("too fast", code="rate_limited"), 0, None, False),
+    ],
+    ids=repr,
+)
+def test_clients_that_give_up_raise_no_warning(member, error, waited_s, timeout_s, counts):
+    """Neither a disconnect nor a short timeout counts, but a prompt failure of an impatient client's request does."""
+    member.fail_some_writes(error=error, waited_s=waited_s, timeout_s=timeout_s)
+    assert bool(member.severities()) == counts
+
+
+@pytest.mark.parametrize("change", [{"term": 2}, {"leader": None}])
+def test_failures_around_leader_changes_do_not_add_up_to_a_warning(member, change):
+    """Each step of a rolling deploy may fail some requests."""
+    member.fail_some_writes(RECURRING[:3])
+    member.status = SimpleNamespace(**vars(member.status) | change)
+    member.requests.poll()
+    member.status.leader = "b"
+    member.fail_some_writes(RECURRING[3:])
+    assert member.severities() == {}
+
+
+def test_failures_of_a_member_that_was_out_of_service_leave_no_warning(member):
+    """They are forgotten even if a success has followed them."""
+    member.fail_some_writes()
+    member.is_out_of_service = True
+    member.requests.poll()
+    member.is_out_of_service = False
+    assert member.severities() == {}
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (errors.StorageError("unreadable"), {"reads_fail": "warning"}),
+        (errors.Compacted("too old"), {}),
+        (Forbidden("no"), {}),
+        (errors.Overloaded("too many", code="too_many_watches"), {}),
+        (errors.Unavailable("read faster", code="slow_client"), {}),
+    ],
+    ids=repr,
+)
+def test_watches_that_end_by_a_server_error_raise_only_the_warning(member, error, expected):
+    """They are never critical, even if no read succeeds meanwhile."""
+    for member.now in RECURRING:
+        member.streaks.reads.add_watch_error(error)
+    assert member.severities() == expected
 
 
 @pytest.mark.parametrize(("min_revision", "failures"), [(None, 2), (99, 0)])
@@ -110,7 +215,7 @@ def test_long_error_is_quoted_as_one_truncated_line(member):
     """A cut within a character, or an invalid one, does not break the status."""
     member.fail_writes(error=errors.Unavailable("a\n\udc80" + "é" * 1_000))
     (finding,) = member.requests.findings()
-    assert finding.summary.endswith(": a ?" + "é" * 198)
+    assert finding.summary.endswith(": a ?" + "é" * 170)
 
 
 @pytest.mark.parametrize(("check", "is_reported"), [("hung_storage", False), ("open_listener", True)])

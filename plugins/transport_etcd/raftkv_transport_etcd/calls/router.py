@@ -32,7 +32,7 @@ class Router:
                 return UnaryRoute(codec, authenticator, method, node.store)
             if isinstance(method, ServerStreaming):
                 return ServerStreamRoute(codec, authenticator, method, node.store.leader_monitor())
-            return StreamRoute(codec, authenticator, method, node.store.leader_monitor())
+            return StreamRoute(codec, authenticator, method, node.store)
 
         self._routes: dict[tuple[bytes, bytes, bool], Route] = {}
         for method in methods:

@@ -15,7 +15,7 @@ from raftkv_core.interfaces.transport import LeaderMonitor, Store
 from raftkv_core.values import LeaderState
 from raftkv_server.auth import Authenticator, LimitedStore, RateLimited, SignInPending, Unauthorized
 from raftkv_server.frontend import to_request_error
-from raftkv_server.frontend.connections import failures_of, slow_requests
+from raftkv_server.frontend.connections import failures_of, is_server_error, slow_requests
 from raftkv_transport_etcd.calls.rate_limit_delay import delay
 from raftkv_transport_etcd.connections.exchange import SMALL_BYTES, Exchange
 from raftkv_transport_etcd.connections.headers import HEAD_BYTES_MAX, Head
@@ -104,6 +104,8 @@ class BaseRoute:
 
     def refuse(self, exchange: Exchange, error: Exception) -> None:
         exchange.worker.metrics["failures_total"] += 1
+        if is_server_error(error):
+            exchange.worker.metrics["server_errors_total"] += 1
         self.codec.refuse(exchange, failure_of(error, is_write=self.is_write))
         error.__traceback__ = None  # avoids a reference cycle that would keep the request body alive
 
@@ -218,12 +220,16 @@ class ServerStreamRoute(BaseRoute):
 class StreamRoute(BaseRoute):
     is_stream = waits = True
 
-    def __init__(
-        self, codec: Codec, authenticator: Authenticator, method: Streaming[Any], leader: LeaderMonitor
-    ) -> None:
+    def __init__(self, codec: Codec, authenticator: Authenticator, method: Streaming[Any], store: Store) -> None:
         super().__init__(codec, authenticator)
         self._method = method
-        self._leader = leader
+        self._leader = store.leader_monitor()
+        self._failures = failures_of(store)
+
+    def refuse(self, exchange: Exchange, error: Exception) -> None:
+        if self._method.path.endswith("/Watch"):
+            self._failures.reads.add_watch_error(error)
+        super().refuse(exchange, error)
 
     async def run(self, exchange: Exchange) -> None:
         try:

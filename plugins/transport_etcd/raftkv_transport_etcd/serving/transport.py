@@ -66,6 +66,7 @@ class EtcdTransport(InProcessTransport):
             self.figures.count_refused,
             handshake_timeout_s=settings.request_timeout_s,
             make_room=self._worker.shares.make_room,
+            count_refused_handshake=self.figures.count_refused_handshake,
             alpn=["h2", "http/1.1"],  # gRPC's clients refuse a server that does not offer h2
         )
         self._acceptor.start(self.listener)

@@ -343,6 +343,8 @@ class ServerConnection(asyncio.Protocol):
                 self.transport.abort()
             return
         problem = internal_error(exchange.scope)
+        self.shared.metrics.observe(exchange.scope[ROUTE], problem.status, exchange.age_s)
+        self.shared.metrics.count_server_error()
         self.shared.log.record_refusal(exchange.scope, problem)
         self.shared.bodies_bytes -= exchange.reserved
         self._send_last(closing_response(problem, self.shared.common_headers(), exchange.scope["method"]))

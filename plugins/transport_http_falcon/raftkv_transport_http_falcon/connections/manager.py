@@ -11,7 +11,7 @@ import logging
 import socket
 from collections.abc import Iterable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from raftkv_server.frontend.connections import Acceptor
 from raftkv_transport_http_falcon.connections.connection import ServerConnection
@@ -41,6 +41,7 @@ class ConnectionManager(WorkerState):
             protocol_refuses=True,
             raises_file_limit=False,  # gunicorn's master has done so, and a store inside a program must not
             make_room=self.shares.make_room,
+            count_refused_handshake=self._count_refused_handshake,
         )
         for listener in listeners:
             self.acceptor.start(listener)
@@ -58,6 +59,10 @@ class ConnectionManager(WorkerState):
                 _logger.error("%d requests exceeded graceful_timeout_s", len(self.connections | self.tasks))
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _count_refused_handshake(self, local_address: tuple[Any, ...]) -> None:
+        is_management = self.application_at(local_address) is not self._data
+        self.metrics.count_refused_handshake(is_management=is_management)
 
     def _sweep(self, loop: asyncio.AbstractEventLoop) -> None:
         now = loop.time()

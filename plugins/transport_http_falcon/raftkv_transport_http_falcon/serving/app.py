@@ -106,7 +106,7 @@ class App(falcon.asgi.App[Request, Response]):
             return self.router.admit(request)
         except Problem as problem:
             if not self._has_middleware:
-                self.router.count_early_failure(request, problem)
+                self.router.count_failure(request, problem, is_early=True)
                 raise
             scope[REFUSAL] = problem.with_traceback(None)
             return False
@@ -115,8 +115,7 @@ class App(falcon.asgi.App[Request, Response]):
         problem = to_problem(req, error)
         if problem.status in (401, 403):
             resp.fields.clear()  # they may describe data
-        if not hasattr(req, "store"):
-            self.router.count_early_failure(req, problem)
+        self.router.count_failure(req, problem, is_early=not hasattr(req, "store"))
         set_problem(req, resp, problem)
 
 

@@ -242,9 +242,9 @@ class _Call:
         if self._is_cancelled:
             raise asyncio.CancelledError
         if message["type"] == "http.response.start":
-            if not self.has_responder_run:
+            if message["status"] >= 400:
                 problem = self.problem or Problem(message["status"], "", "middleware supplied the response")
-                self._router.count_early_failure(self._req, problem)
+                self._router.count_failure(self._req, problem, is_early=not self.has_responder_run)
             if self._hold_s:
                 self._req.scope[FREE_BODY]()
                 await asyncio.sleep(self._hold_s)

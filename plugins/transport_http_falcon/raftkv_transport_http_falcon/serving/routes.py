@@ -13,10 +13,9 @@ from typing import Any, Final, Literal, cast
 from falcon.asgi import Response
 from falcon.routing import map_http_methods, set_default_responders
 
-from raftkv_core.errors import RequestError, Unavailable
+from raftkv_core.errors import RequestError
 from raftkv_server.auth import SignInPending
-from raftkv_server.frontend.connections import failures_of
-from raftkv_transport_http_falcon.api import openapi
+from raftkv_transport_http_falcon.api import failure_counts, openapi
 from raftkv_transport_http_falcon.api.auth_and_origin_checks import AccessControl
 from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.api.keyspace import (
@@ -298,16 +297,9 @@ class Router:
             parameters = {name: decode_key(raw) for name, raw in parameters.items()}
         return handler, parameters
 
-    def count_early_failure(self, req: Request, problem: Problem) -> None:
-        """Report to `raftkv doctor` that a sign-in or middleware has failed a request for keys or leases."""
-        is_for_data = req.path.startswith(("/v1/kv", "/v1/txn", "/v1/counters", "/v1/leases"))
-        if problem.status < 500 or not is_for_data:
-            return
-        failures = failures_of(self._service.node)
-        streak = failures.reads if req.method in SAFE else failures.writes
-        if req.params.get("level", "linearizable") == "linearizable":
-            message = f"HTTP {problem.status} from authentication or middleware: {problem.detail}"
-            streak.add_error(Unavailable(message, code=problem.code))
+    def count_failure(self, req: Request, problem: Problem, *, is_early: bool) -> None:
+        """Count an error response. With `is_early`, a sign-in or middleware has caused it."""
+        failure_counts.count_failure(self._service.node, req, problem, is_early=is_early)
 
     def admit(self, req: Request) -> bool:
         """Check a request before its body arrives. Returns whether the route reads the body. Raises Problem if

@@ -6,6 +6,8 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Position
 from raftkv_server.node.reads.catch_up_check import LagMonitor
@@ -17,9 +19,13 @@ class Cluster:
 
     def __init__(self) -> None:
         self.committed: int | None = None
+        self.leader: str | None = "a"
+        self.paused_s = 0.0
         self.machine: Any = SimpleNamespace(applied=Position(0, 0))
         loop = asyncio.get_running_loop()
-        clock: Any = SimpleNamespace(monotonic=loop.time, boottime=loop.time, sleep=asyncio.sleep)
+        clock: Any = SimpleNamespace(
+            monotonic=loop.time, boottime=lambda: loop.time() + self.paused_s, sleep=asyncio.sleep
+        )
         self.catching_up = LagMonitor(self.machine, self, clock, alone=False, timeout_s=5)  # type: ignore[arg-type]
         self.task = loop.create_task(self.catching_up.run())
 
@@ -30,7 +36,7 @@ class Cluster:
 
     def status(self) -> Any:
         """A follower hears of commits only as far as its own log goes."""
-        return SimpleNamespace(commit_index=self.machine.applied.index)
+        return SimpleNamespace(commit_index=self.machine.applied.index, leader=self.leader)
 
     async def after(self, seconds: float, applied: int) -> tuple[str, int]:
         self.machine.applied = Position(applied, 1)
@@ -72,6 +78,30 @@ def test_node_is_not_ready_after_ten_seconds_without_a_read_barrier() -> None:
         assert await cluster.after(2.0, 1) == ("the leader has confirmed no read for over 10 s", 0)
         cluster.committed = 1
         assert await cluster.after(0.1, 1) == ("", 0)
+        cluster.task.cancel()
+
+    run_virtual(scenario())
+
+
+@pytest.mark.parametrize(
+    ("absence", "is_catching_up"), [({}, False), ({"leader": None}, True), ({"paused_s": 60}, True)]
+)
+def test_node_without_a_read_index_is_catching_up_only_after_an_absence(absence: Any, is_catching_up: bool) -> None:
+    """Without a pause or a lost leader, its failing reads have no such excuse."""
+
+    async def scenario() -> None:
+        cluster = Cluster()
+        cluster.committed = 1
+        await cluster.after(0.5, 1)
+        cluster.committed = None
+        vars(cluster).update(absence)
+        await cluster.after(2.0, 1)
+        cluster.leader = "a"
+        await cluster.after(20.0, 1)
+        assert cluster.catching_up.is_catching_up == is_catching_up
+        cluster.committed = 1
+        await cluster.after(0.1, 1)
+        assert not cluster.catching_up.is_catching_up
         cluster.task.cancel()
 
     run_virtual(scenario())

@@ -15,13 +15,15 @@ a transaction.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from functools import partial
 from typing import Final
 
 from falcon.asgi import Response
 
 from raftkv_core.errors import InvalidRequest, NotApplied, RequestError
 from raftkv_core.interfaces.transport import ChangesPage, LeaderMonitor, Store
+from raftkv_transport_http_falcon.api.failure_counts import count_watch_error
 from raftkv_transport_http_falcon.api.handler_context import Resource, Service
 from raftkv_transport_http_falcon.api.messages import schemas
 from raftkv_transport_http_falcon.api.messages.large_responses import STEP_BYTES, respond_with
@@ -60,6 +62,7 @@ class WatchResource(Resource):
         except NotApplied as error:
             if EVENTS not in req.text_field(b"accept"):
                 raise
+            count_watch_error(self._service.node, req, error)
             # A browser's EventSource only reconnects after a stream that ends, not after an error status.
             resp.content_type = EVENTS
             resp.data = _RETRY + event("error", from_error(error).body())
@@ -88,6 +91,7 @@ class WatchResource(Resource):
             self._events,
             store.watch(first.revision, start=start, end=end, heartbeat_s=self._service.settings.heartbeat_s),
             store.leader_monitor(),
+            partial(count_watch_error, self._service.node, req),
             with_previous=query.flag("previous"),
         )
 
@@ -204,6 +208,7 @@ async def _events(
     events: Events,
     pages: AsyncIterator[ChangesPage],
     leader: LeaderMonitor,
+    count_error: Callable[[Exception], None],
     *,
     with_previous: bool,
 ) -> AsyncGenerator[bytes, None]:
@@ -229,7 +234,10 @@ async def _events(
             with guard:
                 page = await anext(pages)
             parts += await events.of(page, with_previous=with_previous)
-    except RequestError as error:
+    except Exception as error:
+        count_error(error)
+        if not isinstance(error, RequestError):
+            raise
         yield event("error", from_error(error).body())
     finally:
         await _close(pages)
