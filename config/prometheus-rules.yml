@@ -92,7 +92,9 @@ groups:
 
       # The alert gets the finding's severity as its label.
       - alert: RaftkvFinding
-        expr: raftkv_node_findings{severity!="note", check!~"alarm|backup_late|certificates|digests|disk_space|impaired|quota"} > 0
+        expr: >-
+          raftkv_node_findings{severity!="note", check!~"alarm|backup_late|certificates|digests|disk_space|impaired|quota"} > 0
+          unless raftkv_node_findings{severity="warning", check=~"writes_fail|reads_fail"}
         for: 2m
         annotations: {summary: "{{ $labels.instance }}: the check {{ $labels.check }} fails; run `raftkv doctor`"}
 
@@ -101,3 +103,21 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} refuses requests"}
+
+      # Over 5 % of a port's requests fail on the server's side, or `raftkv doctor` reports that requests keep failing.
+      # It is silent while an earlier alert reports the same fault. `for` exceeds the window, so that a failover passes.
+      - alert: RaftkvRequestsFail
+        expr: >-
+          (
+          rate(raftkv_http_server_errors_total[2m])
+          / sum without (route, status) (rate(raftkv_http_responses_total[2m])) > 0.05
+          or rate(raftkv_node_figures_transports_etcd_server_errors_total[2m])
+          / rate(raftkv_node_figures_transports_etcd_requests_total[2m]) > 0.05
+          or sum without (check, severity) (raftkv_node_findings{severity!="note", check=~"writes_fail|reads_fail"}) > 0
+          ) unless on (job, instance) (
+          ALERTS{alertname=~"RaftkvNodeNotReady|RaftkvOverloaded", alertstate="firing"}
+          or ALERTS{alertname="RaftkvFinding", alertstate="firing", check=~"writes_fail|reads_fail"}
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: requests fail on the server's side; run `raftkv doctor`"}

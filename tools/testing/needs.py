@@ -112,6 +112,7 @@ MACHINE: Mapping[str, Need] = {
         lambda: all(map(shutil.which, ("kubelet", "coredns", "apt-get", "micromamba"))),
     ),
     "helm": Need("needs Helm", lambda: shutil.which("helm") is not None),
+    "promtool": Need("needs Prometheus' promtool", lambda: shutil.which("promtool") is not None),
     "strace": Need("needs strace", lambda: _runs("strace", "-e", "trace=none", "true")),
     "age": Need("needs age and zstd", lambda: all(map(shutil.which, ("age", "zstd")))),
     "curl": Need("needs curl", lambda: shutil.which("curl") is not None),

@@ -86,7 +86,9 @@ groups:
         annotations: {summary: "{{ $labels.instance }}: changes of {{ $value | humanizeDuration }} are in no backup"}
 
       - alert: RaftkvFinding
-        expr: raftkv_node_findings{job="RAFTKV_JOB", severity!="note", check!~"alarm|backup_late|certificates|digests|disk_space|impaired|quota"} > 0
+        expr: >-
+          raftkv_node_findings{job="RAFTKV_JOB", severity!="note", check!~"alarm|backup_late|certificates|digests|disk_space|impaired|quota"} > 0
+          unless raftkv_node_findings{job="RAFTKV_JOB", severity="warning", check=~"writes_fail|reads_fail"}
         for: 2m
         annotations: {summary: "{{ $labels.instance }}: the check {{ $labels.check }} fails; run `raftkv doctor`"}
 
@@ -95,3 +97,19 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} refuses requests"}
+
+      - alert: RaftkvRequestsFail
+        expr: >-
+          (
+          rate(raftkv_http_server_errors_total{job="RAFTKV_JOB"}[2m])
+          / sum without (route, status) (rate(raftkv_http_responses_total{job="RAFTKV_JOB"}[2m])) > 0.05
+          or rate(raftkv_node_figures_transports_etcd_server_errors_total{job="RAFTKV_JOB"}[2m])
+          / rate(raftkv_node_figures_transports_etcd_requests_total{job="RAFTKV_JOB"}[2m]) > 0.05
+          or sum without (check, severity) (raftkv_node_findings{job="RAFTKV_JOB", severity!="note", check=~"writes_fail|reads_fail"}) > 0
+          ) unless on (job, instance) (
+          ALERTS{alertname=~"RaftkvNodeNotReady|RaftkvOverloaded", alertstate="firing"}
+          or ALERTS{alertname="RaftkvFinding", alertstate="firing", check=~"writes_fail|reads_fail"}
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: requests fail on the server's side; run `raftkv doctor`"}
