@@ -249,18 +249,6 @@ class Cluster:
 
         return min(after for after in self.each(write).values() if after is not None)
 
-    def assert_failure_findings_end(self) -> None:
-        """Once the faults are healed, no node may report failing requests after one has succeeded there."""
-
-        def checks(node: Deployment) -> set[str]:
-            return {each["check"] for each in (self.status(node) or {}).get("findings", ())}
-
-        for node in self.nodes.values():
-            for check, method in (("writes_fail", "PUT"), ("reads_fail", "GET")):
-                if check in checks(node):
-                    status = node.served(method, "/v1/kv/probe").status
-                    assert check not in checks(node), f"{node.node_id} reports {check} after a response {status}"
-
     # ---------------------------------------------------------------- agreement
 
     def duplicate_leaders(self) -> list[str]:

@@ -17,7 +17,7 @@ import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from itertools import combinations, product
 from typing import Final
@@ -26,6 +26,7 @@ from raftkv_core._util.files import sync
 from raftkv_testing.deployment import Deployment, ProcessKind, wait_for
 from raftkv_testing.namespaces import Host, Network
 from tests.robustness.cluster import PATIENCE_S, Cluster, output_tail
+from tests.robustness.failure_findings import forbidding_new_warnings
 from tests.robustness.gray import GRAY
 from tests.robustness.hangs import ENGINE_HANGS, HANGS
 from tests.robustness.heavy import HEAVY
@@ -86,8 +87,9 @@ class Run:
         """Inject one fault and wait for the recovery."""
         began, terms = time.monotonic(), self.cluster.terms_led()
         try:
-            self.happen(name)
-            self.recover()
+            with forbidding_new_warnings(self.cluster, name) if name in ROUTINE else nullcontext():
+                self.happen(name)
+                self.recover()
             if name in KEEP_THE_LEADER:
                 self.note_leader_changes(name, terms, explained=0)
         finally:
@@ -568,6 +570,16 @@ COMPACTIONS: Final[dict[str, Callable[[Run], None]]] = {
     "compact at the newest revision": compact_at_the_newest_revision,
     "restart under compactions": restart_under_compactions,
 }
+ROUTINE: Final = {
+    "kill a follower",
+    "kill the leader",
+    "crash a machine",
+    "kill all",
+    "restart one by one",
+    "restart under compactions",
+    "transfer leadership",
+}
+"""Failovers, starts, rolling restarts and transfers, which must raise no warning of failing requests."""
 KEEP_THE_LEADER: Final = {
     *HEAVY,
     "kill a follower",

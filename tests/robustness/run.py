@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.robustness.checker import Verdict, check
 from tests.robustness.cluster import PATIENCE_S, Cluster
+from tests.robustness.failure_findings import assert_failure_findings_end
 from tests.robustness.faults import Run
 from tests.robustness.history import History
 from tests.robustness.holders import Holders
@@ -221,7 +222,7 @@ def run(
             lost = unless_broken(lambda: workload.finish(last_reads_s))
             etcd_faults = None if lost is None else workload.etcd_faults()
         if not broken_off:
-            unless_broken(cluster.assert_failure_findings_end)
+            unless_broken(lambda: assert_failure_findings_end(cluster))
         differences = unless_broken(lambda: cluster.differences(patience_s))
         if broken_off:  # it may not stop when it is asked to
             cluster.each(Deployment.kill_all)
