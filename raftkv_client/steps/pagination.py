@@ -11,7 +11,8 @@ from raftkv_client.connections.retry_loop import Call, Pause, Steps, attempts, c
 from raftkv_client.errors import Compacted, RequestError
 from raftkv_client.namespace import Namespace
 from raftkv_client.steps.operations import Level, Operations, query
-from raftkv_client.values import Change, Data, Entry, Seconds, entry_of, field_of, octets
+from raftkv_client.steps.page_decoding import PAGE_HEADERS, decode_page
+from raftkv_client.values import Change, Data, Entry, Seconds, field_of, octets
 
 __all__ = ["PAGE", "RETRY_INTERVAL_S", "WAIT_S", "Batches", "Pages", "bounds", "change_of", "emit", "range", "watch"]
 
@@ -92,21 +93,22 @@ class Pages:
         if self._target is None or (self._left == 0 and self.has_begun):
             return None
         target = self._target or f"/v1/kv{query(**self._options, limit=min(self._left or PAGE, PAGE))}"
-        call = Call(Request("GET", target), self._read_page, timeout=self._timeout, is_patient=self._is_patient)
-        page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
-        entries = self._operations.namespace.strip_keys([entry_of(row) for row in page["rows"]][: self._left])
+        request = Request("GET", target, PAGE_HEADERS)
+        call = Call(request, self._read_page, timeout=self._timeout, is_patient=self._is_patient)
+        page, entries = yield from attempts(self._operations.nodes, call, self._operations.timeout)
+        entries = self._operations.namespace.strip_keys(entries[: self._left])
         self.revision, self.has_begun = page["revision"], True
         self._target, self._is_patient = page.get("next"), True
         if self._left is not None:
             self._left -= len(entries)
         return entries
 
-    def _read_page(self, answer: Response) -> Any:
+    def _read_page(self, answer: Response) -> tuple[Mapping[str, Any], list[Entry]]:
         epoch = answer.headers.get("raftkv-epoch", "")
         if epoch and self.epoch and epoch != self.epoch:
             raise Compacted("the store was replaced during pagination; read the range again", code="compacted")
         self.epoch = epoch or self.epoch
-        return document(answer)
+        return decode_page(answer)
 
 
 class WatchBatches:

@@ -16,11 +16,14 @@ from raftkv_server.frontend.paging import Row, above, continued, read_newest, re
 from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.keyspace.folders import Folders
 from raftkv_transport_http_falcon.api.messages import schemas
+from raftkv_transport_http_falcon.api.messages.columns import COLUMNS, encode_columns, wants_columns
 from raftkv_transport_http_falcon.api.messages.large_responses import respond_with
 from raftkv_transport_http_falcon.api.messages.parameters import RANGE, READ
 from raftkv_transport_http_falcon.api.messages.ranges import read_range
 from raftkv_transport_http_falcon.api.messages.requests import Query, Request, read_options
 from raftkv_transport_http_falcon.api.messages.responses import (
+    JSON,
+    MSGPACK,
     key_row,
     put_bytes,
     read_headers,
@@ -28,7 +31,7 @@ from raftkv_transport_http_falcon.api.messages.responses import (
     row_of,
     wants_msgpack,
 )
-from raftkv_transport_http_falcon.api.route_decorators import READ_HEADERS, document, reads, writes
+from raftkv_transport_http_falcon.api.route_decorators import READ_HEADERS, Answer, document, reads, writes
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["RangeResource"]
@@ -44,7 +47,7 @@ class RangeResource(Resource):
 
     @reads(
         "[list a range of keys](#ranges)",
-        document(schemas.Page, *READ_HEADERS, "Raftkv-Epoch"),
+        Answer(200, {JSON: schemas.Page, MSGPACK: None, COLUMNS: None}, (*READ_HEADERS, "Raftkv-Epoch")),
         *(*RANGE, "limit", "after", "keys_only", "count", "reverse", "delimiter", *READ),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
@@ -72,8 +75,7 @@ class RangeResource(Resource):
             page, found = await read_newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
         binary = wants_msgpack(req)
         as_of = options.get("revision", page.info.revision)
-        rows = await _encode_rows(page.rows, binary=binary, with_value=not keys_only)
-        answer: dict[str, Any] = {"revision": as_of, "rows": rows, "more": page.more}
+        answer: dict[str, Any] = {"more": page.more}
         if folders is not None:
             answer["folders"] = [key_row(folder, binary=binary) for folder in found]
         if page.count is not None:
@@ -85,7 +87,7 @@ class RangeResource(Resource):
             answer["next"] = _next_link(query, last, as_of)
         resp.set_headers(read_headers(page.info))
         resp.set_header("raftkv-epoch", req.store.standing().history_id.hex())
-        await respond_with(req, resp, page.rows, lambda: answer)
+        await _respond_with_page(req, resp, as_of, page.rows, answer, with_value=not keys_only)
 
     on_head = on_get
 
@@ -141,6 +143,20 @@ class RangeResource(Resource):
         if outcome.replayed:
             answer["replayed"] = True
         respond(req, resp, {**answer, **part})
+
+
+async def _respond_with_page(
+    req: Request, resp: Response, revision: int, rows: Sequence[Row], rest: dict[str, Any], *, with_value: bool
+) -> None:
+    """Respond in columns if the client prefers them and the page allows it. `rest` has the page's other fields."""
+    if wants_columns(req):
+        resp.data = encode_columns({"revision": revision, **rest}, rows)
+        if resp.data is not None:
+            resp.content_type = COLUMNS
+            return
+
+    encoded_rows = await _encode_rows(rows, binary=wants_msgpack(req), with_value=with_value)
+    await respond_with(req, resp, rows, lambda: {"revision": revision, "rows": encoded_rows, **rest})
 
 
 async def _encode_rows(rows: Sequence[Row], *, binary: bool, with_value: bool) -> list[dict[str, Any]]:
