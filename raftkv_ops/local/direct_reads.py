@@ -1,9 +1,10 @@
-"""Fast path for embedded stores: serves a plain get on the caller's thread if storage is up to date.
+"""Fast path for embedded stores: serves a plain get on the caller's thread.
 
 All other reads use the HTTP route.
 
-The node's event loop keeps one read transaction (the view) open for this. Callers begin no transaction, so they hold
-no lock that the node waits for: a signal handler or a finalizer may interrupt them and use the store.
+The node's event loop keeps a view for this: one open read transaction, and a copy of the rows that whole entries have
+changed since. Callers begin no transaction, so they hold no lock that the node waits for: a signal handler or a
+finalizer may interrupt them and use the store.
 """
 
 from __future__ import annotations
@@ -11,59 +12,80 @@ from __future__ import annotations
 import asyncio
 import threading
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final
 
 from raftkv_transport_http_falcon.api.keyspace.leases import lease_id
 from raftkv_transport_http_falcon.api.messages.responses import OCTETS, content_type_of, is_header_text
 
 from raftkv_client.values import Entry
+from raftkv_core.commands.row_encoding import KEY_PREFIX, decode_record
 from raftkv_core.errors import RequestError, StorageError
+from raftkv_core.interfaces.consensus import Position
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.interfaces.transport import InProcessTransport
 from raftkv_core.limits import KEY_BYTES_MAX
 from raftkv_core.values import Record
-from raftkv_server.fsm.storage import reads
-from raftkv_server.fsm.storage.meta import State, read_state
+from raftkv_server.fsm.storage.buffer import MISSING
+from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.node.assembly import Assembly
 
 __all__ = ["DirectReads"]
 
 _RENEW_INTERVAL_S: Final = 0.1
-"""How long an outdated view may keep storage from reusing its pages."""
+"""How long a view may keep storage from reusing its pages, and keep rows that storage has committed."""
 _RETRY_INTERVAL_S: Final = 0.001
 _BARRIER_TIMEOUT_S: Final = 5.0
+_CHANGES_MAX: Final = 256
+"""After more changes at once, the view is opened anew, which costs less than following each."""
+
+
+@dataclass(slots=True)
+class _View:
+    txn: ReadTransaction
+    rows: dict[bytes, bytes | None]
+    """Rows of the table `kv` that may be newer than `txn`; None for a deleted key."""
+    revision: int
+    """The revision that both show together. It rises only after `rows` has all of its changes."""
 
 
 class DirectReads(InProcessTransport):
-    """Serves gets directly from storage.
+    """Serves gets directly from storage and the applied changes.
 
     It is registered as a transport so that the node stops it before closing storage.
     """
 
     def __init__(self, parts: Assembly) -> None:
-        self._machine, self._storage, self._barrier = parts.machine, parts.state.storage, parts.reads.barrier
-        self._scrubber, self._digest_check = parts.damage.scrubber, parts.reads.digest_check
+        self._machine = parts.machine
+        self._storage = parts.state.storage
+        self._watched = parts.state.watched
+        self._buffered = parts.reads.buffered
+        self._scrubber = parts.damage.scrubber
+        self._digest_check = parts.reads.digest_check
         self._loop = asyncio.get_running_loop()
-        self._view: tuple[ReadTransaction, State] | None = None
+        self._view: _View | None = None
         self._retired: ReadTransaction | None = None
         """The previous view, until its last reader has left."""
         self._view_lock = threading.RLock()
         """Serializes access to the read transaction. The event loop never blocks on this lock."""
         self._wanted = asyncio.Event()
+        parts.on_acknowledged = self._follow_changes
 
     def get(self, key: bytes) -> tuple[Entry | None] | None:
         """Return the key's entry in a 1-tuple, or None if the caller must fall back to HTTP. Thread-safe."""
         if not 0 < len(key) <= KEY_BYTES_MAX or self._scrubber.census.unreadable_tables or self._digest_check.faulty:
             return None
+
         with self._view_lock:
-            if (view := self._view) is not None and view[1].revision == self._machine.revision:
+            view = self._view
+            if view is not None and view.revision == self._machine.revision:
                 try:
-                    record = reads.get(view[0], key)
+                    return (_read_entry(view, key),)
                 except StorageError:  # the route meets the same error, and reports it
                     return None
-                return (record and _to_entry(key, record),)
+
         with suppress(RuntimeError):  # the node has stopped
-            self._loop.call_soon_threadsafe(self._wanted.set)
+            self._loop.call_soon_threadsafe(self._renew_if_behind)
         return None
 
     async def start(self) -> None:
@@ -73,34 +95,71 @@ class DirectReads(InProcessTransport):
         self._task.cancel()
         await self._close_view()
 
+    def _follow_changes(self) -> None:
+        """Copy the rows that were just changed into the view, before their writers get a response.
+
+        If the write buffer does not list all changes since the view's revision, the view stays behind.
+        """
+        view = self._view
+        if view is None or not self._buffered.is_buffer_readable:
+            return
+
+        changes = self._machine.changed_since(view.revision, _CHANGES_MAX + 1)
+        if not 0 < len(changes) <= _CHANGES_MAX:
+            return
+        first_revision, _key = changes[0]
+        if first_revision != view.revision + 1:
+            return
+
+        revision = self._machine.revision
+        table_keys = [KEY_PREFIX + key for _revision, key in changes]
+        self._watched.raise_floor(revision)  # a stale read must see what a get has seen
+        view.rows.update(self._machine.buffer.pending_rows(table_keys))
+        view.revision = revision
+
+    def _renew_if_behind(self) -> None:
+        """A get also misses while an entry is being applied, after which the view is current again."""
+        if self._view is None or self._view.revision != self._machine.revision:
+            self._wanted.set()
+
+    def _renew_after_commit(self, position: Position) -> None:
+        if position == self._machine.visible:
+            self._renewal = self._loop.call_later(_RENEW_INTERVAL_S, self._renew_after_commit, position)
+        else:
+            self._wanted.set()
+
     async def _follow_storage(self) -> None:
         while True:
             await self._wanted.wait()
             self._wanted.clear()
             await self._close_view()
             with suppress(RequestError, StorageError):  # the route reports them
-                await self._barrier.reach("linearizable", _BARRIER_TIMEOUT_S)  # the log may not be replayed yet
+                await self._buffered.barrier.reach("linearizable", _BARRIER_TIMEOUT_S)  # the log may need a replay
                 self._open_view()
 
     def _open_view(self) -> None:
         txn = self._storage.read()
         try:
-            self._view = txn, read_state(txn)
+            stored = read_state(txn)
         except StorageError:
             txn.close()
             raise
-        self._renewal = self._loop.call_later(_RENEW_INTERVAL_S, self._renew_if_outdated, self._view[1])
 
-    def _renew_if_outdated(self, state: State) -> None:
-        if state.position == self._machine.visible:
-            self._renewal = self._loop.call_later(_RENEW_INTERVAL_S, self._renew_if_outdated, state)
-        else:
-            self._wanted.set()
+        view = _View(txn, {}, stored.revision)
+        if stored.revision < self._machine.revision and self._buffered.is_buffer_readable:
+            view.rows = self._machine.buffer.all_pending_rows()
+            view.revision = self._machine.revision
+            self._watched.raise_floor(view.revision)
+
+        self._view = view
+        self._renewal = self._loop.call_later(_RENEW_INTERVAL_S, self._renew_after_commit, stored.position)
 
     async def _close_view(self) -> None:
         if self._view is not None:
             self._renewal.cancel()
-            self._retired, self._view = self._view[0], None
+            self._retired = self._view.txn
+            self._view = None
+
         while self._retired is not None:
             if self._view_lock.acquire(blocking=False):
                 self._view_lock.release()
@@ -108,6 +167,14 @@ class DirectReads(InProcessTransport):
                 self._retired = None
             else:
                 await asyncio.sleep(_RETRY_INTERVAL_S)
+
+
+def _read_entry(view: _View, key: bytes) -> Entry | None:
+    table_key = KEY_PREFIX + key
+    row = view.rows.get(table_key, MISSING)
+    if row is MISSING:
+        row = view.txn.get("kv", table_key)
+    return None if row is None else _to_entry(key, decode_record(row))
 
 
 def _to_entry(key: bytes, record: Record) -> Entry:

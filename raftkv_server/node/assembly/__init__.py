@@ -7,6 +7,7 @@ higher ones.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 
 from raftkv_core.interfaces.consensus import (
@@ -73,6 +74,8 @@ class Assembly:
         if triage is None:
             env.data.require_store()
         self.env = env
+        self.on_acknowledged: Callable[[], None] = lambda: None
+        """In an embedded node, called after entries were applied and before their results are sent."""
         self._leader_timer = LeaderTimer(self._publish_leader_state)
         self._opened = opened = ExitStack()
         """Closes storage and the log, which an engine may also open later."""
@@ -239,6 +242,7 @@ class Assembly:
         assert self.closed_time is not None
         self.closed_time.note()
         self.store.acknowledged(index)
+        self.on_acknowledged()
         self.consensus.sync_for_log_trim(index)
 
     def _on_visible(self) -> None:

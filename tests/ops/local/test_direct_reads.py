@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -10,6 +12,7 @@ import pytest
 
 from raftkv_client import Client, Entry, RequestError
 from raftkv_client.transactions import put
+from raftkv_core.commands.row_encoding import KEY_PREFIX
 from raftkv_server.fsm.storage import checksums
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import python
@@ -55,15 +58,64 @@ def test_direct_reads_match_http_reads(scheme: str, tmp_path: Path) -> None:
                 assert refused.value.code == code
 
 
+def embedded_node(db: Client) -> Any:
+    return db._operations.nodes.local._shared.store._host.node  # type: ignore[union-attr]
+
+
+def is_stored(view: Any) -> bool:
+    return view is not None and not view.rows
+
+
+def test_get_after_a_write_needs_no_storage_commit(tmp_path: Path) -> None:
+    """It sees the write, a rolled-back transaction leaves no trace, and a later stale read is not older."""
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        db.put("key", "committed")
+        node = embedded_node(db)
+        parts = node._runtime.parts
+        wait_for(lambda: parts.machine.visible_revision, "a storage commit")
+        asyncio.run_coroutine_threadsafe(parts.state.committer.pause(), node._loop).result()
+        try:
+            for value in ("first", "second"):
+                db.put("key", value)
+                with pytest.raises(RequestError):
+                    db.txn(then=[put("key", "rolled back"), put("other", "x", lease="1234")])
+                assert wait_for(lambda: direct(db, b"key"), "a direct get")[0].text == value
+                assert db.get("key", level="stale").text == value
+
+            view = node.direct_reads._view
+            db.delete("key")
+            assert view.rows == {KEY_PREFIX + b"key": None}
+            assert wait_for(lambda: direct(db, b"key"), "a direct get") == (None,)
+        finally:
+            node._loop.call_soon_threadsafe(parts.state.committer.resume)
+
+
+def test_view_keeps_no_rows_that_storage_has_committed(tmp_path: Path) -> None:
+    """Its memory is therefore bounded under steady writes, also if nothing reads."""
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        db.put("first", "")
+        reads = embedded_node(db).direct_reads
+        wait_for(lambda: direct(db, b"first"), "a direct get")
+        numbers = itertools.count()
+
+        def write_and_find(key: bytes) -> bool:
+            db.put(f"key {next(numbers)}", "")
+            view = reads._view
+            return view is None or KEY_PREFIX + key in view.rows
+
+        db.put("early", "")
+        wait_for(lambda: not write_and_find(b"early"), "a view without the early row")
+
+
 @pytest.mark.long
 def test_bad_checksum_fails_direct_and_http_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A damaged value is never returned."""
     with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
         db.put("key", "")
-        node = db._operations.nodes.local._shared.store._host.node  # type: ignore[union-attr]
+        node = embedded_node(db)
         wait_for(lambda: node._runtime.parts.machine.state.format_version >= checksums.CHECKSUMS_FORMAT, "checksums")
         db.put("key", "precious")
-        wait_for(lambda: direct(db, b"key"), "a direct get")
+        wait_for(lambda: direct(db, b"key") and is_stored(node.direct_reads._view), "a direct get from storage")
         digest = vars(checksums)["xxh3_64_digest"]
         monkeypatch.setattr(checksums, "xxh3_64_digest", lambda row: digest(row.replace(b"precious", b"damaged")))
         assert direct(db, b"key") is None
