@@ -9,17 +9,22 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import subprocess
 import sys
 import time
+from collections import defaultdict
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
+from benchmarks.rig.peers import python_path
+from benchmarks.rig.report import format_spread
 from raftkv_client import Client
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_http_port
+from tools.go.programs import ROOT
 
 RAFTKV = """
 from raftkv_client import Client
@@ -47,8 +52,13 @@ put("key", bytes(256))
 first_ms = (time.perf_counter() - began) * 1e3
 import json
 print(json.dumps(first_ms), flush=True)
-for name in sys.stdin:
-    call = (lambda n: get("key")) if name == "get\\n" else lambda n: put("key", n.to_bytes(256, "big"))
+for line in sys.stdin:
+    puts, gets = json.loads(line)
+    def call(number):
+        if puts:
+            put("key", number.to_bytes(256, "big"))
+        for _ in range(gets):
+            get("key")
     count, began, used = 0, time.perf_counter(), time.process_time()
     while (passed := time.perf_counter() - began) < 1:
         for count in range(count + 1, count + 21):
@@ -57,9 +67,17 @@ for name in sys.stdin:
     print(json.dumps([count / passed, (time.process_time() - used) / count * 1e6, memory]), flush=True)
 """
 
+WORKLOADS = {
+    "puts/s": (1, 0),
+    "a put and a get, per s": (1, 1),
+    "a put and 19 gets, per s": (1, 19),
+    "gets/s": (0, 1),
+}
+"""The puts and gets of one step. The CPU time is that of the last workload."""
+
 
 def run_programs(opening: str, address: str, count: int) -> dict[str, float]:
-    """Start the programs one after the other, and let them put and then get at the same time."""
+    """Start the programs one after the other, and let them run each workload at the same time."""
     found: dict[str, float] = {}
     with ExitStack() as stack:
         pipes = []
@@ -70,12 +88,12 @@ def run_programs(opening: str, address: str, count: int) -> dict[str, float]:
             assert program.stdout is not None
             found.setdefault("first put, ms", json.loads(program.stdout.readline()))
             pipes.append((program.stdin, program.stdout))
-        for call in ("put", "get"):
+        for title, step in WORKLOADS.items():
             for orders, _answers in pipes:
-                orders.write(f"{call}\n".encode())
+                orders.write(f"{json.dumps(step)}\n".encode())
                 orders.flush()
             rates, used, memory = zip(*[json.loads(answers.readline()) for _orders, answers in pipes], strict=True)
-            found[f"{call}s/s"] = sum(rates)
+            found[title] = sum(rates)
     return {**found, "program's CPU time for a get, µs": median(used), "program's memory, MiB": max(memory)}
 
 
@@ -105,6 +123,26 @@ def with_node(folder: str) -> dict[str, float]:
             up.communicate()
 
 
+def with_tree(tree: Path) -> dict[str, float]:
+    """Measure the `file:` store of another copy of this repository, in one process."""
+    with TemporaryDirectory() as store, TemporaryDirectory() as scratch:
+        paths = python_path(tree.resolve(), Path(scratch)).split(os.pathsep)
+        return run_programs(f"sys.path[:0] = {paths}{RAFTKV}", f"file:{store}", 1)
+
+
+def compare_trees(before: Path, rounds: int) -> None:
+    """Print this tree's rates relative to those of `before`. The rounds alternate the order."""
+    ratios = defaultdict(list)
+    for number in range(rounds):
+        order = (ROOT, before) if number % 2 else (before, ROOT)
+        rates = {tree: with_tree(tree) for tree in order}
+        for title in WORKLOADS:
+            ratios[title].append(rates[ROOT][title] / rates[before][title])
+
+    for title, values in ratios.items():
+        print(f"{title}: {format_spread(values)} times as many")
+
+
 def run_round() -> dict[str, dict[str, float]]:
     with ExitStack() as stack:
         store, node, sqlite, cache = (stack.enter_context(TemporaryDirectory()) for _ in range(4))
@@ -119,7 +157,13 @@ def run_round() -> dict[str, dict[str, float]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    rounds = [run_round() for _ in range(parser.parse_args().rounds)]
+    parser.add_argument("--before", type=Path, metavar="TREE", help="compare with another copy of the repository")
+    options = parser.parse_args()
+    if options.before:
+        compare_trees(options.before, options.rounds)
+        return
+
+    rounds = [run_round() for _ in range(options.rounds)]
     stores = [*rounds[0]]
     print(this_python())
     print(f"| | {' | '.join(stores)} |\n|{'---|' * (len(stores) + 1)}")

@@ -78,12 +78,14 @@ HTTP_WORK: Final = (
 PYTHON_WORK: Final = (
     PythonWork("Python: put", "put"),
     PythonWork("Python: lock and release", "lock"),
-    PythonWork("Python: one lock shared by 8 clients", "contended-lock"),
+    PythonWork("Python: lock and release", "lock", 8),
     PythonWork("Python: from a put to its event", "event"),
+    PythonWork("Python: list of 1,000 keys", "list"),
 )
+"""Rows for comparisons of two trees. `benchmarks.python_clients` compares them with etcd."""
 ALL_WORK: Final[Sequence[Work]] = (IDLE, *MIXED_WORK, *GRPC_WORK, *HTTP_WORK, *PYTHON_WORK)
 DEFAULT_WORK: Final[Mapping[str, Sequence[Work]]] = {
-    "sidecar": ALL_WORK,
+    "sidecar": (IDLE, *MIXED_WORK, *GRPC_WORK, *HTTP_WORK),
     "pysyncobj": (IDLE, *MIXED_WORK, *GRPC_WORK),
     "solo": GRPC_WORK[:4],
 }

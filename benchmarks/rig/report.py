@@ -13,7 +13,15 @@ from typing import Final
 
 from benchmarks.rig.costs import CPU_US, Sample
 
-__all__ = ["Result", "draw_chart", "format_details", "format_spread", "format_table"]
+__all__ = [
+    "Result",
+    "draw_chart",
+    "format_details",
+    "format_markdown",
+    "format_rate_ratio",
+    "format_spread",
+    "format_table",
+]
 
 INTERVAL_STARTS_MIN: Final = 5
 """With at least this many starts, a ratio gets a confidence interval instead of the range of its rounds."""
@@ -63,14 +71,19 @@ def format_spread(rounds: Sequence[float]) -> str:
     return _format_bounds((median(rounds), min(rounds), max(rounds)))
 
 
+def format_rate_ratio(result: Result) -> str:
+    """Return the ratio of the rates, with its bounds."""
+    return _format_bounds(result.ratio(_RATE))
+
+
 def format_table(results: Sequence[Result], names: Sequence[str]) -> str:
     """Return the rates, latencies and CPU times. `names` are those of the candidate and the baseline."""
     rows = [["workload", f"rate per s: {' / '.join(names)}", "ratio of rates", "p99, ms", "ratio of CPU time"]]
     for result in results:
-        rate, cpu = result.ratio(_RATE), result.ratio(_select_cost(CPU_US))
+        cpu = _format_bounds(result.ratio(_select_cost(CPU_US)))
         rates, p99 = result.medians(_RATE), result.medians(attrgetter("p99_ms"))
-        rows.append([result.title, _format_pair(rates), _format_bounds(rate), _format_pair(p99), _format_bounds(cpu)])
-    return _format_markdown(rows)
+        rows.append([result.title, _format_pair(rates), format_rate_ratio(result), _format_pair(p99), cpu])
+    return format_markdown(rows)
 
 
 def format_details(results: Sequence[Result], names: Sequence[str]) -> str:
@@ -79,7 +92,7 @@ def format_details(results: Sequence[Result], names: Sequence[str]) -> str:
     for result in results:
         for cost in sorted({cost for sample in result.starts[0][0] for cost in sample.costs}):
             rows.append([result.title, cost, _format_pair(result.medians(_select_cost(cost)))])
-    return _format_markdown(rows)
+    return format_markdown(rows)
 
 
 def _select_cost(name: str) -> Metric:
@@ -96,7 +109,7 @@ def _format_pair(values: Sequence[float]) -> str:
     return " / ".join(f"{value:,.0f}" if value >= 100 else f"{value:.3g}" for value in values)
 
 
-def _format_markdown(rows: Sequence[Sequence[str]]) -> str:
+def format_markdown(rows: Sequence[Sequence[str]]) -> str:
     """Return a table whose columns line up on a terminal too."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = [rows[0], ["-" * width for width in widths], *rows[1:]]

@@ -6,7 +6,6 @@ import base64
 import http.client
 import json
 import math
-import os
 import subprocess
 import sys
 import time
@@ -17,6 +16,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from benchmarks.rig.peers import Measured, etcd_grpc, wrk
+from tests.etcd.third_party import python_clients
 from tools.go.programs import ROOT
 
 __all__ = ["GrpcWork", "HttpList", "HttpWork", "Idle", "PythonWork", "Server", "Work", "title_of"]
@@ -33,9 +33,9 @@ class Server:
     http_url: str
     roots: tuple[int, ...]
     member_urls: tuple[str, ...] = ()
-    """The addresses of all members for gRPC."""
+    """The addresses of all members for gRPC, the leader's first."""
     node_urls: tuple[str, ...] = ()
-    """The addresses of all members for RaftKV's own API. Empty for etcd."""
+    """The addresses of all members for RaftKV's own API, the leader's first. Empty for etcd."""
     tree: Path = ROOT
     """The copy of this repository that the cluster runs."""
 
@@ -125,17 +125,26 @@ class HttpList:
 
 @dataclass(frozen=True)
 class PythonWork:
-    """An operation of `python_client.py`. The rate is the inverse of its mean duration."""
+    """An operation of `python_client.py`, with one of `python_libraries.py`."""
 
     title: str
     operation: str
     callers: int = 1
+    library: str = "Client"
+    at_follower: bool = False
 
     def measure(self, server: Server, seconds: float) -> Measured:
-        script = Path(__file__).with_name("python_client.py")
-        argv = [sys.executable, str(script), self.operation, server.http_url, str(seconds)]
-        count, mean_s = json.loads(subprocess.check_output(argv, env={**os.environ, "PYTHONPATH": str(server.tree)}))
-        return Measured(1 / mean_s, p50_ms=0, p99_ms=0, errors=0, operations=count)
+        if server.name == "etcd":
+            python, urls = python_clients() / "bin" / "python", server.member_urls
+        else:
+            python, urls = Path(sys.executable), server.node_urls
+        url = urls[-1] if self.at_follower else urls[0]
+
+        arguments = self.library, self.operation, self.callers, url, seconds, server.tree
+        output = subprocess.check_output(
+            [python, "-m", "benchmarks.rig.python_client", *map(str, arguments)], cwd=ROOT
+        )
+        return Measured(errors=0, **json.loads(output))
 
 
 @dataclass(frozen=True)

@@ -34,7 +34,7 @@ def python_clients() -> Path:
     if not (folder / "complete").exists():
         shutil.rmtree(folder, ignore_errors=True)
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
-        pip = [sys.executable, "-m", "pip", "--python", folder / "bin" / "python", "--quiet"]
+        pip = [sys.executable, "-m", "pip", "--python", str(folder / "bin" / "python"), "--quiet"]
         subprocess.run([*pip, "install", "--no-deps", "--no-compile", "--requirement", pins], check=True)
         # These projects pin their own build tools, which our pins would contradict.
         environ = {name: value for name, value in os.environ.items() if name != "PIP_BUILD_CONSTRAINT"}
