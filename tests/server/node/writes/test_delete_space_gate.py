@@ -200,7 +200,7 @@ def test_full_member_trims_history_before_applying_more(run, full_node, monkeypa
         async with full_node() as node:
             machine, propose = node.parts.machine, node.parts.proposer.propose
             monkeypatch.setattr("raftkv_server.node.storage.space.SpaceMonitor.compact", lambda _self: None)
-            monkeypatch.setattr("raftkv_server.node.storage.space.budget_of", lambda _free_bytes: 2 << 20)
+            monkeypatch.setattr("raftkv_server.node.storage.space.budget_of", lambda *_space: 2 << 20)
             node.parts.writes.space.measure()
             await propose(c.delete(b"k00"), 60)
             revision = machine.revision
