@@ -18,7 +18,7 @@ import typer
 from raftkv_backup import cli_operations, verify_and_revert
 from raftkv_backup.errors import BackupError, Damaged
 from raftkv_backup.plugin import BACKUP, REQUEST_KEY
-from raftkv_client import OutcomeUnknown, Overloaded, RequestError, Unavailable
+from raftkv_client import Forbidden, OutcomeUnknown, Overloaded, RequestError, Unavailable
 from raftkv_client.cli.plugins import (
     Connect,
     Json,
@@ -130,7 +130,7 @@ def verify(
     if at and max_age:
         raise ConfigError("--max-age cannot be combined with --at")
     due_s = max(0.0, time.time() - parse_duration(max_age or MAX_AGE))
-    own_epoch = "" if file or epoch else _ask_epoch_of_cluster(connect, context)
+    own_epoch = "" if file or epoch else _ask_epoch_of_cluster(connect, context, may_skip=bool(at or max_age))
     choose = partial(verify_and_revert.choose_own, own_epoch, at) if own_epoch else cli_operations.ask_epoch
     with scratch_folder() as folder:
         (restored := Path(folder, "restored")).mkdir()
@@ -171,11 +171,13 @@ def verify(
             typer.echo(printable(f"warning: {summary}. {verify_and_revert.FIND_KEY}"), err=True)
 
 
-def _ask_epoch_of_cluster(connect: Connect, context: typer.Context) -> str:
+def _ask_epoch_of_cluster(connect: Connect, context: typer.Context, *, may_skip: bool) -> str:
     """Return the id of the running cluster's Raft log (epoch), which also names its backup series.
 
     Returns "" if no URL was given, or the cluster does not respond or has no quorum. Raises ClientError for any other
     error, such as a refused token or certificate: it would recur every night, and hide that the backups have stopped.
+
+    With `may_skip`, the caller checks the backup's age or time by itself, so a valid token need not read any key.
     """
     if (source := context.get_parameter_source("url")) and source.name != "DEFAULT":
         try:
@@ -183,7 +185,11 @@ def _ask_epoch_of_cluster(connect: Connect, context: typer.Context) -> str:
                 db.txn()  # needs a quorum
                 return str(ask_node(db).own["history_id"])
         except RequestError as error:
-            if not _is_outage(error):
+            is_forbidden = isinstance(error, Forbidden)
+            if is_forbidden and not may_skip:
+                remedy = "let that user read some key, or pass --max-age to check only the age of the newest backup"
+                raise ConfigError(f"the backups cannot be compared with the cluster: {error}; {remedy}") from error
+            if not (is_forbidden or _is_outage(error)):
                 raise
             typer.echo(printable(f"warning: the backups are not compared with the cluster: {error}"), err=True)
     return ""

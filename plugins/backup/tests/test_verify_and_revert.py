@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import shutil
@@ -156,7 +157,6 @@ def test_verify_fails_if_the_cluster_refuses_its_token_but_not_if_the_cluster_is
         (errors.Unavailable("no leader", code="no_leader"), True),
         (errors.OutcomeUnknown("a proxy's 502", code="foreign_answer"), True),
         (errors.Unauthorized("unknown token", code="unauthorized"), False),
-        (errors.Forbidden("may not read", code="forbidden"), False),
         (errors.InvalidRequest("the certificate is not trusted"), False),
         (errors.Overloaded("too fast", code="rate_limited"), False),
         (errors.Unavailable("unknown key id", code="issuer_keys_missing"), False),
@@ -167,7 +167,31 @@ def test_verify_skips_the_comparison_with_the_cluster_only_during_an_outage(erro
     """A refusal would recur every night, and hide that the backups have stopped."""
     connect = Mock(side_effect=error)
     with nullcontext() if is_excused else pytest.raises(type(error)):
-        assert _ask_epoch_of_cluster(connect, Mock()) == ""
+        assert _ask_epoch_of_cluster(connect, Mock(), may_skip=True) == ""
+
+
+@pytest.mark.long
+def test_verify_with_a_token_that_reads_no_key_needs_a_time_or_an_age(tmp_path: Path) -> None:
+    """Without the cluster's revision, only the age of the newest backup can show that backups have stopped."""
+    site = Site(tmp_path)
+    (admin := tmp_path / "admin.token").write_text(token := "a" * 32)
+    access = {"transport.http.token_file": admin, "transport.http.access": "names"}
+    options = {**backup_options(site, site.target), **access}
+    node = ClusterNode(tmp_path / "node", options=options, headers={"Authorization": f"Bearer {token}"})
+    nightly = tmp_path / "nightly.token"
+    verify = ("backups", "verify", "--url", f"http://127.0.0.1:{node.port}", "--token-file", str(nightly))
+    with node.started():
+        management = ("--url", f"http://127.0.0.1:{node.management_port}", "--token-file", str(admin))
+        _, said = site.command("token", "add", "nightly", "--backup", "--json", *management)
+        nightly.write_text(json.loads(said)["token"])
+        node.put("a", b"1")
+        wait_saved(node)
+
+        code, said = site.command(*verify)
+        assert (code, "nightly may not read" in said, "pass --max-age" in said) == (2, True, True), said
+        assert site.command(*verify, "--max-age", "1h")[0] == 0
+        assert site.command(*verify, "--max-age", "0s")[0] == 1
+        assert site.command(*verify, "--at", datetime.now(timezone.utc).isoformat())[0] == 0
 
 
 @pytest.mark.parametrize(("minutes_ahead", "is_current"), [(-1, True), (1, True), (-120, False), (120, False)])
