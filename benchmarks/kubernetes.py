@@ -17,7 +17,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from benchmarks.rig.peers import etcd, etcd_urls, leader_first, raftkv, running, wait_until_answered
-from benchmarks.rig.processes import cpu_seconds, processes
+from benchmarks.rig.processes import CpuMeter, processes
 from benchmarks.rig.report import format_spread
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_http_port
@@ -60,14 +60,15 @@ def measure(name: str, idle_s: float, configmaps: int, *, keeps_up: bool) -> tup
         store(name, Path(folder), keeps_up=keeps_up) as urls,
     ):
         pids = processes(os.getpid())[1:]
+        meter = CpuMeter()
         with Apiserver(Path(folder, "plane"), ",".join(urls)) as server, controllers(server):
             time.sleep(SETTLE_S)
-            began = sum(map(cpu_seconds, pids))
+            began = meter.read_s(pids)
             time.sleep(idle_s)
-            idled = sum(map(cpu_seconds, pids))
+            idled = meter.read_s(pids)
             with closing(Api(server)) as api:
                 api.fill(CONFIGMAPS, configmaps, data={"v": "x" * 1_024})
-            return idled - began, sum(map(cpu_seconds, pids)) - idled
+            return idled - began, meter.read_s(pids) - idled
 
 
 def main() -> None:

@@ -23,7 +23,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -32,7 +32,7 @@ from urllib.parse import urlsplit
 from benchmarks.rig.etcd_watch import CREATED, EtcdClient, watch_request
 from benchmarks.rig.http_client import Client
 from benchmarks.rig.peers import etcd, need, raftkv, wrk
-from benchmarks.rig.processes import cpu_seconds, etcd_processes, members, own_memory_mib
+from benchmarks.rig.processes import EXITED, CpuMeter, etcd_processes, members, own_memory_mib
 from raftkv_server.process.python_build import this_python
 
 PUTS = 500
@@ -83,6 +83,7 @@ class Peer(ABC):
         """`pids` is called for each measurement: a node is ready before its last worker has started."""
         self.url = url
         self._pids = pids
+        self._meter = CpuMeter()
 
     @abstractmethod
     def connect(self) -> None:
@@ -106,10 +107,14 @@ class Peer(ABC):
         self.put(key, f"at={time.monotonic()};")
 
     def cpu_s(self) -> float:
-        return sum(map(cpu_seconds, self._pids()))
+        return self._meter.read_s(self._pids())
 
     def memory_mib(self) -> float:
-        return sum(map(own_memory_mib, self._pids()))
+        total = 0.0
+        for pid in self._pids():
+            with suppress(*EXITED):
+                total += own_memory_mib(pid)
+        return total
 
     async def idle_cores(self, seconds: float) -> float:
         before, began = self.cpu_s(), time.monotonic()

@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.rig.peers import GRPC, etcd, etcd_urls, raftkv
-from benchmarks.rig.processes import cpu_seconds, processes
+from benchmarks.rig.processes import CpuMeter, processes
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_block
 from tools.go.programs import build
@@ -30,13 +30,15 @@ def measure_us(url: str, streams: int, seconds: float) -> float:
         "-announce",
     ]
     servers = processes(os.getpid())
+    meter = CpuMeter()
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as client:
         assert client.stdout is not None
         client.stdout.readline()
-        before_s = sum(map(cpu_seconds, servers))
+        before_s = meter.read_s(servers)
         found = json.loads(client.stdout.readline())
         assert not found["failed"]
-        return 1e6 * (sum(map(cpu_seconds, servers)) - before_s) / int(found["operations"])
+        spent_s = meter.read_s(servers) - before_s
+        return 1e6 * spent_s / int(found["operations"])
 
 
 def main() -> None:

@@ -9,7 +9,14 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from benchmarks.rig.peers import answer
-from benchmarks.rig.processes import command_line, count_wakeups, cpu_seconds, processes, proportional_memory_mib
+from benchmarks.rig.processes import (
+    EXITED,
+    command_line,
+    count_wakeups,
+    cpu_seconds,
+    processes,
+    proportional_memory_mib,
+)
 from benchmarks.rig.work import Server, Work
 from raftkv_server.process.launch_commands import NODE_LABEL
 
@@ -29,8 +36,6 @@ _COUNTERS: Final = {
 """The group and name of each counter in a node's status."""
 _STATUS_AGE_S: Final = 1.2
 """A sidecar reports its counters once a second."""
-_EXITED: Final = (FileNotFoundError, ProcessLookupError)
-"""A listed process can exit before it is read: a node that has just started runs `raftkv-sidecar try`."""
 
 
 class Sample(NamedTuple):
@@ -58,7 +63,7 @@ def measure_memory_mib(server: Server) -> float:
     """Return the proportional set size of all processes of the cluster."""
     total = 0.0
     for pid in _list_processes(server):
-        with suppress(*_EXITED):
+        with suppress(*EXITED):
             total += proportional_memory_mib(pid)
     return total
 
@@ -70,7 +75,7 @@ def _list_processes(server: Server) -> list[int]:
 def _read_usage(server: Server, *, with_details: bool) -> Counter[str]:
     usage: Counter[str] = Counter()
     for pid in _list_processes(server):
-        with suppress(*_EXITED):
+        with suppress(*EXITED):
             cpu_us = round(1e6 * cpu_seconds(pid))
             usage[CPU_US] += cpu_us
             if with_details:

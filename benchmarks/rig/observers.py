@@ -16,10 +16,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-import psutil
-
 from benchmarks.rig.large_nodes import Raftkv
 from benchmarks.rig.peers import etcd_grpc
+from benchmarks.rig.processes import CpuMeter, processes
 from benchmarks.rig.relay import relayed
 from benchmarks.rig.work import CONNECTIONS
 from raftkv_client import Client
@@ -55,20 +54,18 @@ def start(folder: Path, count: int, stack: ExitStack) -> tuple[Raftkv, list[Raft
     return next(each for each in voters if (its := each.status()).leader == its.header.member_id), observers
 
 
-def processor_s(node: Raftkv) -> float:
-    assert node.process is not None
-    root = psutil.Process(node.process.pid)
-    return sum(sum(each.cpu_times()[:2]) for each in (root, *root.children(recursive=True)))
-
-
 def put(leader: Raftkv, callers: int, seconds: float) -> tuple[float, float]:
     """Measure puts. Return the median latency in milliseconds, and the leader's CPU microseconds per put."""
-    before = processor_s(leader)
+    assert leader.process is not None
+    pids = processes(leader.process.pid)
+    meter = CpuMeter()
+    before_s = meter.read_s(pids)
     found = etcd_grpc(
         f"http://{leader.client}", "put", seconds=seconds, workers=callers, connections=CONNECTIONS, keys=20
     )
     assert not found.errors
-    return found.p50_ms, (processor_s(leader) - before) * 1e6 / found.operations
+    spent_s = meter.read_s(pids) - before_s
+    return found.p50_ms, spent_s * 1e6 / found.operations
 
 
 def spread(numbers: Sequence[float], digits: int) -> str:

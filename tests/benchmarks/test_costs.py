@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from benchmarks.rig import costs
-from benchmarks.rig.processes import count_wakeups, processes
+from benchmarks.rig.processes import EXITED, CpuMeter, count_wakeups, own_memory_mib, processes
 from benchmarks.rig.work import Server
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
@@ -34,6 +34,23 @@ def test_cpu_time_of_the_running_processes_is_measured(server):
 
     sample = costs.take_sample(SimpleNamespace(measure=measure), server, 1, with_details=False)
     assert sample.costs[costs.CPU_US] > 0
+
+
+def test_total_cpu_time_does_not_fall_when_a_process_exits():
+    meter = CpuMeter()
+    program = "print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        child.stdout.readline()
+        before_s = meter.read_s([child.pid])
+        child.communicate(b"\n")
+    assert meter.read_s([child.pid]) == before_s > 0
+
+
+def test_memory_of_a_process_that_is_not_reaped_yet_counts_as_exited():
+    with subprocess.Popen([sys.executable, "-c", ""]) as child:
+        os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+        with pytest.raises(EXITED):
+            own_memory_mib(child.pid)
 
 
 def test_exited_thread_hides_neither_wakeups_nor_children(monkeypatch):
