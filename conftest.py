@@ -52,7 +52,7 @@ settings.register_profile(
 settings.register_profile("long", max_examples=1_500, deadline=None, print_blob=True)
 settings.load_profile("patient")  # unless --hypothesis-profile says otherwise
 
-pytest_plugins = ["pytester", "raftkv_testing.plugin", "tools.testing.suites"]
+pytest_plugins = ["pytester", "raftkv_testing.plugin", "tests.support.syncs", "tools.testing.suites"]
 
 WORKERS_MAX = 4
 SESSION_VARIABLE = "TEST_SESSION"

@@ -119,3 +119,22 @@ def test_reader_without_a_store_is_told_to_start_the_node(tmp_path: Path) -> Non
     """Before a store exists, the error tells the reader to start the node first."""
     with pytest.raises(StorageError, match="start its node first"):
         held(tmp_path / "nothing")
+
+
+def test_new_store_is_durable_before_it_becomes_current(tmp_path, syncs):
+    """After a power loss, CURRENT names a complete store."""
+    generations = opened(tmp_path)
+    syncs.take()
+    replaced(generations, "second")
+    assert syncs.take() == [
+        "mkdir unfinished",
+        "write unfinished/data",
+        "sync unfinished/data",
+        "sync unfinished",
+        "rename unfinished generation-2",
+        "sync .",
+        "write CURRENT.new",
+        "sync CURRENT.new",
+        "rename CURRENT.new CURRENT",
+        "sync .",
+    ]

@@ -29,9 +29,11 @@ QUICK: Final[Mapping[str, Sequence[str]]] = {
         "plugins/*/tests/test_contract.py",
         "tests/server/cli/test_plugin_project.py",
     ],
+    "Raft's rules for votes and commits": ["plugins/consensus_pysyncobj/tests/test_replication.py"],
     "durable writes and safe retries": [
         "tests/server/wal/test_crashes.py",
         "tests/server/fsm/test_idempotency.py",
+        "tests/server/fsm/test_sequence_numbers.py",
         "tests/server/node/writes/test_proposer.py",
     ],
     "self-repair": ["tests/server/node/test_damage.py", "tests/server/fsm/storage/test_scrub.py"],

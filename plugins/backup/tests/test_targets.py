@@ -198,3 +198,9 @@ def test_config_check_rejects_invalid_backup_settings(line: str, remedy: str, tm
     )
     ended = said_here("config", "check", file)
     assert (ended.returncode, remedy in ended.stderr, SECRET in ended.stderr) == (2 * bool(line), True, False), ended
+
+
+def test_upload_to_a_directory_is_synced_with_its_parents(tmp_path, syncs):
+    """A power loss cannot remove an object that a manifest may already name."""
+    target.Target(str(tmp_path)).put("series/part", b"data")
+    assert syncs.take() == ["mkdir series", "write series/part", "sync series/part", "sync series", "sync ."]

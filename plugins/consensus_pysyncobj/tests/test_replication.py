@@ -36,7 +36,7 @@ from plugins.consensus_pysyncobj.tests.rig import (
     on_virtual,
 )
 from raftkv_core.errors import Unavailable
-from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
+from raftkv_core.interfaces.consensus import Entry, EntryKind, Member, Position
 
 
 @on_rig
@@ -164,8 +164,24 @@ async def test_acknowledgement_of_an_earlier_term_is_ignored(rig: Rig) -> None:
     assert rig.engine.raft.match("node2") == last
 
 
+@on_virtual
+async def test_repeated_vote_is_counted_once(rig: Rig) -> None:
+    """Defect H: among five members, a candidate needs the votes of two others, however often one of them votes."""
+    rig.members += [Member("node4", "127.0.0.1:4"), Member("node5", "127.0.0.1:5")]
+    await rig.start()
+    await asyncio.sleep(ELECTION_S)
+    term = rig.engine.raft.term + 1
+    await rig.hear("node2", PreVoted(term), PreVoted(term))
+    assert not rig.to("node2", VoteRequest)
+    await rig.hear("node3", PreVoted(term))
+    await rig.hear("node2", Vote(term), Vote(term))
+    assert rig.engine.raft.election.role == "candidate"
+    await rig.hear("node3", Vote(term))
+    assert rig.engine.raft.leads
+
+
 @on_rig
-async def test_votes_are_counted_once_and_only_from_members(rig: Rig) -> None:
+async def test_votes_count_only_from_members_and_for_the_current_term(rig: Rig) -> None:
     """Defect H: votes from non-members and from other terms elect no leader."""
     await asyncio.sleep(ELECTION_S)
     term = rig.engine.raft.term + 1

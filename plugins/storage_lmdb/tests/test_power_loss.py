@@ -50,6 +50,8 @@ elif mode == "create":
     assert contents(storage) == {}
 else:
     for round_ in range(6):
+        if round_ % 2:
+            storage.sync()  # the first sync also commits, which would hide a later one that does nothing
         for _each in range(random.Random(round_).randrange(1, 40)):
             number += 1
             commit_number(storage, number)

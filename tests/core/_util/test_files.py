@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_core._util.files import saving
+from raftkv_core._util.files import make_folder, saving
 
 
 def test_concurrent_writers_of_one_file_do_not_interleave(tmp_path: Path) -> None:
@@ -69,3 +69,17 @@ def test_a_failed_write_leaves_the_old_file(tmp_path: Path) -> None:
     with pytest.raises(NotADirectoryError) as raised, saving(path / "below"):
         pass
     assert raised.value.filename == str(path / "below")
+
+
+@pytest.mark.parametrize("replace", [True, False])
+def test_file_is_synced_before_its_rename_and_its_directory_afterwards(tmp_path, syncs, replace):
+    """A power loss leaves no partly written file, and cannot undo a write that has returned."""
+    with saving(tmp_path / "file", replace=replace) as file:
+        file.write(b"content")
+    assert syncs.take() == ["write file.new", "sync file.new", "rename file.new file", "sync ."]
+
+
+def test_parent_of_each_new_directory_is_synced(tmp_path, syncs):
+    """A power loss cannot remove a new directory, and with it the files that were synced there."""
+    make_folder(tmp_path / "a" / "b")
+    assert syncs.take() == ["mkdir a", "mkdir a/b", "sync a", "sync ."]

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import fcntl
 import os
+import subprocess
 from contextlib import closing, suppress
 
 import pytest
 
 from raftkv_core.errors import RaftkvError
 from raftkv_ops.deploy import ssh
+from raftkv_ops.deploy.host import Host
 from raftkv_ops.deploy.rollout import CommandFailed
 from raftkv_testing.waiting import wait_for
 
@@ -113,3 +115,16 @@ def test_failed_ssh_login_reports_the_reason(monkeypatch, script, reason):
     monkeypatch.setattr(ssh.Ssh, "_command", lambda _ssh, _script: ["sh", "-c", script])
     with closing(ssh.Ssh("kv1", "")) as host, pytest.raises(CommandFailed, match=reason):
         host.lock()
+
+
+def test_file_on_a_host_is_synced_before_its_rename_and_its_directory_afterwards(tmp_path, monkeypatch):
+    """A power loss of the host leaves the old file or the complete new one."""
+    recording_sync = 'sync() { command sync "$1"; echo "sync $1 with $(ls host)" >>syncs; }; '
+
+    def run(_ssh, script, content):
+        subprocess.run(["sh", "-ec", recording_sync + script], input=content, cwd=tmp_path, check=True)
+
+    monkeypatch.setattr(ssh.Ssh, "run", run)
+    Host("node1", "kv1", "kv1", ssh.Ssh("kv1", ""), "cluster").write("host/file", b"content")
+    recorded = (tmp_path / "syncs").read_text().splitlines()
+    assert recorded == ["sync host/file.new with file.new", "sync host with file"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgpack
@@ -64,6 +65,26 @@ def test_lock_is_exclusive_and_granted_in_fifo_order() -> None:
         tokens = [held.token for _number, held in got]
         assert tokens == sorted(set(tokens))
         await asyncio.gather(*tasks)
+
+    on_a_store(work)
+
+
+def test_retry_of_a_later_waiter_does_not_take_the_lock_from_its_new_holder() -> None:
+    """A waiter rewrites its key when it acquires the lock, and keeps its fencing token and its queue position."""
+
+    async def work(_store: MachineStore, claims: Claims) -> None:
+        first = await claim(claims)
+        waiting = asyncio.ensure_future(claim(claims))
+        await asyncio.sleep(1)
+        later = partial(claims.claim, "a", HolderInfo(), ttl_ms=9_000, wait_s=1, lease=7, comes_back=lambda _: True)
+        with pytest.raises(Held):
+            await later()
+
+        await claims.release("a", first.lease)
+        second = await waiting
+        with pytest.raises(Held):
+            await later()
+        assert (await claims.standing("a"))[0].token == second.token
 
     on_a_store(work)
 

@@ -223,3 +223,21 @@ def test_repair_of_a_lost_store_writes_no_files_until_it_completes(tmp_path):
     assert (files.is_set_aside, files.has_unrecorded_repair) == (False, True)
     RepairFiles(Layout(tmp_path), is_durable=True).record_repair()
     assert {each.name: each.read_text() for each in tmp_path.iterdir()} == {"repaired": f"{LOST}\n"}
+
+
+def test_each_step_of_a_repair_is_synced_before_the_next(tmp_path, syncs):
+    """After a power loss, the corrupt store is given up only if the directory of its replacement exists."""
+    files = RepairFiles(Layout(tmp_path), is_durable=True)
+    files.store.mkdir()
+    files.set_aside("a wrong checksum")
+    assert syncs.take()[-3:] == ["rename storage damaged", "sync .", "mkdir storage"]
+    files.accept_copy()
+    assert syncs.take() == ["sync .", "rename damaged discarded", "sync ."]
+
+
+def test_accepted_replacement_of_a_lost_store_is_synced(tmp_path, syncs):
+    """A power loss cannot erase the record that the store was repaired."""
+    files = RepairFiles(Layout(tmp_path), is_durable=True)
+    files.set_aside(LOST)
+    files.accept_copy()
+    assert syncs.take()[-2:] == ["mkdir discarded", "sync ."]

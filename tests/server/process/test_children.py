@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from raftkv_server.process.children import PARENT_PID, READY_FD, Child, follow_supervisor, notify_ready
+from raftkv_server.process.children import PARENT_PID, READY_FD, Child, notify_ready
 from raftkv_testing.waiting import wait_for
 
 FOLLOWER = "import sys, time; from raftkv_server.process.children import follow_supervisor; follow_supervisor()\n"
@@ -83,9 +83,14 @@ def test_child_exits_immediately_if_its_parent_is_already_dead() -> None:
     assert ended.stdout == b""
 
 
-def test_manually_started_process_has_no_parent_death_signal() -> None:
-    """Without a supervisor in the environment, the process asks the kernel for nothing."""
-    follow_supervisor({})
+def test_manually_started_process_outlives_its_parent() -> None:
+    """Without a supervisor in the environment, the process outlives the shell that started it."""
+    child = FOLLOWER + "import os; parent = os.getppid(); os.kill(parent, 9)\n"
+    child += "while os.getppid() == parent: time.sleep(0.01)\nprint('still here')"
+    environ = {name: value for name, value in os.environ.items() if name != PARENT_PID}
+    shell = ["sh", "-c", '"$@" & wait', "sh", sys.executable, "-c", child]
+    ended = subprocess.run(shell, check=False, env=environ, stdout=subprocess.PIPE)
+    assert ended.stdout == b"still here\n"
 
 
 def test_grandchildren_exit_with_their_parent(started: list[Child], tmp_path: Path) -> None:

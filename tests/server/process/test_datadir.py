@@ -376,3 +376,13 @@ def test_root_is_refused_if_it_cannot_chown(config: Config, monkeypatch: pytest.
     with pytest.raises(DataDirectoryError, match=f"belongs to user {NOBODY}.*run this as the owner"):
         DataDirectory.open(config)
     assert not Layout(config.node.data_dir).holds_data()
+
+
+def test_removal_of_a_marker_is_synced(config, tmp_path, syncs):
+    """A power loss cannot bring back the marker of a finished recovery, which would demand a second one."""
+    with DataDirectory.open(config) as data:
+        data.begin_recovery()
+        syncs.take()
+        data.end_recovery()
+        marker = data.recovery_file.relative_to(tmp_path)
+        assert syncs.take() == [f"remove {marker}", f"sync {marker.parent}"]

@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -247,3 +248,21 @@ def test_written_data_can_be_read_back_with_or_without_direct_io(
     file.close()
     file.close()
     assert (True in used) == (refused == "nothing")
+
+
+def test_real_disk_syncs_what_the_simulated_disk_counts_as_synced(tmp_path, syncs):
+    """The crash tests of the log hold on real files only if each of these calls reaches the kernel."""
+    disk = RealDisk()
+    disk.make_directory(tmp_path / "log")
+    assert syncs.take() == ["mkdir log", "sync ."]
+
+    with closing(disk.open(tmp_path / "log" / "file", create=True)) as file:
+        for data in (b"buffered", b"direct!!" * 512):
+            file.write(0, data, sync=True)
+            assert syncs.take() == ["write log/file", "sync log/file"]
+        file.write(0, b"unsynced", sync=False)
+        file.sync()
+        assert syncs.take() == ["write log/file", "sync log/file"]
+
+    disk.sync_directory(tmp_path / "log")
+    assert syncs.take() == ["sync log"]

@@ -7,6 +7,7 @@ import errno
 import os
 import threading
 from collections.abc import Callable, Coroutine, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -70,6 +71,29 @@ def test_loading_the_snapshot_file_fails_if_its_directory_cannot_be_synced(
     monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.EIO, "not synced")))
     with pytest.raises(OSError, match="not synced"):
         SnapshotFile(tmp_path, MemoryStorage(Path(), None)).load()
+
+
+def test_snapshot_file_is_durable_before_its_position_is_returned(machine, storage, tmp_path, syncs):
+    """The log is trimmed up to that position, so a power loss must leave the complete file."""
+    commit(machine)
+    SnapshotFile(tmp_path, storage).write()
+    assert syncs.take() == [
+        "write state.stream.new",
+        "sync state.stream.new",
+        "rename state.stream.new state.stream",
+        "sync .",
+    ]
+
+
+def test_snapshot_file_is_removed_durably_once_the_storage_is_synced(machine, storage, tmp_path, syncs):
+    """After a change to a durable storage, a power loss leaves the data in at least one of them."""
+    commit(machine)
+    file = SnapshotFile(tmp_path, storage)
+    file.write()
+    syncs.take()
+    storage.sync = partial(syncs.note, "sync the storage")
+    file.remove()
+    assert syncs.take() == ["sync the storage", "remove state.stream", "sync ."]
 
 
 def test_corrupt_snapshot_file_is_rejected_with_its_path(

@@ -135,17 +135,22 @@ func TestClientCertificateIsRefusedOnThePeerPort(t *testing.T) {
 	}
 }
 
-// With TLS, only a peer with a certificate from the CA gets as far as the peer handshake.
+// With TLS, only a peer with a certificate from the CA gets as far as the peer handshake, as caller or as listener.
 func TestTLSRequiresACertificateFromTheCA(t *testing.T) {
 	ours, theirs := issue(t, t.TempDir(), day, day), issue(t, t.TempDir(), day, day)
-	called := open(t, "n2", ours, 20_000)
+	theirs.Authority = ours.Authority // the stranger accepts the member, so that only the member's check can refuse
 	for name, c := range map[string]struct {
-		files     *config.TLS
-		timeoutMS int
-		works     bool
-	}{"ours": {ours, 20_000, true}, "theirs": {theirs, 20_000, false}, "none": {nil, 500, false}} { // both ends wait then
+		caller, called *config.TLS
+		timeoutMS      int
+		works          bool
+	}{
+		"both from the CA":         {ours, ours, 20_000, true},
+		"caller from another CA":   {theirs, ours, 20_000, false},
+		"listener from another CA": {ours, theirs, 20_000, false},
+		"caller without TLS":       {nil, ours, 500, false}, // both ends wait then
+	} {
 		t.Run(name, func(t *testing.T) {
-			caller := open(t, "n1", c.files, c.timeoutMS)
+			caller, called := open(t, "n1", c.caller, c.timeoutMS), open(t, "n2", c.called, 20_000)
 			if err := connect(t, caller, called); (err == nil) != c.works {
 				t.Fatal(err)
 			}
