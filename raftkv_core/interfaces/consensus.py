@@ -450,6 +450,10 @@ class Consensus(ABC):
     async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
         """Make this the first member of a new cluster. Called once, before `start`, on an empty log.
 
+        After a crash, the call is repeated only if the core's log has no entry, and no term above 1. The node cannot
+        see an engine's own log at this point, and repeats the call as long as the store is empty. Such an engine must
+        leave a log that is in use unchanged, or return False from `ask_before_bootstrap`.
+
         `base` is where the log begins: (0, 0), or, after a change of engine, the position at which `raftkv seal`
         ended the old log. At (0, 0), the other `members` start with empty logs and without this call. If `base` is
         above (0, 0), every member has the same data, and each of them is bootstrapped: a store without its log would

@@ -133,6 +133,11 @@ def _make_log(
     return log
 
 
+def _is_in_use(log: DurableLog) -> bool:
+    """Return whether `log` has more than the first term, which is all that an interrupted bootstrap leaves."""
+    return log.last_index > 0 or log.term > 1
+
+
 @asynccontextmanager
 async def inspecting_log(env: NodeEnvironment) -> AsyncIterator[SurvivingLog | None]:
     """Open the Raft log without a store. Yields None if it is missing or hidden, or the disk is too full for it."""
@@ -270,7 +275,19 @@ class ConsensusParts:
                     "with an empty directory"
                 )
             self._env.data.end_joining()
-            await self.engine.bootstrap(members, Position(0, 0))
+            if not self._is_log_in_use():
+                await self.engine.bootstrap(members, Position(0, 0))
+
+    def _is_log_in_use(self) -> bool:
+        """Return whether an engine has run on the core's log. After a kill, the store may be empty nonetheless."""
+        if self._log is not None:
+            return _is_in_use(self._log)
+        env = self._env
+        if POINTER_NAME not in env.log_disk.names(env.data.log):
+            return False
+        # The engine opens the log later.
+        with closing(_make_log(env, env.logger.error, env.config.log.segment_bytes, env.log_reserve_bytes)) as log:
+            return _is_in_use(log)
 
     # ---------------------------------------------------------------- the log
 
