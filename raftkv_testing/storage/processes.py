@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,7 @@ import msgspec
 
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import Storage
-from raftkv_testing.storage.kit import StorageKit, assert_activates, contents, fill, needs, raises
+from raftkv_testing.storage.kit import StorageKit, assert_activates, assert_rows, contents, fill, needs, raises
 from raftkv_testing.storage_child.roles import NEW, OLD, Rows, Spec, shown_rows
 
 __all__ = ["Child", "ProcessesContract"]
@@ -102,6 +102,21 @@ class ProcessesContract(StorageKit):
         if "shared_readers" not in self.capabilities():
             with raises(NotImplementedError, "shared_readers is not claimed, so open_reader must not work"):
                 type(storage).open_reader(directory, self.checked_settings())
+
+    def test_directory_name_may_have_characters_of_uris(self, tmp_path: Path) -> None:
+        """Directories that an unescaped URI would confuse have separate stores, for readers too."""
+        for name in ("a#b?c%41-1", "a#b?c%41-2"):
+            directory, rows = tmp_path / name, {"kv": {b"directory": name.encode()}}
+            rule = f"a store must work in a directory named {name!r}: escape its path in a URI"
+            try:
+                with closing(self.make(directory)) as storage:
+                    assert_rows(storage, {}, rule)
+                    fill(storage, rows)
+                    if "shared_readers" in self.capabilities():
+                        with self._reader(directory) as reader:
+                            assert reader.rows("newest") == rows, rule
+            except StorageError as error:
+                raise AssertionError(f"{rule}; it raises {error!r}") from error
 
     @needs("shared_readers")
     def test_no_reader_without_a_store(self, tmp_path: Path) -> None:

@@ -16,7 +16,6 @@ import resource
 import struct
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, Literal
 
@@ -28,6 +27,9 @@ _OTHERS: Final = {"x86_64": (20, 296, 328, 285), "aarch64": (66, 70, 287, 47)}
 """writev, pwritev, pwritev2, fallocate."""
 _SYNCS: Final = {"x86_64": (74, 75, 26, 162, 306, 328, 426), "aarch64": (82, 83, 227, 81, 267, 287, 426)}
 """fsync, fdatasync, msync, sync, syncfs; pwritev2 and io_uring_enter, which may sync too."""
+_WRITES: Final = {"x86_64": (18, 1, 20, 296), "aarch64": (68, 64, 66, 70)}
+"""pwrite64, write, writev, pwritev, which sync if the file was opened with O_DSYNC."""
+_IO_SUBMIT: Final = {"x86_64": 209, "aarch64": 2}
 _OPENAT: Final = {"x86_64": 257, "aarch64": 56}
 """The system call number of `openat`, by architecture. Its third argument has the flags."""
 _SECCOMP: Final = {"x86_64": 317, "aarch64": 277}
@@ -87,33 +89,44 @@ def die_at_a_sync() -> bool:
     """Let the kernel kill this process as soon as one of its threads syncs, or opens a file for synced writes. Return
     False if a sync could pass unseen: without seccomp, or if such a file is open already."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    return not _has_a_synced_file() and _filter_syncs(_KILL, _IN_ALL_THREADS) == 0
+    syncs = _SYNCS.get(platform.machine())
+    if syncs is None or _has_a_synced_file():
+        return False
+    return _filter_syncs(syncs, _KILL, _IN_ALL_THREADS) == 0
 
 
 def notify_at_a_sync() -> int | None:
-    """Let the kernel pause this thread and later ones at each sync, until another process responds on the returned
-    descriptor. Return None if the kernel cannot do that."""
+    """Let the kernel pause this thread and later ones at each call that may sync, until another process responds on
+    the returned descriptor. Return None if the kernel cannot do that."""
     version = [int(number) for number in re.findall(r"\d+", platform.release())]
-    if version < [5, 5]:  # a paused call could not continue
+    machine = platform.machine()
+    if version < [5, 5] or machine not in _SYNCS:  # before 5.5, a paused call could not continue
         return None
-    listener = _filter_syncs(_NOTIFY, _NEW_LISTENER)
+    calls = (*_SYNCS[machine], *_WRITES[machine], _IO_SUBMIT[machine])
+    listener = _filter_syncs(calls, _NOTIFY, _NEW_LISTENER)
     return listener if listener >= 0 else None
 
 
-def scope_of_sync(call: int) -> Literal["file", "all", "unknown"]:
-    """Return what a filtered system call makes durable: the file of its first argument, any file, or later writes."""
-    fsync, fdatasync, msync, sync, syncfs, *_ = _SYNCS[platform.machine()]
+def scope_of_sync(call: int, thread: int, descriptor: int) -> Literal["nothing", "range", "file", "all", "unknown"]:
+    """Return what a paused system call makes durable. `descriptor` is its first argument; `range` is for a pwrite."""
+    machine = platform.machine()
+    if call == _OPENAT[machine]:
+        return "nothing"
+    if call in _WRITES[machine]:
+        if not _is_synced_file(Path(f"/proc/{thread}/fdinfo/{descriptor}")):
+            return "nothing"
+        return "range" if call == _WRITES[machine][0] else "unknown"
+
+    fsync, fdatasync, msync, sync, syncfs, *_ = _SYNCS[machine]
     if call in (fsync, fdatasync):
         return "file"
     return "all" if call in (msync, sync, syncfs) else "unknown"
 
 
-def _filter_syncs(action: int, flags: int) -> int:
-    """Install a filter that takes `action` at each sync. Return the result of `seccomp`, or -1 on failure."""
+def _filter_syncs(syncs: tuple[int, ...], action: int, flags: int) -> int:
+    """Install a filter that takes `action` at these calls, and when a file is opened with O_DSYNC. Return the result
+    of `seccomp`."""
     machine = platform.machine()
-    if machine not in _SYNCS:
-        return -1
-    syncs = _SYNCS[machine]
     program = [
         _instruction(_LOAD, _CALL_AT),
         *(_instruction(_IF_EQUAL, call, then=len(syncs) - at + 4) for at, call in enumerate(syncs)),
@@ -132,11 +145,15 @@ def _filter_syncs(action: int, flags: int) -> int:
 
 
 def _has_a_synced_file() -> bool:
-    for descriptor in Path("/proc/self/fdinfo").iterdir():
-        with suppress(OSError):  # closed meanwhile, like the one that lists the folder
-            if int(descriptor.read_text().partition("flags:")[2].split()[0], 8) & os.O_DSYNC:
-                return True
-    return False
+    return any(map(_is_synced_file, Path("/proc/self/fdinfo").iterdir()))
+
+
+def _is_synced_file(fdinfo: Path) -> bool:
+    try:
+        flags = fdinfo.read_text().partition("flags:")[2].split()[0]
+    except OSError:  # closed meanwhile, like the descriptor that lists the folder
+        return False
+    return bool(int(flags, 8) & os.O_DSYNC)
 
 
 def _instruction(code: int, value: int, *, then: int = 0) -> bytes:

@@ -14,7 +14,7 @@ import struct
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 from raftkv_testing.storage_child.kill_points import Parent, Process
 from raftkv_testing.storage_child.seccomp import notify_at_a_sync, scope_of_sync
@@ -22,15 +22,15 @@ from raftkv_testing.storage_child.seccomp import notify_at_a_sync, scope_of_sync
 __all__ = ["SyncedFiles", "Unobservable"]
 
 _RECEIVE, _SEND = 0xC0502100, 0xC0182101
-_NOTIFICATION: Final = struct.Struct("QI4xi12xQ40x")
-"""Of `struct seccomp_notif`: id, thread, system call, first argument."""
+_NOTIFICATION: Final = struct.Struct("QI4xi12x4Q16x")
+"""Of `struct seccomp_notif`: id, thread, system call, four arguments."""
 _RESPONSE: Final = struct.Struct("Q12xI")
 """Of `struct seccomp_notif_resp`: id, flags."""
 _CONTINUE: Final = 1
 
 
 class Unobservable(Exception):
-    """The kernel cannot report syncs, or the engine syncs as part of its writes, as with O_DSYNC."""
+    """The kernel cannot report syncs, or the engine syncs in a call whose effect is unknown, as with io_uring."""
 
 
 class SyncedFiles:
@@ -105,22 +105,48 @@ class SyncedFiles:
 
     def _record_sync(self, listener: int) -> None:
         notification = fcntl.ioctl(listener, _RECEIVE, bytes(_NOTIFICATION.size))
-        call_id, thread, call, descriptor = _NOTIFICATION.unpack(notification)
-        scope = scope_of_sync(call)
+        call_id, thread, call, descriptor, address, size, offset = _NOTIFICATION.unpack(notification)
+        scope = scope_of_sync(call, thread, descriptor)
         if scope == "unknown":
-            raise Unobservable("cannot trace disk syncs: the engine uses O_DSYNC, pwritev2 or io_uring")
-        paths = [Path(f"/proc/{thread}/fd/{descriptor}")] if scope == "file" else list(self._list_inodes())
-        for path in filter(Path.is_file, paths):
-            with suppress(FileNotFoundError):  # a thread of the engine has just removed it
-                self._record_content(path)
+            raise Unobservable(
+                "cannot trace disk syncs: the engine uses pwritev2, asynchronous I/O, or O_DSYNC without pwrite"
+            )
+
+        synced_file = Path(f"/proc/{thread}/fd/{descriptor}")
+        if scope == "range":
+            self._record_range(synced_file, offset, _read_memory(thread, address, size))
+        elif scope != "nothing":
+            paths = [synced_file] if scope == "file" else list(self._list_inodes())
+            for path in filter(Path.is_file, paths):
+                with suppress(FileNotFoundError):  # a thread of the engine has just removed it
+                    self._record_content(path)
         fcntl.ioctl(listener, _SEND, _RESPONSE.pack(call_id, _CONTINUE))
 
     def _record_content(self, path: Path) -> None:
         with path.open("rb") as file:
-            inode = os.fstat(file.fileno()).st_ino
-            if inode not in self._contents:
-                self._open_files.callback(os.close, os.dup(file.fileno()))
-            self._contents[inode] = file.read()
+            self._contents[self._hold_inode(file)] = file.read()
+
+    def _record_range(self, path: Path, offset: int, data: bytes) -> None:
+        """Record a write with O_DSYNC, which makes only its own bytes and the file's size durable."""
+        with path.open("rb") as file:
+            inode = self._hold_inode(file)
+        size = max(path.stat().st_size, offset)
+        old = self._contents.get(inode, b"")[:size].ljust(size, b"\0")
+        self._contents[inode] = old[:offset] + data + old[offset + len(data) :]
+
+    def _hold_inode(self, file: BinaryIO) -> int:
+        inode = os.fstat(file.fileno()).st_ino
+        if inode not in self._contents:
+            self._open_files.callback(os.close, os.dup(file.fileno()))
+        return inode
 
     def close(self) -> None:
         self._open_files.close()
+
+
+def _read_memory(thread: int, address: int, size: int) -> bytes:
+    try:
+        with Path(f"/proc/{thread}/mem").open("rb", buffering=0) as memory:
+            return os.pread(memory.fileno(), size, address)
+    except PermissionError as error:
+        raise Unobservable("this system does not let a process read its child's writes with O_DSYNC") from error

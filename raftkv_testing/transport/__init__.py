@@ -6,7 +6,7 @@ In the plugin's tests, with pytest:
     from raftkv_testing.transport import Client, TransportContract
     from raftkv_transport_mine.plugin import MINE          # the TransportPlugin that is registered
 
-class MyClient(Client):                                # speaks the protocol: put, get, close, and optional methods
+    class MyClient(Client):                            # speaks the protocol: put, get, close, and optional methods
         ...
 
     class TestMine(TransportContract):

@@ -82,7 +82,7 @@ class ConnectionsContract(TransportKit):
         for cut in range(0, len(request), max(1, len(request) // 25)):
             for abruptly in (False, True):
                 with served.connect() as connection:
-                    connection.sendall(request[:cut])
+                    served.replay(connection, request[:cut])
                     if abruptly:
                         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         served.assert_proposed(0, "half a request must not be carried out")
@@ -97,7 +97,7 @@ class ConnectionsContract(TransportKit):
         if when != "at once":
             served.call(served.store.hold)
         with served.connect() as connection:
-            connection.sendall(request)
+            served.replay(connection, request)
             if when != "at once":
                 eventually(lambda: served.store.held, "a request that was sent whole must be carried out, which")
         served.call(served.store.release)

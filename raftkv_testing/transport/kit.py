@@ -64,6 +64,7 @@ class Served:
         self.store = host.store
         self._kit = kit
         self._clients: list[Client] = []
+        self._handshake_offsets: list[int] = []
 
     @property
     def listener(self) -> Listener:
@@ -102,8 +103,22 @@ class Served:
         """Return the bytes that a client sends for a put."""
         with recorded(self.address) as wire, closing(self.client(address=wire.address)) as client:
             client.put(b"on-the-wire", b"v" * 100)
+            sent_before_close = wire.sent
         self.call(self.store.reset)
-        return wire.sent
+        if not self._kit.has_handshake:
+            return wire.sent
+        self._handshake_offsets = sorted(set(wire.response_offsets))
+        return sent_before_close
+
+    def replay(self, connection: socket.socket, request: bytes) -> None:
+        """Send the last result of `put_on_the_wire`, or a prefix of it. Waits for each response of a handshake."""
+        start = 0
+        for offset in self._handshake_offsets:
+            if offset < len(request):
+                connection.sendall(request[start:offset])
+                assert connection.recv(65_536), "the server must respond to a handshake that a client has sent before"
+                start = offset
+        connection.sendall(request[start:])
 
     def assert_goes_on(self, after: str) -> None:
         """Check that a new client is served, at once or as soon as a temporary shortage has ended."""
@@ -164,6 +179,8 @@ class TransportKit(ABC):
     """Whether responses contain the store's revision."""
     drops_abandoned: ClassVar[bool] = False
     """True if closing the connection cancels a request, as in gRPC, so that a write may be dropped."""
+    has_handshake: ClassVar[bool] = False
+    """True if a client must wait for a response before it sends its first request, as in WebSocket."""
     keys: ClassVar[str] = r"[\x00-\xff]+"
     """Regular expression for the keys that the protocol can express, such as `r"[!-~]+"` for printable ASCII."""
     own_operations: ClassVar[tuple[Operation, ...]] = ()

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv_core.errors import RequestError
 from raftkv_testing.transport.kit import Served, TransportKit, eventually, needs
-from raftkv_testing.transport.sockets import memory_bytes, recorded
+from raftkv_testing.transport.sockets import has_ended, memory_bytes, recorded
 from raftkv_testing.transport_client import Client
 
 __all__ = ["LimitsContract"]
@@ -52,17 +52,13 @@ class LimitsContract(TransportKit):
 
     @needs("limits")
     def test_no_request_is_endless(self, served: Served) -> None:
-        """The server stops reading a request that does not end."""
+        """The server closes the connection of a request that does not end. It may first close only its own side."""
         request = served.put_on_the_wire()
-        with served.connect() as connection:
-            try:
-                connection.sendall(request[: len(request) // 2] + b"a" * ENDLESS_BYTES)
-            except ConnectionError:
-                pass
-            else:
-                raise AssertionError(
-                    f"request size must be limited: {ENDLESS_BYTES} bytes were accepted in one request"
-                )
+        with served.connect() as connection, suppress(ConnectionError):
+            connection.sendall(request[: len(request) // 2] + b"a" * ENDLESS_BYTES)
+            assert has_ended(connection), (
+                f"request size must be limited: {ENDLESS_BYTES} bytes were accepted in one request"
+            )
         served.assert_goes_on("an endless request")
 
     @needs("limits")

@@ -89,6 +89,19 @@ class BytesContract(TransportKit):
         )
         assert client.get(b"value").value == value, "a read must return the value as it was put"
 
+    def test_repeated_write_is_applied_again(self, served: Served) -> None:
+        """A write that equals an earlier one is no retry: puts of A, B and A leave A."""
+        client = served.client()
+        rule = "each write must be applied, so an idempotency key must not be derived from its content"
+        for value in (b"A", b"B", b"A"):
+            client.put(b"repeated", value)
+            stored = served.call(partial(served.store.value, b"repeated"))
+            assert stored == value, f"{rule}; a put of {value!r} left {stored!r}"
+            if "delete" in self.claims:
+                client.delete(b"repeated")
+                stored = served.call(partial(served.store.value, b"repeated"))
+                assert stored is None, f"{rule}; a delete left {stored!r}"
+
     @needs("delete")
     def test_a_removed_key_is_gone(self, served: Served) -> None:
         """A deletion removes only its own key, and succeeds if there is none."""

@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import pytest
@@ -30,6 +31,17 @@ __all__ = ["SecurityContract"]
 SECRET: Final = b"confidential"
 """The value of the key `k`, which the standard operations use."""
 DATA_CALLS: Final = frozenset({"propose", "get", "get_many", "range", "query", "changes", "history", "backup"})
+OVERLAPPING_CLIENTS: Final = 4
+"""Clients for each user: enough for both users to meet in one worker."""
+OVERLAPPING_ROUNDS: Final = 40
+
+
+class _Users(NamedTuple):
+    """A running transport with an admin, and a user who may access only the keys that begin with `red`."""
+
+    served: Served
+    connect_as_user: Callable[[], Client]
+    connect_as_admin: Callable[[], Client]
 
 
 class SecurityContract(TransportKit):
@@ -66,26 +78,52 @@ class SecurityContract(TransportKit):
 
     def test_user_cannot_access_keys_of_another_user(self, tmp_path: Path) -> None:
         """With `access = "names"`, a user can neither read nor change a key outside its permissions."""
+        with self._serving_users(tmp_path) as users:
+            if not users:
+                return
+            served, revision = users.served, users.served.store.revision
+            for name, result in self._try_operations(users.connect_as_user):
+                rule = f"each request must use its caller's store, but with {name} a user"
+                assert not _has_foreign_changes(served, revision), f"{rule} changed another user's key"
+                assert SECRET.decode() not in repr(result), f"{rule} read another user's key"
+
+    def test_concurrent_requests_keep_their_own_permissions(self, tmp_path: Path) -> None:
+        """A user's request does not get the permissions of an admin's request that overlaps with it."""
+        with self._serving_users(tmp_path) as users:
+            if not users:
+                return
+            revision = users.served.store.revision
+            with ThreadPoolExecutor(2 * OVERLAPPING_CLIENTS) as pool:
+                admins, attempts = [], []
+                for _ in range(OVERLAPPING_CLIENTS):
+                    admins.append(pool.submit(_repeat_requests, users.connect_as_admin, b"red"))
+                    attempts.append(pool.submit(_repeat_requests, users.connect_as_user, b"k"))
+
+            rule = "keep a caller's store in a local variable, not in `self`: beside an admin's requests, a user"
+            assert not _has_foreign_changes(users.served, revision), f"{rule} changed another user's key"
+            assert not any(attempt.result() for attempt in attempts), f"{rule} read another user's key"
+            assert any(admin.result() for admin in admins), "an admin must be served beside a user's refused requests"
+
+    @contextmanager
+    def _serving_users(self, folder: Path) -> Iterator[_Users | None]:
+        """Run the transport with `access = "names"` and two users. Yields None if permissions cannot be tested."""
         if type(self).connect_with_token is TransportKit.connect_with_token:
             if "access" in self.plugin.settings.__struct_fields__:
                 self.unchecked = "the permissions of users: implement `connect_with_token` in the test class"
+            yield None
             return
-        with self._serving_if_accepted(tmp_path, {"access": "names"}) as served:
-            if not served:
-                return
-            users = Administration(served.store)
-            user = served.host.loop.run(users.add("red", write=["red*"]))["token"]
-            admin = served.host.loop.run(users.add("boss", admin=True))["token"]
-            if not self._accepts_token(served, admin):
-                self.unchecked = "the permissions of users: the transport refuses even an admin's token"
-                return
-            revision = served.store.revision
-            for name, result in self._try_operations(partial(self.connect_with_token, served.address, user)):
-                changes = served.call(lambda: served.store.all_changes(revision))
-                is_changed = any(not change.key.startswith(b"red") for change in changes)
-                rule = f"each request must use its caller's store, but with {name} a user"
-                assert not is_changed, f"{rule} changed another user's key"
-                assert SECRET.decode() not in repr(result), f"{rule} read another user's key"
+        with self._serving_if_accepted(folder, {"access": "names"}) as served:
+            yield self._add_users(served) if served else None
+
+    def _add_users(self, served: Served) -> _Users | None:
+        users = Administration(served.store)
+        user = served.host.loop.run(users.add("red", write=["red*"]))["token"]
+        admin = served.host.loop.run(users.add("boss", admin=True))["token"]
+        if not self._accepts_token(served, admin):
+            self.unchecked = "the permissions of users: the transport refuses even an admin's token"
+            return None
+        connect = partial(self.connect_with_token, served.address)
+        return _Users(served, partial(connect, user), partial(connect, admin))
 
     @contextmanager
     def _serving_if_accepted(self, folder: Path, settings: dict[str, str]) -> Iterator[Served | None]:
@@ -141,6 +179,27 @@ class SecurityContract(TransportKit):
             except Exception as error:  # noqa: BLE001 - a client may raise anything for a TLS alert
                 result = error
             yield name, result
+
+
+def _has_foreign_changes(served: Served, revision: int) -> bool:
+    """Return whether a key outside the user's permissions has changed after `revision`."""
+    changes = served.call(partial(served.store.all_changes, revision))
+    return any(not change.key.startswith(b"red") for change in changes)
+
+
+def _repeat_requests(connect: Callable[[], Client], key: bytes) -> bool:
+    """Get and put `key` many times, despite refusals. Return whether any get returned a value."""
+    has_read = False
+    rounds = iter(range(OVERLAPPING_ROUNDS))
+    for _connection in rounds:
+        # A refusal may close the connection, and a client may then raise anything.
+        with suppress(Exception), closing(connect()) as client:
+            for _round in rounds:
+                with suppress(RequestError):
+                    has_read |= client.get(key).value is not None
+                with suppress(RequestError):
+                    client.put(key, b"v")
+    return has_read
 
 
 def _write_certificate(folder: Path) -> dict[str, str]:

@@ -15,7 +15,7 @@ from typing import Final
 from raftkv_core.addresses import Address
 from raftkv_testing.transport_client import ANSWER_S, open_socket
 
-__all__ = ["end_sending", "listening", "members", "memory_bytes", "numeric", "open_files", "recorded"]
+__all__ = ["end_sending", "has_ended", "listening", "members", "memory_bytes", "numeric", "open_files", "recorded"]
 
 _TCP_LISTEN: Final = "0A"
 _UNIX_ACCEPTS: Final = 0x10000
@@ -28,6 +28,17 @@ def end_sending(connection: socket.socket) -> None:
     except OSError as error:
         if error.errno != errno.ENOTCONN:
             raise
+
+
+def has_ended(connection: socket.socket) -> bool:
+    """Return at once whether the other end has closed its sending side. Discards what it has sent."""
+    connection.setblocking(False)
+    try:
+        while connection.recv(65_536):
+            pass
+    except BlockingIOError:
+        return False
+    return True
 
 
 def members(session: int, variable: str) -> set[int]:
@@ -118,6 +129,8 @@ class Wire:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = Address(*self._listener.getsockname())
         self._parts: list[bytes] = []
+        self.response_offsets: list[int] = []
+        """For each part of the server's responses, how many bytes the client had sent before it."""
         self._thread = threading.Thread(target=self._serve, name="raftkv-kit-wire", daemon=True)
         self._thread.start()
 
@@ -131,7 +144,7 @@ class Wire:
             client, _ = self._listener.accept()
             with client, open_socket(self._target) as server:
                 client.settimeout(ANSWER_S)
-                back = threading.Thread(target=_pump, args=(server, client), daemon=True)
+                back = threading.Thread(target=self._forward_responses, args=(server, client), daemon=True)
                 back.start()
                 while part := client.recv(65_536):
                     self._parts.append(part)
@@ -139,17 +152,17 @@ class Wire:
                 server.shutdown(socket.SHUT_WR)
                 back.join(ANSWER_S)
 
+    def _forward_responses(self, server: socket.socket, client: socket.socket) -> None:
+        with suppress(OSError):
+            while part := server.recv(65_536):
+                self.response_offsets.append(sum(map(len, self._parts)))
+                client.sendall(part)
+
     def close(self) -> None:
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
         self._thread.join(ANSWER_S)
-
-
-def _pump(source: socket.socket, sink: socket.socket) -> None:
-    with suppress(OSError):
-        while part := source.recv(65_536):
-            sink.sendall(part)
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -16,6 +17,7 @@ from raftkv_core.errors import ConfigError, InvalidRequest, NoSpace, NotApplied,
 from raftkv_core.limits import VALUE_BYTES_MAX
 from raftkv_server.frontend import Client
 from tests.testing.reference_transport import Answer, ReferenceTransport, frame
+from tests.testing.wrapped_transports import perform
 
 
 class DecodesKeys(ReferenceTransport):
@@ -296,3 +298,24 @@ class LetsUsersReadEverything(MakesUsersAdmins):
         if request["op"] != "get":
             raise InvalidRequest("forbidden")
         return await super().perform(request)
+
+
+class KeepsTheCallerInSelf(ReferenceTransport):
+    limits_callers = True
+
+    async def read(self, client: Client) -> Answer:
+        return {**await super().read(client), "client": client}
+
+    async def perform(self, request: Answer) -> Answer:
+        self.caller = request["client"].store
+        await asyncio.sleep(0)
+        return await perform(self.caller, request)
+
+
+class DeduplicatesByContent(ReferenceTransport):
+    async def perform(self, request: Answer) -> Answer:
+        if request["op"] != "put":
+            return await super().perform(request)
+        key, value = request["key"], request["value"]
+        command = commands.put(key, value, idempotency_key=hashlib.sha256(key + value).digest()[:16])
+        return self.outcome("put", await self.store.propose(command))

@@ -53,6 +53,8 @@ SYNC_LEVEL = ('"PRAGMA synchronous = FULL"', '"PRAGMA synchronous = " + getattr(
 DEFERRED = [("synchronous = FULL", "synchronous = NORMAL"), ("commits_at_risk = 0", "commits_at_risk = None")]
 SYNC_WAL = 'os.fsync(os.open(self.directory / f"generation-{self.generation}/rows.db-wal", os.O_RDONLY))'
 SYNC_IF_DIRTY = (SYNC_BODY, f'if vars(self.database).pop("dirty", False): {SYNC_WAL}')
+SYNC_ONCE = (SYNC_BODY, f'if not hasattr(self, "synced"): self.synced = {SYNC_WAL}')
+OPEN_WITH_DSYNC = "os.open(__file__, os.O_RDONLY | os.O_DSYNC)"
 POWER_LOSS = "test_power_loss_keeps_synced_commits"
 
 DEFERRED_SYNC = Mistake("deferred_sync", "", "", [*DEFERRED, (SYNC_BODY, SYNC_WAL)])
@@ -85,6 +87,19 @@ STORAGE = [
         "test_large_commit_becomes_visible_at_once",
         "must not be split into batches",
         [("return Write(", "return SplitWrite("), ("def known(", f"{SPLIT_WRITE}def known(")],
+    ),
+    Mistake("syncs_only_once", POWER_LOSS, "loses durable commits", [*DEFERRED, SYNC_ONCE]),
+    Mistake(
+        "syncs_only_once_beside_a_dsync_file",
+        POWER_LOSS,
+        "loses durable commits",
+        [*DEFERRED, SYNC_ONCE, before("self.directory = directory", OPEN_WITH_DSYNC)],
+    ),
+    Mistake(
+        "unescaped_uri",
+        "test_directory_name_may_have_characters_of_uris",
+        "escape its path in a URI",
+        [("{(folder / 'rows.db').absolute().as_uri()}", "file:{folder / 'rows.db'}")],
     ),
     Mistake(
         "unsynced_after_restore",

@@ -126,7 +126,7 @@ def test_summary_lists_unchecked_guarantees(author: pytest.Pytester) -> None:
 
 @pytest.mark.parametrize("options", [(), ("-n", "2")], ids=["one process", "xdist"])
 def test_summary_reports_when_power_loss_was_not_simulated(author: pytest.Pytester, options: tuple[str, ...]) -> None:
-    """The summary says once that an engine with O_DSYNC was not checked against power losses."""
+    """The summary says once that an engine that appends with O_DSYNC was not checked against power losses."""
     author.makepyfile(
         direct="""
         import os
@@ -134,7 +134,7 @@ def test_summary_reports_when_power_loss_was_not_simulated(author: pytest.Pytest
 
         class MemoryStorage(memory_storage.MemoryStorage):
             def __init__(self, directory, settings):
-                os.open(directory, os.O_CREAT | os.O_WRONLY | os.O_DSYNC)
+                os.write(os.open(directory, os.O_CREAT | os.O_WRONLY | os.O_DSYNC), b"row")
         """
     )
     durable = CONTRACT.replace("frozenset()", 'frozenset({"durable"})')

@@ -23,6 +23,7 @@ from raftkv_testing.transport.lifecycle import REFUSAL_ROUNDS_MAX
 from tests.testing import broken_transports as broken
 from tests.testing.reference_contract import ReferenceContract
 from tests.testing.reference_transport import IN_PROCESS, PROCESS, ReferenceClient
+from tests.testing.wrapped_transports import ClientWithHandshake, WithHandshake
 
 ROOT = Path(__file__).parents[2]
 
@@ -162,6 +163,8 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
     (broken.IgnoresClientCa, "test_client_without_a_certificate_is_refused", {}, "enforce tls_client_ca_file"),
     (broken.MakesUsersAdmins, "test_user_cannot_access_keys_of_another_user", {}, "with put a user changed"),
     (broken.LetsUsersReadEverything, "test_user_cannot_access_keys_of_another_user", {}, "with get a user read"),
+    (broken.KeepsTheCallerInSelf, "test_concurrent_requests_keep_their_own_permissions", {}, "not in `self`"),
+    (broken.DeduplicatesByContent, "test_repeated_write_is_applied_again", {}, "not be derived from its content"),
     (broken.LooksIntoTheStore, "test_it_opens_no_storage", {}, "nothing of its store but Store"),
 ]
 
@@ -258,6 +261,30 @@ def test_contract_passes_a_transport_that_refuses_to_start_with_user_authenticat
 
     _contract(WithoutUsers).test_client_without_a_token_is_refused(tmp_path, "access")
     assert refusals == ["names"]
+
+
+@pytest.mark.parametrize(
+    ("test", "arguments"),
+    [
+        ("test_what_was_sent_whole_is_proposed_once", {"when": "while it is under way"}),
+        ("test_a_client_that_goes_away_in_the_middle", {}),
+        ("test_no_request_is_endless", {}),
+    ],
+)
+def test_contract_passes_a_transport_with_a_handshake(test: str, arguments: dict[str, Any], tmp_path: Path) -> None:
+    """Replayed requests wait for the handshake, and a server may discard input after it has closed its side."""
+
+    class Contract(ReferenceContract):
+        has_handshake = True
+
+        @classmethod
+        def factory(cls):
+            return WithHandshake
+
+        def connect(self, address, *, credential):
+            return ClientWithHandshake(address)
+
+    _run(Contract(), test, tmp_path, arguments)
 
 
 def test_permission_test_is_reported_as_unchecked_if_connect_with_token_is_missing(tmp_path: Path) -> None:

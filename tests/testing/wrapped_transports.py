@@ -7,7 +7,9 @@ from msgspec import msgpack
 
 from raftkv_core import RequestError, commands
 from raftkv_server.frontend import ProtocolTransport, raise_for_status, to_request_error
-from tests.testing.reference_transport import frame, read_frame
+from tests.testing.reference_transport import ReferenceClient, frame, read_frame
+
+HANDSHAKE = b"hello"
 
 
 class Wrapped(ProtocolTransport):
@@ -38,3 +40,24 @@ async def perform(store, request):
         return {"revision": raise_for_status(outcome).revision}
     record, info = await store.get(request["key"])
     return {"value": record and record.value, "revision": info.revision}
+
+
+class WithHandshake(Wrapped):
+    """Like a WebSocket server: loses what arrives with the handshake, and closes only its own side after an error."""
+
+    async def serve(self, reader, writer):
+        with closing(writer), suppress(OSError):
+            if await reader.read(65_536) == HANDSHAKE:
+                writer.write(HANDSHAKE)
+                await super().serve(reader, writer)
+                return
+            writer.write_eof()
+            while await reader.read(65_536):
+                pass
+
+
+class ClientWithHandshake(ReferenceClient):
+    def __init__(self, address):
+        super().__init__(address)
+        self.socket.sendall(HANDSHAKE)
+        self.read(len(HANDSHAKE))

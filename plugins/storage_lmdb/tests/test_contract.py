@@ -51,6 +51,7 @@ class TestMetasync(StorageContract):
     long_tests = (
         *TestByDefault.long_tests,
         "test_a_killed_writer_leaves_whole_commits",
+        "test_directory_name_may_have_characters_of_uris",
         "test_keys_of_every_length_are_distinct",
         "test_keys_that_begin_alike_are_in_order",
         "test_what_is_called_durable_was_synced",
