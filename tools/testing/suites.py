@@ -29,7 +29,10 @@ QUICK: Final[Mapping[str, Sequence[str]]] = {
         "plugins/*/tests/test_contract.py",
         "tests/server/cli/test_plugin_project.py",
     ],
-    "Raft's rules for votes and commits": ["plugins/consensus_pysyncobj/tests/test_replication.py"],
+    "Raft's rules for votes and commits": [
+        "plugins/consensus_pysyncobj/tests/test_replication.py",
+        "plugins/consensus_pysyncobj/tests/test_votes.py",
+    ],
     "durable writes and safe retries": [
         "tests/server/wal/test_crashes.py",
         "tests/server/fsm/test_idempotency.py",

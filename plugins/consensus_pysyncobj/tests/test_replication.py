@@ -443,3 +443,29 @@ async def test_new_leader_changes_no_membership_before_its_first_commit(rig: Rig
     assert rig.engine.membership.index == no_op + 1
     await rig.hear("node2", Ack(term, rig.engine.raft.round, True, no_op + 1))
     await change
+
+
+@on_rig
+async def test_commit_notice_of_a_new_leader_does_not_commit_entries_of_the_old_one(rig: Rig) -> None:
+    """The new leader has sent only a heartbeat, and may have other entries at these indexes."""
+    await rig.follow(entry(2, 4), entry(3, 4), term=4)
+    await rig.hear("node3", Beat(5, 1), Commit(5, 3))
+    assert rig.engine.raft.commit == 1
+
+
+@on_rig
+async def test_late_append_of_trimmed_entries_is_acknowledged(rig: Rig) -> None:
+    """A trimmed entry cannot be compared, which is no sign of a diverged leader."""
+    await rig.follow(entry(2, 5), entry(3, 5), commit=3)
+    rig.engine.log.reset(Position(3, 5))
+    late = Append(5, 2, 1, 1, 3, [entry(2, 5), entry(3, 5), entry(4, 5)])
+    assert await rig.hear("node2", late) == [Ack(5, 2, True, 4)]
+
+
+@on_rig
+async def test_long_message_counts_as_a_heartbeat_only_if_the_leader_sends_it(rig: Rig) -> None:
+    """The member would otherwise follow a peer that does not lead."""
+    await rig.follow()
+    await asyncio.sleep(0.2)
+    assert rig.engine.replicator.substitute_heartbeat("node2") == Beat(5, 0)
+    assert rig.engine.replicator.substitute_heartbeat("node3") is None

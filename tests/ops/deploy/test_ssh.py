@@ -128,3 +128,17 @@ def test_file_on_a_host_is_synced_before_its_rename_and_its_directory_afterwards
     Host("node1", "kv1", "kv1", ssh.Ssh("kv1", ""), "cluster").write("host/file", b"content")
     recorded = (tmp_path / "syncs").read_text().splitlines()
     assert recorded == ["sync host/file.new with file.new", "sync host with file"]
+
+
+def test_lock_that_is_stuck_on_a_hung_disk_is_reported_as_a_hung_host(tmp_path, monkeypatch):
+    """sshd still responds there, so only a sync tells that host from one with a running deployment."""
+    lock_is_taken = "flock() { false; }; "
+    sync_times_out = "sync() { kill $$; }; "
+
+    def command(_ssh, script):
+        return ["sh", "-ec", lock_is_taken + sync_times_out + script.replace("/run/raftkv", f"{tmp_path}/raftkv")]
+
+    monkeypatch.setattr(ssh.Ssh, "_command", command)
+    monkeypatch.setattr(ssh, "UPLOADS", tmp_path / "uploads")
+    with closing(ssh.Ssh("kv1", "")) as host, host.limiting_time(), pytest.raises(CommandFailed, match="not answer"):
+        host.lock()

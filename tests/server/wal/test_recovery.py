@@ -298,3 +298,13 @@ def test_open_error_reports_the_unusable_directory() -> None:
         sim.disk.fail(operation)  # type: ignore[arg-type]
         with pytest.raises(DataDirectoryError, match="/data/log"):
             sim.open()
+
+
+def test_entries_written_without_sync_are_durable_once_the_log_reopens_with_sync() -> None:
+    """After `log.sync` is turned on, a power loss keeps the entries of all earlier segments too."""
+    sim = filled_log(sync=False)
+    written = sim.all_entries()
+    sim.options["sync"] = True
+    sim.kill()
+    sim.power_loss()
+    assert sim.all_entries() == written
