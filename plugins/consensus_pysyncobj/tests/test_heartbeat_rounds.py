@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from raftkv_consensus_pysyncobj.follower_progress import Follower
 from raftkv_consensus_pysyncobj.heartbeat_rounds import Rounds
 from raftkv_consensus_pysyncobj.messages import Ack, Answer, ReadIndex
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.replication import ROUNDS_PER_SECOND
 
-from plugins.consensus_pysyncobj.tests.rig import Rig, on_rig
+from plugins.consensus_pysyncobj.tests.rig import Reached, Rig, on_rig
+from raftkv_core.errors import Unavailable
 
 LEASE_S = 0.27
 """300 ms minus the clock drift of 10 %."""
@@ -104,3 +107,39 @@ def test_leader_plus_one_voter_is_a_majority_only_in_clusters_of_up_to_three() -
         rounds = Rounds(leader_of(others), clock, PySyncObjSettings())
         assert rounds.is_majority_with("node2") == is_majority
         assert not rounds.is_majority_with("observer")
+
+
+@on_rig
+async def test_lease_read_needs_a_majority_once_the_lease_has_expired(rig: Rig) -> None:
+    """The leader has not stepped down yet, but the others may already have elected its successor."""
+    term = await rig.lead()
+    last = rig.engine.log.last_index
+    await rig.hear("node2", Ack(term, rig.engine.raft.round, True, last))
+    assert await rig.engine.read_index("lease", 0.05) == last
+
+    await asyncio.sleep(LEASE_S)
+    assert rig.engine.raft.leads
+    with pytest.raises(Unavailable, match="cannot reach a majority"):
+        await rig.engine.read_index("lease", 0.05)
+
+
+@on_rig
+async def test_follower_serves_no_read_that_the_leader_has_refused(rig: Rig) -> None:
+    """A refusal carries the index 0, at which the read would see stale data."""
+    rig.engine.peers.links["node2"].close()
+    rig.engine.peers.links["node2"] = Reached()  # type: ignore[assignment]
+    await rig.follow()
+    reading = asyncio.ensure_future(rig.engine.read_index("linearizable", 0.04))
+    (request,) = await rig.hear("node2", wait_s=0.01)
+    await rig.hear("node2", Answer(request.id, 0, 0, "no longer the leader", ""))
+    with pytest.raises(Unavailable, match="no longer the leader"):
+        await reading
+
+
+@on_rig
+async def test_new_leader_serves_no_read_before_its_first_commit(rig: Rig) -> None:
+    """Until then, its commit index may lack writes that its predecessor has acknowledged."""
+    term = await rig.lead()
+    sent = await rig.hear("node2", ReadIndex(1, False, 10, term), wait_s=0.1)
+    (answer,) = [each for each in sent if isinstance(each, Answer)]
+    assert "has not committed an entry yet" in answer.refused

@@ -147,6 +147,22 @@ class TestMembers(Nodes):
             await soon(handing)
 
     @on_cluster()
+    async def test_leadership_transfer_to_a_silent_member_with_the_whole_log_blocks_no_write(
+        self, cluster: ClusterUnderTest
+    ) -> None:
+        """The leader does not begin the transfer until the member has responded again."""
+        leader = await cluster.leader()
+        silent = cluster.others(leader)[0]
+        await leader.write()
+        await cluster.settle()
+        silent.kill()
+        transfer = asyncio.ensure_future(leader.engine.transfer_leadership(silent.node_id, 600.0))
+        await asyncio.sleep(0.1)
+        await leader.write(timeout_s=0.5)
+        with pytest.raises(Unavailable, match="unreachable or behind"):
+            await soon(transfer)
+
+    @on_cluster()
     async def test_unanswered_leadership_transfer_has_an_unknown_outcome(self, cluster: ClusterUnderTest) -> None:
         """The member was asked to stand for election while it had the whole log, and does so when it gets the
         message."""

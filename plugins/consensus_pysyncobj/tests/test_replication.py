@@ -35,7 +35,7 @@ from plugins.consensus_pysyncobj.tests.rig import (
     on_rig,
     on_virtual,
 )
-from raftkv_core.errors import Unavailable
+from raftkv_core.errors import OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Member, Position
 
 
@@ -469,3 +469,18 @@ async def test_long_message_counts_as_a_heartbeat_only_if_the_leader_sends_it(ri
     await asyncio.sleep(0.2)
     assert rig.engine.replicator.substitute_heartbeat("node2") == Beat(5, 0)
     assert rig.engine.replicator.substitute_heartbeat("node3") is None
+
+
+@on_rig
+async def test_leader_appends_no_write_during_a_leadership_transfer(rig: Rig) -> None:
+    """The successor would lack the entry, and so lose its election."""
+    term = await rig.lead()
+    last = rig.engine.log.last_index
+    transfer = asyncio.ensure_future(rig.engine.transfer_leadership(None, 0.2))
+    await rig.hear("node3", Ack(term, rig.engine.raft.round, True, last))
+    assert rig.to("node3", Takeover)
+    assert rig.engine.place(entry(9, term).data) is None
+
+    with pytest.raises(OutcomeUnknown):
+        await transfer
+    assert rig.engine.place(entry(9, term).data) == Position(last + 1, term)

@@ -124,3 +124,11 @@ async def test_removed_member_declines_leadership(rig: Rig) -> None:
     others = encode_members({each.node_id: each.address for each in rig.members[1:]})
     await rig.follow(Entry(2, 5, EntryKind.CONFIG, others))
     assert await rig.hear("node2", Takeover(5), wait_s=ELECTION_S) == []
+
+
+@on_rig
+async def test_leader_that_steps_down_keeps_its_vote_in_that_term(rig: Rig) -> None:
+    """A second vote could elect a second leader for the term."""
+    term = await rig.lead()
+    await rig.engine.step_down(0.0)
+    assert Vote(term) not in await rig.hear("node3", VoteRequest(term, 9, term, False))

@@ -352,7 +352,7 @@ def test_observers_are_notified_of_each_new_lock_holder() -> None:
         await asyncio.sleep(1)
         assert not observing.done()
         await claims.release("a", held.lease)
-        assert await observing == []
+        assert await asyncio.wait_for(observing, 1) == []
         assert not await claims.release("a", held.lease)
 
     on_a_store(work)
@@ -452,5 +452,27 @@ def test_etcd_style_claim_holds_the_lock() -> None:
         await asyncio.sleep(1)
         store.apply(commands.lease_revoke(0x5D1C))
         assert (await waiting).token > 1
+
+    on_a_store(work)
+
+
+def test_observer_sees_a_release_between_its_read_and_the_start_of_the_shared_watch(monkeypatch) -> None:
+    """An observer of another lock starts that watch after the release, so the watch does not report it."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        held, read = await claim(claims), store.range
+
+        async def read_slowly(*arguments: Any, **options: Any) -> Any:
+            monkeypatch.undo()
+            page = await read(*arguments, **options)
+            await asyncio.sleep(2)
+            return page
+
+        monkeypatch.setattr(store, "range", read_slowly)
+        observing = asyncio.ensure_future(claims.changed("a", held.token, 1_000))
+        await asyncio.sleep(1)
+        await claims.release("a", held.lease)
+        await claims.changed("b", 0, 5)
+        assert observing.result() == []
 
     on_a_store(work)

@@ -52,6 +52,9 @@ func TestLeadersEntriesAreReadableBeforeTheirSync(t *testing.T) {
 			break
 		}
 	}
+	if s.IsSynced(1) {
+		t.Error("an entry counts as synced while it is being written")
+	}
 	close(d.stall)
 	for range waiting {
 		<-ended
