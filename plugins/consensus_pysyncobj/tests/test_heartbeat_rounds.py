@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 from raftkv_consensus_pysyncobj.follower_progress import Follower
 from raftkv_consensus_pysyncobj.heartbeat_rounds import Rounds
-from raftkv_consensus_pysyncobj.messages import Ack, Answer, ReadIndex
+from raftkv_consensus_pysyncobj.messages import Ack, Answer, PreVoted, ReadIndex, Vote
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.replication import ROUNDS_PER_SECOND
 
-from plugins.consensus_pysyncobj.tests.rig import Reached, Rig, on_rig
+from plugins.consensus_pysyncobj.tests.rig import ELECTION_S, Reached, Rig, on_rig, on_virtual
 from raftkv_core.errors import Unavailable
+from raftkv_core.interfaces.consensus import Member
 
 LEASE_S = 0.27
 """300 ms minus the clock drift of 10 %."""
@@ -131,6 +132,7 @@ async def test_follower_serves_no_read_that_the_leader_has_refused(rig: Rig) -> 
     await rig.follow()
     reading = asyncio.ensure_future(rig.engine.read_index("linearizable", 0.04))
     (request,) = await rig.hear("node2", wait_s=0.01)
+    assert not request.lease, "a linearizable read must not rely on clocks"
     await rig.hear("node2", Answer(request.id, 0, 0, "no longer the leader", ""))
     with pytest.raises(Unavailable, match="no longer the leader"):
         await reading
@@ -143,3 +145,22 @@ async def test_new_leader_serves_no_read_before_its_first_commit(rig: Rig) -> No
     sent = await rig.hear("node2", ReadIndex(1, False, 10, term), wait_s=0.1)
     (answer,) = [each for each in sent if isinstance(each, Answer)]
     assert "has not committed an entry yet" in answer.refused
+
+
+@on_virtual
+async def test_read_of_a_follower_needs_a_heartbeat_round_among_five_members(rig: Rig) -> None:
+    """The leader and that follower are no majority, so the other three may have a new leader."""
+    rig.members += [Member("node4", "127.0.0.1:4"), Member("node5", "127.0.0.1:5")]
+    await rig.start()
+    await asyncio.sleep(ELECTION_S)
+    term, first = rig.engine.raft.term + 1, rig.engine.log.last_index + 1
+    for message in (PreVoted(term), Vote(term), Ack(term, 0, True, first)):
+        await rig.hear("node2", message)
+        await rig.hear("node3", message)
+
+    await rig.hear("node2", ReadIndex(1, False, 1_000, term))
+    assert rig.to("node2", Answer) == []
+    confirmation = Ack(term, rig.engine.raft.round, False, 0)
+    await rig.hear("node2", confirmation)
+    await rig.hear("node3", confirmation)
+    assert rig.to("node2", Answer) == [Answer(1, first, 0, "", "")]

@@ -484,3 +484,32 @@ async def test_leader_appends_no_write_during_a_leadership_transfer(rig: Rig) ->
     with pytest.raises(OutcomeUnknown):
         await transfer
     assert rig.engine.place(entry(9, term).data) == Position(last + 1, term)
+
+
+@on_rig
+async def test_member_acknowledges_no_entries_while_it_installs_a_snapshot(rig: Rig) -> None:
+    """The snapshot replaces the log, and with it those entries."""
+    await rig.follow()
+    rig.engine.replicator.installing = True
+    assert await rig.hear("node2", Append(5, 2, 1, 1, 1, [entry(2, 5)])) == [Ack(5, 2, False, 0)]
+
+
+@on_rig
+async def test_leader_follows_the_leader_of_a_later_term(rig: Rig) -> None:
+    """Only two leaders in the same term are a fault."""
+    term = await rig.lead()
+    await rig.hear("node3", Beat(term + 1, 1))
+    assert (rig.engine.raft.election.leader, rig.engine.raft.term) == ("node3", term + 1)
+
+
+@on_rig
+async def test_commit_index_does_not_decrease_when_the_majority_changes(rig: Rig) -> None:
+    """A read at a lower index would miss an acknowledged write."""
+    term = await rig.lead()
+    raft, first = rig.engine.raft, rig.engine.log.last_index
+    written = rig.engine.append(EntryKind.COMMAND, entry(9, term).data)
+    await rig.hear("node3", Ack(term, raft.round, True, first))
+    await rig.hear("node2", Ack(term, raft.round, True, written.index))
+    raft.set_members("node1", ["node1", "node3"])
+    rig.engine.replicator.advance_commit()
+    assert raft.commit == written.index

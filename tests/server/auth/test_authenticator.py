@@ -3,6 +3,7 @@
 import asyncio
 import time
 
+import bcrypt
 import pytest
 
 from raftkv_core import commands
@@ -228,3 +229,23 @@ async def test_backup_stops_when_its_admin_is_removed(teams):
     await teams.names.remove("boss", admin=True)
     with pytest.raises(Forbidden):
         await anext(chunks)
+
+
+async def test_password_login_works_beside_a_token_file_and_reuses_its_token(token_file, teams):
+    """Only the right password of a user who has one gets a token, and that token has the user's permissions."""
+    door = teams.access.door(token_file=str(token_file))
+    teams.store.apply(commands.password_set("red", bcrypt.hashpw(b"right", bcrypt.gensalt(4)).decode(), 1))
+    await door.refresh_users()
+    token = await door.log_in("red", b"right")
+    assert door.enter(token).name == "red"
+    assert await door.log_in("red", b"right") == token
+    for name, password in (("red", b"wrong"), ("blue", b""), ("nobody", b"right")):
+        assert await door.log_in(name, password) is None
+
+
+async def test_monitor_sees_the_quotas_of_keys_that_it_may_not_read(teams):
+    """Other users see only the quotas on their own keys."""
+    monitor = await teams.add("monitor", metrics=True)
+    teams.store.apply(commands.quota_set(b"blue/", 1))
+    assert [each.prefix for each in await monitor.quotas()] == [b"blue/"]
+    assert await teams.red.quotas() == []
