@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from raftkv_consensus_pysyncobj.membership import encode_members
-from raftkv_consensus_pysyncobj.messages import Newer, PreVote, PreVoted, Takeover, Vote, VoteRequest
+from raftkv_consensus_pysyncobj.messages import Beat, Newer, PreVote, PreVoted, Takeover, Vote, VoteRequest
 
 from plugins.consensus_pysyncobj.tests.rig import ELECTION_S, Rig, entry, on_rig, on_virtual
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
@@ -133,3 +133,28 @@ async def test_leader_that_steps_down_keeps_its_vote_in_that_term(rig: Rig) -> N
     term = await rig.lead()
     await rig.engine.step_down(0.0)
     assert Vote(term) not in await rig.hear("node3", VoteRequest(term, 9, term, False))
+
+
+@on_rig
+async def test_election_after_a_timeout_does_not_claim_to_be_a_transfer(rig: Rig) -> None:
+    """Members would vote in a transfer although their leader's read lease is still valid."""
+    await asyncio.sleep(ELECTION_S)
+    await rig.hear("node2", PreVoted(rig.engine.raft.term + 1))
+    assert [request.takeover for request in rig.to("node3", VoteRequest)] == [False]
+
+
+@on_rig
+async def test_follower_cannot_request_a_leadership_transfer(rig: Rig) -> None:
+    """Only the leader can give up its read lease."""
+    await rig.hear("node3", Beat(5, 1))
+    assert await rig.hear("node2", Takeover(5)) == []
+
+
+@on_rig
+async def test_leader_that_steps_down_abstains_for_the_requested_time(rig: Rig) -> None:
+    """Otherwise it would win the next election, however slow its disk is."""
+    await rig.lead()
+    await rig.engine.step_down(3.0)
+    assert await rig.hear("node2", wait_s=3.0) == []
+    await asyncio.sleep(2 * ELECTION_S)
+    assert rig.to("node2", PreVote)

@@ -151,11 +151,12 @@ async def test_partitioned_node_refuses_user_tokens_but_accepts_token_file_admin
     await teams.add("monitor", metrics=True)
     await teams.add("curious", metrics=True, read=["a"])
     await teams.add("archive", metrics=True, backup=True)
+    await teams.add("writer", metrics=True, write=["a"])
     teams.store.is_cut_off = True
     for request in (watching, teams.red.get(b"red/a", level="stale")):
         with pytest.raises(Unavailable, match="cannot confirm"):
             await request
-    for name in ("red", "curious", "archive"):
+    for name in ("red", "curious", "archive", "writer"):
         with pytest.raises(Unavailable):
             door.enter(teams.tokens[name])
     door.enter(teams.tokens["monitor"]).require("metrics")
@@ -241,6 +242,16 @@ async def test_password_login_works_beside_a_token_file_and_reuses_its_token(tok
     assert await door.log_in("red", b"right") == token
     for name, password in (("red", b"wrong"), ("blue", b""), ("nobody", b"right")):
         assert await door.log_in(name, password) is None
+
+
+async def test_login_returns_a_new_token_once_the_session_has_expired(teams, monkeypatch):
+    """The expired token is still stored, but no request would be accepted with it."""
+    teams.store.apply(commands.password_set("red", bcrypt.hashpw(b"right", bcrypt.gensalt(4)).decode(), 1))
+    await teams.door.refresh_users()
+    expired = await teams.door.log_in("red", b"right")
+    decades_later = time.time() + 10**9
+    monkeypatch.setattr(time, "time", lambda: decades_later)
+    assert await teams.door.log_in("red", b"right") not in (expired, None)
 
 
 async def test_monitor_sees_the_quotas_of_keys_that_it_may_not_read(teams):
