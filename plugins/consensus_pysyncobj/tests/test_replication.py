@@ -35,8 +35,8 @@ from plugins.consensus_pysyncobj.tests.rig import (
     on_rig,
     on_virtual,
 )
-from raftkv_core.errors import Unavailable
-from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
+from raftkv_core.errors import OutcomeUnknown, Unavailable
+from raftkv_core.interfaces.consensus import Entry, EntryKind, Member, Position
 
 
 @on_rig
@@ -164,8 +164,24 @@ async def test_acknowledgement_of_an_earlier_term_is_ignored(rig: Rig) -> None:
     assert rig.engine.raft.match("node2") == last
 
 
+@on_virtual
+async def test_repeated_vote_is_counted_once(rig: Rig) -> None:
+    """Defect H: among five members, a candidate needs the votes of two others, however often one of them votes."""
+    rig.members += [Member("node4", "127.0.0.1:4"), Member("node5", "127.0.0.1:5")]
+    await rig.start()
+    await asyncio.sleep(ELECTION_S)
+    term = rig.engine.raft.term + 1
+    await rig.hear("node2", PreVoted(term), PreVoted(term))
+    assert not rig.to("node2", VoteRequest)
+    await rig.hear("node3", PreVoted(term))
+    await rig.hear("node2", Vote(term), Vote(term))
+    assert rig.engine.raft.election.role == "candidate"
+    await rig.hear("node3", Vote(term))
+    assert rig.engine.raft.leads
+
+
 @on_rig
-async def test_votes_are_counted_once_and_only_from_members(rig: Rig) -> None:
+async def test_votes_count_only_from_members_and_for_the_current_term(rig: Rig) -> None:
     """Defect H: votes from non-members and from other terms elect no leader."""
     await asyncio.sleep(ELECTION_S)
     term = rig.engine.raft.term + 1
@@ -427,3 +443,73 @@ async def test_new_leader_changes_no_membership_before_its_first_commit(rig: Rig
     assert rig.engine.membership.index == no_op + 1
     await rig.hear("node2", Ack(term, rig.engine.raft.round, True, no_op + 1))
     await change
+
+
+@on_rig
+async def test_commit_notice_of_a_new_leader_does_not_commit_entries_of_the_old_one(rig: Rig) -> None:
+    """The new leader has sent only a heartbeat, and may have other entries at these indexes."""
+    await rig.follow(entry(2, 4), entry(3, 4), term=4)
+    await rig.hear("node3", Beat(5, 1), Commit(5, 3))
+    assert rig.engine.raft.commit == 1
+
+
+@on_rig
+async def test_late_append_of_trimmed_entries_is_acknowledged(rig: Rig) -> None:
+    """A trimmed entry cannot be compared, which is no sign of a diverged leader."""
+    await rig.follow(entry(2, 5), entry(3, 5), commit=3)
+    rig.engine.log.reset(Position(3, 5))
+    late = Append(5, 2, 1, 1, 3, [entry(2, 5), entry(3, 5), entry(4, 5)])
+    assert await rig.hear("node2", late) == [Ack(5, 2, True, 4)]
+
+
+@on_rig
+async def test_long_message_counts_as_a_heartbeat_only_if_the_leader_sends_it(rig: Rig) -> None:
+    """The member would otherwise follow a peer that does not lead."""
+    await rig.follow()
+    await asyncio.sleep(0.2)
+    assert rig.engine.replicator.substitute_heartbeat("node2") == Beat(5, 0)
+    assert rig.engine.replicator.substitute_heartbeat("node3") is None
+
+
+@on_rig
+async def test_leader_appends_no_write_during_a_leadership_transfer(rig: Rig) -> None:
+    """The successor would lack the entry, and so lose its election."""
+    term = await rig.lead()
+    last = rig.engine.log.last_index
+    transfer = asyncio.ensure_future(rig.engine.transfer_leadership(None, 0.2))
+    await rig.hear("node3", Ack(term, rig.engine.raft.round, True, last))
+    assert rig.to("node3", Takeover)
+    assert rig.engine.place(entry(9, term).data) is None
+
+    with pytest.raises(OutcomeUnknown):
+        await transfer
+    assert rig.engine.place(entry(9, term).data) == Position(last + 1, term)
+
+
+@on_rig
+async def test_member_acknowledges_no_entries_while_it_installs_a_snapshot(rig: Rig) -> None:
+    """The snapshot replaces the log, and with it those entries."""
+    await rig.follow()
+    rig.engine.replicator.installing = True
+    assert await rig.hear("node2", Append(5, 2, 1, 1, 1, [entry(2, 5)])) == [Ack(5, 2, False, 0)]
+
+
+@on_rig
+async def test_leader_follows_the_leader_of_a_later_term(rig: Rig) -> None:
+    """Only two leaders in the same term are a fault."""
+    term = await rig.lead()
+    await rig.hear("node3", Beat(term + 1, 1))
+    assert (rig.engine.raft.election.leader, rig.engine.raft.term) == ("node3", term + 1)
+
+
+@on_rig
+async def test_commit_index_does_not_decrease_when_the_majority_changes(rig: Rig) -> None:
+    """A read at a lower index would miss an acknowledged write."""
+    term = await rig.lead()
+    raft, first = rig.engine.raft, rig.engine.log.last_index
+    written = rig.engine.append(EntryKind.COMMAND, entry(9, term).data)
+    await rig.hear("node3", Ack(term, raft.round, True, first))
+    await rig.hear("node2", Ack(term, raft.round, True, written.index))
+    raft.set_members("node1", ["node1", "node3"])
+    rig.engine.replicator.advance_commit()
+    assert raft.commit == written.index
