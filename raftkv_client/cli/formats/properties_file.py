@@ -15,19 +15,20 @@ _BLANKS: Final = " \t\f"
 _ENTRY: Final = re.compile(r"((?:\\.|[^\\=: \t\f])*)[ \t\f]*[=:]?[ \t\f]*(.*)")
 _ESCAPE: Final = re.compile(r"\\(u[0-9A-Fa-f]{4}|.)")
 _CONTROL_CHARACTERS: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
-_QUOTED: Final = re.compile(r"""("(\\.|[^"\\])*"|'(\\.|[^'\\])*')\s*(#.*)?""")
+_QUOTED: Final = re.compile(r"""("(\\.|[^"\\])*"|'(\\.|[^'\\])*')\s*(#.*)?$""", re.MULTILINE)
 
 
 def read(text: str) -> Contents:
     """Parse the file. Raises BadFile, also if it seems to be written for a shell, which would read other values."""
     rows = []
-    for number, line in _join_lines(text):
+    lines = unix_lines(text).split("\n")
+    for number, line in _join_lines(lines):
         entry = _ENTRY.fullmatch(line)
         assert entry is not None
         name, value = entry.groups()
         if re.match(r"export\s+[\w.-]+=", line):
             raise BadFile("Java reads `export` as a name; pass --format env to read this as a shell does", number)
-        if _QUOTED.fullmatch(value):
+        if _is_quoted(value, lines, number):
             raise BadFile(
                 "Java keeps the quotes around this value, but a .env file does not; write a backslash before the "
                 "first quote to keep them, or pass --format env to drop them",
@@ -37,10 +38,15 @@ def read(text: str) -> Contents:
     return Contents(Format.env, rows)
 
 
-def _join_lines(text: str) -> Iterator[tuple[int, str]]:
+def _is_quoted(value: str, lines: list[str], number: int) -> bool:
+    """Return whether a .env file would have this value in quotes, which may close on a line after `number`."""
+    return value.startswith(("'", '"')) and _QUOTED.match("\n".join([value, *lines[number:]])) is not None
+
+
+def _join_lines(lines: list[str]) -> Iterator[tuple[int, str]]:
     """Yield each entry with the number of its first line. An unpaired backslash at the end continues a line."""
     entry, first_number = "", 0
-    for number, indented in enumerate([*unix_lines(text).split("\n"), ""], 1):
+    for number, indented in enumerate([*lines, ""], 1):
         line = indented.lstrip(_BLANKS)
         if not entry:
             line = line.removeprefix("\ufeff")  # each of several joined files may have a byte order mark

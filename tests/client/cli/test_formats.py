@@ -290,6 +290,7 @@ def test_missing_yaml_library_error_names_the_extra_to_install(monkeypatch: pyte
         ("a=1,\\\r\n   #2,\\\r  3\nb=C:\\\\\nc=\\\n\nd=x\\", {"a": "1,#2,3", "b": "C:\\", "c": "", "d": "x"}),
         ('a\\ b\\:c=\\t\\n\\q\\\\u0041\nd=\\"x"\nexport=1', {"a b:c": "\t\nq\\u0041", "d": '"x"', "export": "1"}),
         ("\ufeffa=1\n\ufeffb=é\n", {"a": "1", "b": "é"}),
+        ("a='{0}' is bad\nb='90s\nc=it's", {"a": "'{0}' is bad", "b": "'90s", "c": "it's"}),
         ('{"a": {"b": 1}}', {"a/b": "1"}),
     ],
 )
@@ -303,6 +304,7 @@ def test_properties_file_gets_the_values_that_java_reads(text: str, expected: di
     [
         ('a="x y" # z', "keeps the quotes", "x y"),
         ("a='x'", "keeps the quotes", "x"),
+        ('a="BEGIN\nb==\nEND"', "keeps the quotes", "BEGIN\nb==\nEND"),
         ("export a=1", "`export` as a name", "1"),
         ("a=C:\\users #1", "four hexadecimal digits", "C:\\users"),
         ("a=\\ud83d", "surrogate", "\\ud83d"),
