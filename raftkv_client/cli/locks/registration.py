@@ -92,8 +92,9 @@ class Registration:
 
         checks = _TAKEN_OVER_CHECKS if self._state is _KeyState.TAKEN_OVER else 1
         if clock() - self._checked_at >= min(self._ttl / checks, _CHECK_INTERVAL_MAX_S):
-            self._state = self._check_key() or self._state
-            if self._state is _KeyState.EXPIRED:
+            found = self._check_key()
+            self._state = found or self._state
+            if found is _KeyState.EXPIRED:
                 self._db.put(self._key, self._value, lease=self._leases[-1], if_revision=0, timeout=_CHECK_TIMEOUT_S)
 
     def _register(self) -> None:

@@ -126,6 +126,17 @@ def test_key_is_written_again_after_a_second_instance_exits(db, served, register
     assert db.get("web").text == "first"
 
 
+def test_restored_key_is_not_written_again_without_a_new_removal(db, served, register):
+    """A delete stays, although a compaction hides how the key was removed."""
+    first, second = register(), register("second")
+    second._unregister()
+    first._maintain()
+    db.delete("web")
+    served.store.compact(db.put("other", ""))
+    first._maintain()
+    assert db.get("web") is None
+
+
 @pytest.mark.parametrize("exits_first", [False, True])
 def test_delete_is_not_undone_by_another_instance(db, register, exits_first):
     """The key stays deleted, even if the instance that had it exits before the other one checks."""
