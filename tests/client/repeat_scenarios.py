@@ -60,6 +60,19 @@ class Outage(Server):
         return math.inf if self.start_s <= now < self.end_s or is_hung else now + self.latency_s
 
 
+class SlowBeforeOutage(Outage):
+    """Responds slowly for a moment before the outage."""
+
+    def __init__(self, end_s, *, start_s, slow_s):
+        super().__init__(end_s, start_s=start_s)
+        self.slow_s = slow_s
+
+    def respond_at(self, now, method, size, connection):
+        if self.start_s - 1.5 * self.slow_s <= now < self.start_s:
+            return now + self.slow_s
+        return super().respond_at(now, method, size, connection)
+
+
 class Queue(Server):
     """Serves requests in order, even if their client has left, and stalls once. Large requests take longer."""
 
@@ -221,6 +234,10 @@ def list_outages(timeout_s):
         server = partial(Outage, timeout_s + end_s, start_s=timeout_s, latency_s=DISTANT_S)
         scenario = Scenario(server, callers, timeout_s + end_s + RECOVERY_S)
         yield f"outage of {timeouts} timeouts at a distant server", scenario
+
+        if timeouts < 10:
+            server = partial(SlowBeforeOutage, timeout_s + end_s, start_s=timeout_s, slow_s=0.4 * timeout_s)
+            yield f"outage of {timeouts} timeouts after slow responses", scenario._replace(make_server=server)
 
 
 def list_long_outages(timeout_s):
