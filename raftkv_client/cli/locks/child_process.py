@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
@@ -32,8 +33,10 @@ _LOST_GRACE_S: Final = 5.0
 """Time from SIGTERM to SIGKILL after the lock is lost."""
 _WARNING_PART: Final = 4
 """The command gets SIGTERM when 1/4 of the time to live is left, or `_LOST_GRACE_S` if that is less."""
-_HANG_UP_S: Final = 0.5
-"""How long after a SIGHUP its terminal may close. A shell signals its jobs before it exits."""
+_HANG_UP_EARLY_S: Final = 1.0
+"""How long before a terminal closes its SIGHUP may come. A shell signals its jobs before it exits."""
+_HANG_UP_LATE_S: Final = 5.0
+"""How long after a terminal has closed its SIGHUP may come."""
 _POLL_INTERVAL_S: Final = 0.5
 _READ_BYTES: Final = 4_096
 _WITHOUT_REAPER: Final = (
@@ -61,7 +64,7 @@ def run(
     environ: variables to add to its environment. stdin_data: its standard input; by default, ours. lost, ttl:
     describe the lock that it needs. All its processes end before the time to live is over. notice_s: how long to wait
     for its background jobs before telling the user. on_stop: called with each signal that asks this process to exit;
-    the command gets the signal too. SIGHUP counts only if it killed the command, or the terminal was closed.
+    the command gets the signal too. SIGHUP counts unless the command survived it with the terminal still open.
     """
     if not system.IS_LINUX:
         return _run_without_reaper(command, environ, stdin_data, lost, ttl, on_stop=on_stop)
@@ -86,13 +89,13 @@ def run(
         try:
             terminate, kill = (partial(ours.send, bytes([number])) for number in (reaper.END_ALL, signal.SIGKILL))
             was_lost = lost is not None and _terminate_when_lost(lost, ttl, partial(_can_read, ours), terminate, kill)
-            complaint = _read_all(ours)
+            report = _read_all(ours)
         finally:
             ours.close()  # makes the reaper end all processes, if there was an error
             status = process.wait()
-    if complaint:
+    if complaint := report.removesuffix(bytes([reaper.HANG_UP])):
         raise InvalidRequest(f"{command[0]} cannot be run: {complaint.decode()}")
-    if hangup.is_received and (status == 128 + signal.SIGHUP or hangup.is_terminal_closed()):
+    if report or hangup.is_from_terminal:
         on_stop(signal.SIGHUP)
     return _exit_status(status, was_lost=was_lost)
 
@@ -185,7 +188,7 @@ def _can_read(reaping: socket.socket, wait_s: float | None) -> bool:
 
 
 def _read_all(reaping: socket.socket) -> bytes:
-    """Read from the reaper process until it exits. Returns its error message if the command could not be started."""
+    """Read from the reaper process until it exits. Returns its report, which `reaper.py` describes."""
     reason = b""
     with suppress(ConnectionResetError):  # the process exited before it read all signals
         while _can_read(reaping, None) and (part := reaping.recv(_READ_BYTES)):
@@ -194,32 +197,42 @@ def _read_all(reaping: socket.socket) -> bytes:
 
 
 class _Hangup:
-    """Distinguishes the SIGHUP of a closed terminal, which ends all processes, from a request to reload."""
+    """Distinguishes the SIGHUP of a closed terminal, which ends all processes, from a request to reload.
+
+    Only their times tell them apart, as a background job may outlive its terminal and be reloaded later.
+    """
 
     def __init__(self, reaping: socket.socket) -> None:
-        self.is_received = False
+        self.received_at = -math.inf
+        self.is_from_terminal = False
+        """Whether a SIGHUP came when the terminal closed. It is final after `close`."""
         self._reaping = reaping
-        self._had_terminal = _find_foreground_group() is not None
-        self._checks: list[threading.Timer] = []
+        self._is_over = threading.Event()
+        self._thread = threading.Thread(target=self._follow_terminal, daemon=True)
+        self._thread.start()
 
-    def is_terminal_closed(self) -> bool:
-        return self._had_terminal and _find_foreground_group() is None
+    def _follow_terminal(self) -> None:
+        if _find_foreground_group() is None:
+            return
+        while _find_foreground_group() is not None:
+            if self._is_over.wait(_POLL_INTERVAL_S):
+                time.sleep(max(0.0, self.received_at + _HANG_UP_EARLY_S - system.clock()))
+                if _find_foreground_group() is not None:
+                    return
 
-    def note_signal(self) -> None:
-        self.is_received = True
-        if self._had_terminal:
-            check = threading.Timer(_HANG_UP_S, self._tell_reaper)
-            self._checks.append(check)
-            check.start()
+        closed_at = system.clock()
+        while self.received_at < closed_at - _HANG_UP_EARLY_S - _POLL_INTERVAL_S:
+            if self._is_over.is_set() or system.clock() > closed_at + _HANG_UP_LATE_S:
+                return
+            self._is_over.wait(_POLL_INTERVAL_S)
 
-    def _tell_reaper(self) -> None:
-        if self.is_terminal_closed():
-            with suppress(OSError):  # the reaper has just exited
-                self._reaping.send(bytes([reaper.HANG_UP]))
+        self.is_from_terminal = True
+        with suppress(OSError):  # the reaper has exited
+            self._reaping.send(bytes([reaper.HANG_UP]))
 
     def close(self) -> None:
-        for check in self._checks:
-            check.cancel()
+        self._is_over.set()
+        self._thread.join()
 
 
 @contextmanager
@@ -231,7 +244,7 @@ def _signals(reaping: socket.socket, on_stop: Callable[[int], None], hangup: _Ha
         if number in reaper.STOPPING:
             on_stop(number)
         elif number == signal.SIGHUP:
-            hangup.note_signal()
+            hangup.received_at = system.clock()
 
     reaping.setblocking(False)
     woken = signal.set_wakeup_fd(reaping.fileno(), warn_on_full_buffer=False)

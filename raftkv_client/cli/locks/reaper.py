@@ -5,6 +5,7 @@
 The kernel makes it the parent of the command's orphaned processes, so that none escapes. `raftkv` sends it single
 bytes: the number of a signal for the command, `END_ALL`, `HANG_UP`, or SIGKILL, which ends everything at once. A
 closed socket has the same effect as SIGKILL: it means that `raftkv` was killed, and nothing renews the lock any more.
+This program replies with the reason if the command cannot be run, and with `HANG_UP` if SIGHUP ended it or its jobs.
 
 The command runs in this program's session and process group. Every command waits for this program to start, so it is
 a separate file with few imports.
@@ -44,8 +45,6 @@ _PARENT, _GROUP, _SESSION, _IGNORED = 1, 2, 3, 30
 _READ_BYTES = 4_096
 _POLL_INTERVAL_S = 1.0
 """Polling interval: there is no event when a process leaves the session, or when one ends that is not our child."""
-_SURVIVAL_S = 5.0
-"""A command that runs for this long after a signal of `RELOADING` has survived it."""
 _KILL_INTERVAL_S = 0.05
 """Interval between SIGKILLs: a process may have forked while the others were listed."""
 
@@ -78,6 +77,8 @@ def main(channel: int, grace_s: float, notice_s: float, has_terminal: bool, comm
                 sources.remove(channel)
             for number in orders or [signal.SIGKILL]:
                 tree.handle(number, is_typed=has_terminal and number in TYPED)
+    if tree.is_hung_up:
+        _write(channel, bytes([HANG_UP]))
     return 128 - tree.status if tree.status < 0 else tree.status
 
 
@@ -100,6 +101,8 @@ class _ProcessTree:
 
     def __init__(self, pid: int, grace_s: float, notice_s: float, has_terminal: bool) -> None:
         self.status = 0
+        self.is_hung_up = False
+        """Whether a SIGHUP made the command fail, or came after its exit."""
         self._pid = pid
         self._grace_s = grace_s
         self._notice_s = notice_s
@@ -135,21 +138,21 @@ class _ProcessTree:
         return not jobs
 
     def _note_exit(self, status: int) -> None:
-        """Record the command's exit. A signal that it did not survive now applies to its other processes too."""
+        """Record the command's exit. Within the grace period after a signal, it has not survived that signal, which
+        now applies to its other processes too."""
         now = time.monotonic()
         self._runs = False
         self.status = status
         self._is_stopping |= status < 0
         self._notice_at = now + self._notice_s
-        if self._is_stopping:
-            return
 
         for number, (sent_at, others) in self._withheld.items():
-            if now - sent_at >= _SURVIVAL_S:
+            if now - sent_at >= self._grace_s:
                 continue
             if number == signal.SIGHUP:
                 self._is_stopping = True
-            else:
+                self.is_hung_up = status != 0
+            elif not self._is_stopping:
                 _send(number, others & _descendants().keys())
 
     def end_what_is_due(self) -> float | None:
@@ -182,7 +185,9 @@ class _ProcessTree:
             _send(number, [self._pid])
         elif self._runs and number in STOPPING:
             self._stop(number, is_typed=is_typed)
-        elif number in (*STOPPING, signal.SIGHUP):  # the second signal, or the command has already exited
+        elif number == signal.SIGHUP:  # it never counts as a second signal, as a closing terminal sends two
+            self._is_stopping = self.is_hung_up = True
+        elif number in STOPPING:  # the second signal, or the command has already exited
             if self._is_stopping:
                 self._kill_at = -math.inf
             self._is_stopping = True
@@ -234,9 +239,13 @@ def _report_wait(jobs: list[int]) -> None:
         f"raftkv: the command has exited; waiting for its background jobs (PID {', '.join(map(str, jobs))}) before "
         "it runs again. End them, and start a process that should stay with `setsid`\n"
     )
+    _write(2, message.encode())
+
+
+def _write(descriptor: int, data: bytes) -> None:
     try:  # noqa: SIM105 - contextlib takes longer to import
-        os.write(2, message.encode())
-    except OSError:  # standard error is closed, and the processes still need this program
+        os.write(descriptor, data)
+    except OSError:  # the reader is gone, which must not end this program
         pass
 
 

@@ -9,13 +9,15 @@ import pty
 import re
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -313,9 +315,20 @@ def test_command_that_exits_on_a_reload_signal_leaves_no_jobs(
 
 
 @pytest.mark.long
-def test_command_that_survived_sighup_may_leave_a_daemon(tmp_path: Path, work: str) -> None:
-    """Its later exit is an ordinary one."""
-    script = f"trap '' HUP; setsid {work}daemon & kill -HUP {os.getpid()}; sleep {2 * reaper._SURVIVAL_S}"
+def test_command_that_exits_slowly_on_sighup_leaves_no_jobs(tmp_path: Path, work: str) -> None:
+    """A shell runs its trap only after its foreground step, which no longer gets the signal."""
+    start = f"{work}worker & until [ -e {tmp_path}/worker ]; do sleep 0.01; done"
+    script = f"trap 'exit 3' HUP; {start}; (kill -HUP {os.getpid()}; sleep 7)"
+    assert child_process.run(["sh", "-c", script], {}) == 3
+    assert (tmp_path / "worker.cleaned").exists()
+
+
+def test_command_that_survived_sighup_may_leave_a_daemon(tmp_path: Path, work: str, monkeypatch: Any) -> None:
+    """Its exit after the grace period is an ordinary one."""
+    monkeypatch.setattr(child_process, "_GRACE_S", 0.0)
+    reload = f"kill -HUP {os.getpid()}; until [ $reloaded ]; do sleep 0.01; done"
+    start = f"setsid {work}daemon & until [ -e {tmp_path}/daemon ]; do sleep 0.01; done"
+    script = f"trap reloaded=1 HUP; {start}; {reload}"
     assert child_process.run(["sh", "-c", script], {}) == 0
     assert runs(tmp_path / "daemon")
     (tmp_path / "daemon.end").touch()
@@ -350,6 +363,38 @@ def test_closed_terminal_ends_all_processes(
     wait_for(lambda: not runs(tmp_path / "raftkv"), "raftkv to exit")
     assert not runs(tmp_path / "worker")
     assert (tmp_path / "daemon.cleaned").exists()
+
+
+def test_second_sighup_does_not_interrupt_the_cleanup() -> None:
+    """A closing terminal sends two, and the command may exit between them."""
+    tree = reaper._ProcessTree(0, DEADLINE_S, math.inf, True)
+    tree._note_exit(-signal.SIGHUP)
+    tree.handle(signal.SIGHUP, is_typed=False)
+    assert tree._kill_at == math.inf
+
+
+def test_sighup_long_after_a_logout_is_a_reload(monkeypatch: Any) -> None:
+    """A background job that has outlived its terminal does not take a later SIGHUP for that of the terminal."""
+    groups = iter([1])
+    monkeypatch.setattr(child_process, "_find_foreground_group", lambda: next(groups, None))
+    monkeypatch.setattr(child_process, "_HANG_UP_LATE_S", 0.0)
+    ours, theirs = socket.socketpair()
+    with ours, theirs, closing(child_process._Hangup(ours)) as hangup:
+        hangup._thread.join(DEADLINE_S)
+        hangup.received_at = clock()
+    assert not hangup.is_from_terminal
+
+
+def test_sighup_just_before_the_terminal_closes_is_no_reload(monkeypatch: Any) -> None:
+    """The terminal is checked once more, even if the command has exited before the shell that signalled it."""
+    ours, theirs = socket.socketpair()
+    is_closed = threading.Event()
+    monkeypatch.setattr(child_process, "_find_foreground_group", lambda: None if is_closed.is_set() else 1)
+    monkeypatch.setattr(child_process, "time", SimpleNamespace(sleep=lambda _seconds: is_closed.set()))
+    monkeypatch.setattr(child_process, "_HANG_UP_EARLY_S", DEADLINE_S)
+    with ours, theirs, closing(child_process._Hangup(ours)) as hangup:
+        hangup.received_at = clock()
+    assert hangup.is_from_terminal
 
 
 def test_ignored_signals_stay_ignored(run: Run) -> None:

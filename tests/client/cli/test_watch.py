@@ -88,6 +88,24 @@ def test_sighup_stops_the_watch_only_if_it_kills_the_command(run, tmp_path) -> N
     assert out.read_text() == "\n" * 3
 
 
+@pytest.mark.usefixtures("changes")
+@pytest.mark.parametrize(
+    ("script", "status"),
+    [
+        ("trap 'exit 3' HUP; kill -HUP {}; while :; do sleep 0.01; done", 3),
+        ("(while [ -e /proc/$$ ]; do sleep 0.01; done; kill -HUP {}; exec sleep 600) &", 0),
+    ],
+    ids=["command-fails", "command-has-exited"],
+)
+def test_sighup_stops_the_watch_if_no_command_survives_it(run, tmp_path, script, status) -> None:
+    """The command is not run again if its trap exits, or if only its background job was left."""
+    out = tmp_path / "out"
+    once = f"[ -e {out} ] && exit; touch {out}; {script.format(os.getpid())}"
+    options = ("--state", "--limit", "1") if status else ("--after=0", "--limit", "2")
+    result = run("watch", "", *options, "--", "sh", "-c", f"echo >>{out}.runs; {once}")
+    assert (result.returncode, (tmp_path / "out.runs").read_text()) == (status, "\n")
+
+
 def test_watch_says_that_it_waits_for_a_background_job(run, tmp_path, monkeypatch, capfd) -> None:
     """The notice comes once, with the job's process id and the remedy, and not for a command without jobs."""
     monkeypatch.setattr(watch, "_NOTICE_S", 0.0)
