@@ -240,6 +240,8 @@ async def measure(peer: Peer, clients: int, rounds: int, seconds: float, every_s
     idle = await peer.idle_cores(rounds * seconds)
     spent, began = peer.cpu_s(), time.monotonic()
     turns = await act(peer, clients, rounds * seconds, every_s)
+    if not turns:
+        raise SystemExit("no client wrote during the measurement; lower --every-s, or raise --clients or --seconds")
     spent, took = peer.cpu_s() - spent, time.monotonic() - began
     turn_us = 1e6 * (spent - idle * took) / turns
     print(f"  each writes every {every_s:g} s: {spent / took:.2f} cores ({idle:.2f} idle), {turn_us:.0f} µs a time")

@@ -38,7 +38,7 @@ RUNS = [
     Run("large --gigabytes 0.005 --stores sidecar", r"slowest write.*\d", judges_speed=True),
     Run("latency --rates 200 --starts 1 --rounds 1 --seconds 0.2 --directories . . .", r"200/s.*\d"),
     Run("local --rounds 1", r"gets/s, four processes.*\d"),
-    Run("many_clients --clients 20 --rounds 1 --seconds 1", r"memory: -?\d+ KiB", "wrk"),
+    Run("many_clients --clients 20 --every-s 1 --rounds 1 --seconds 1", r"memory: -?\d+ KiB", "wrk"),
     Run("observability --rounds 1 --requests 64", r"trac.*\d"),
     Run("python_clients --starts 1 --seconds 0.05", r"list.*\d"),
     Run("renewals --nodes 1 --streams 1 --seconds 0.2", r"RaftKV: \d+ µs"),
