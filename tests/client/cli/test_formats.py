@@ -305,6 +305,7 @@ def test_properties_file_gets_the_values_that_java_reads(text: str, expected: di
         ('a="x y" # z', "keeps the quotes", "x y"),
         ("a='x'", "keeps the quotes", "x"),
         ('a="BEGIN\nb==\nEND"', "keeps the quotes", "BEGIN\nb==\nEND"),
+        ('a="cd /srv\nmake \\\nall"', "keeps the quotes", "cd /srv\nmake \\\nall"),
         ("export a=1", "`export` as a name", "1"),
         ("a=C:\\users #1", "four hexadecimal digits", "C:\\users"),
         ("a=\\ud83d", "surrogate", "\\ud83d"),
