@@ -53,7 +53,7 @@ def run(
     lost: Flag | None = None,
     ttl: float = math.inf,
     notice_s: float = math.inf,
-    on_stop: Callable[[int], None] = lambda _number: None,
+    on_stop: Callable[[int], None] | None = None,
 ) -> int:
     """Run a command. Returns its exit status, or 128 plus the number of the signal that killed it.
 
@@ -66,12 +66,13 @@ def run(
     for its background jobs before telling the user. on_stop: called with each signal that asks this process to exit;
     the command gets the signal too. SIGHUP counts unless the command survived it with the terminal still open.
     """
+    note_stop = on_stop or (lambda _number: None)
     if not system.IS_LINUX:
-        return _run_without_reaper(command, environ, stdin_data, lost, ttl, on_stop=on_stop)
+        return _run_without_reaper(command, environ, stdin_data, lost, ttl, on_stop=note_stop)
     has_terminal = _find_foreground_group() == os.getpgrp()  # so this process gets Ctrl-C
     ours, theirs = socket.socketpair()
     hangup = _Hangup(ours)
-    with ours, closing(hangup), _signals(ours, on_stop, hangup):
+    with ours, closing(hangup), _signals(ours, note_stop, hangup):
         with theirs:
             options = [str(theirs.fileno()), str(_GRACE_S), str(notice_s), str(has_terminal)]
             blocked = signal.pthread_sigmask(signal.SIG_BLOCK, reaper.PASSED_ON)
@@ -93,9 +94,9 @@ def run(
         finally:
             ours.close()  # makes the reaper end all processes, if there was an error
             status = process.wait()
-    if complaint := report.removesuffix(bytes([reaper.HANG_UP])):
+    if complaint := report.removesuffix(reaper.SURVIVED):
         raise InvalidRequest(f"{command[0]} cannot be run: {complaint.decode()}")
-    if report or hangup.is_from_terminal:
+    if on_stop and hangup.asks_to_exit(has_survived=report == reaper.SURVIVED):
         on_stop(signal.SIGHUP)
     return _exit_status(status, was_lost=was_lost)
 
@@ -204,8 +205,7 @@ class _Hangup:
 
     def __init__(self, reaping: socket.socket) -> None:
         self.received_at = -math.inf
-        self.is_from_terminal = False
-        """Whether a SIGHUP came when the terminal closed. It is final after `close`."""
+        self._is_from_terminal = False
         self._reaping = reaping
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._follow_terminal, daemon=True)
@@ -226,13 +226,20 @@ class _Hangup:
                 return
             self._is_over.wait(_POLL_INTERVAL_S)
 
-        self.is_from_terminal = True
+        self._is_from_terminal = True
         with suppress(OSError):  # the reaper has exited
             self._reaping.send(bytes([reaper.HANG_UP]))
 
     def close(self) -> None:
+        """Stop following the terminal. It does not wait, as another SIGHUP would kill us with the lock still held."""
         self._is_over.set()
+
+    def asks_to_exit(self, *, has_survived: bool) -> bool:
+        """After `close`, return whether a SIGHUP came that was no reload. It may wait for the terminal to close."""
+        if not has_survived:
+            return self.received_at > -math.inf
         self._thread.join()
+        return self._is_from_terminal
 
 
 @contextmanager

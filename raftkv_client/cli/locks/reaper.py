@@ -5,7 +5,7 @@
 The kernel makes it the parent of the command's orphaned processes, so that none escapes. `raftkv` sends it single
 bytes: the number of a signal for the command, `END_ALL`, `HANG_UP`, or SIGKILL, which ends everything at once. A
 closed socket has the same effect as SIGKILL: it means that `raftkv` was killed, and nothing renews the lock any more.
-This program replies with the reason if the command cannot be run, and with `HANG_UP` if SIGHUP ended it or its jobs.
+This program replies with the reason if the command cannot be run, and with `SURVIVED` if it survived the last SIGHUP.
 
 The command runs in this program's session and process group. Every command waits for this program to start, so it is
 a separate file with few imports.
@@ -25,12 +25,13 @@ TYPE_CHECKING = False  # avoids the import of typing
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-__all__ = ["END_ALL", "HANG_UP", "PASSED_ON", "main"]
+__all__ = ["END_ALL", "HANG_UP", "PASSED_ON", "SURVIVED", "main"]
 
 END_ALL = 0
 """Send SIGTERM to every process that has not had it yet."""
 HANG_UP = 255
 """The last SIGHUP came from a closed terminal, so it asked all processes to end."""
+SURVIVED = b"\xff"
 STOPPING = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 RELOADING = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """Signals for the command alone: a server reloads on them, but they would kill its workers."""
@@ -40,7 +41,7 @@ TYPED = (signal.SIGINT, signal.SIGQUIT)
 """Signals of the keyboard, which the terminal also sends to the command."""
 
 _PR_SET_CHILD_SUBREAPER = 36
-_PARENT, _GROUP, _SESSION, _IGNORED = 1, 2, 3, 30
+_PARENT, _GROUP, _SESSION, _IGNORED, _CAUGHT = 1, 2, 3, 30, 31
 """Indexes of fields in /proc/PID/stat, counted from the one after the name."""
 _READ_BYTES = 4_096
 _POLL_INTERVAL_S = 1.0
@@ -77,8 +78,8 @@ def main(channel: int, grace_s: float, notice_s: float, has_terminal: bool, comm
                 sources.remove(channel)
             for number in orders or [signal.SIGKILL]:
                 tree.handle(number, is_typed=has_terminal and number in TYPED)
-    if tree.is_hung_up:
-        _write(channel, bytes([HANG_UP]))
+    if tree.has_survived_sighup:
+        _write(channel, SURVIVED)
     return 128 - tree.status if tree.status < 0 else tree.status
 
 
@@ -101,8 +102,8 @@ class _ProcessTree:
 
     def __init__(self, pid: int, grace_s: float, notice_s: float, has_terminal: bool) -> None:
         self.status = 0
-        self.is_hung_up = False
-        """Whether a SIGHUP made the command fail, or came after its exit."""
+        self.has_survived_sighup = False
+        """Whether the command handled the last SIGHUP and succeeded, or outlasted the grace period after it."""
         self._pid = pid
         self._grace_s = grace_s
         self._notice_s = notice_s
@@ -148,10 +149,10 @@ class _ProcessTree:
 
         for number, (sent_at, others) in self._withheld.items():
             if now - sent_at >= self._grace_s:
-                continue
-            if number == signal.SIGHUP:
+                self.has_survived_sighup |= number == signal.SIGHUP
+            elif number == signal.SIGHUP:
                 self._is_stopping = True
-                self.is_hung_up = status != 0
+                self.has_survived_sighup &= status == 0
             elif not self._is_stopping:
                 _send(number, others & _descendants().keys())
 
@@ -182,15 +183,23 @@ class _ProcessTree:
             self._hang_up()
         elif self._runs and number in RELOADING:
             self._withheld[number] = time.monotonic(), self._list_group()
+            if number == signal.SIGHUP:
+                self.has_survived_sighup = self._handles(number)
             _send(number, [self._pid])
         elif self._runs and number in STOPPING:
             self._stop(number, is_typed=is_typed)
         elif number == signal.SIGHUP:  # it never counts as a second signal, as a closing terminal sends two
-            self._is_stopping = self.is_hung_up = True
+            self._is_stopping = True
+            self.has_survived_sighup = False
         elif number in STOPPING:  # the second signal, or the command has already exited
             if self._is_stopping:
                 self._kill_at = -math.inf
             self._is_stopping = True
+
+    def _handles(self, number: int) -> bool:
+        """Whether the command catches or ignores a signal. Its status cannot tell, as it may be exiting already."""
+        fields = _descendants().get(self._pid)
+        return fields is not None and bool((fields[_IGNORED] | fields[_CAUGHT]) >> (number - 1) & 1)
 
     def _list_group(self) -> set[int]:
         """Return the other processes of the command's process group; none at a terminal, as `_stop` spares them."""
@@ -259,7 +268,7 @@ def _descendants() -> dict[int, list[int]]:
         except OSError:  # the process has exited
             continue
         fields = [int(word) if word.isdigit() else 0 for word in words]
-        fields += [0] * (_IGNORED + 1 - len(fields))  # a sandbox may omit fields
+        fields += [0] * (_CAUGHT + 1 - len(fields))  # a sandbox may omit fields
         children.setdefault(fields[_PARENT], []).append((int(name), fields))
     found: dict[int, list[int]] = {}
     parents = [os.getpid()]

@@ -382,7 +382,7 @@ def test_sighup_long_after_a_logout_is_a_reload(monkeypatch: Any) -> None:
     with ours, theirs, closing(child_process._Hangup(ours)) as hangup:
         hangup._thread.join(DEADLINE_S)
         hangup.received_at = clock()
-    assert not hangup.is_from_terminal
+    assert not hangup.asks_to_exit(has_survived=True)
 
 
 def test_sighup_just_before_the_terminal_closes_is_no_reload(monkeypatch: Any) -> None:
@@ -394,7 +394,48 @@ def test_sighup_just_before_the_terminal_closes_is_no_reload(monkeypatch: Any) -
     monkeypatch.setattr(child_process, "_HANG_UP_EARLY_S", DEADLINE_S)
     with ours, theirs, closing(child_process._Hangup(ours)) as hangup:
         hangup.received_at = clock()
-    assert hangup.is_from_terminal
+    assert hangup.asks_to_exit(has_survived=True)
+
+
+def test_lock_is_released_without_waiting_for_the_terminal(monkeypatch: Any) -> None:
+    """During such a wait, the second SIGHUP of a closing terminal would kill `raftkv` and leave the lock held."""
+    has_returned, has_waited = threading.Event(), threading.Event()
+
+    def sleep(_seconds: float) -> None:
+        has_returned.wait(DEADLINE_S)
+        has_waited.set()
+
+    monkeypatch.setattr(child_process, "_find_foreground_group", lambda: 1)
+    monkeypatch.setattr(child_process, "time", SimpleNamespace(sleep=sleep))
+    script = f"trap exit HUP; kill -HUP {os.getpid()}; while :; do sleep 0.01; done"
+    child_process.run(["sh", "-c", script], {})
+    assert not has_waited.is_set()
+    has_returned.set()
+
+
+def test_sighup_that_misses_the_command_asks_to_exit(monkeypatch: Any) -> None:
+    """A signal that comes just after the reaper's exit still stops a busy `watch`."""
+    read_all = child_process._read_all
+
+    def read_and_hang_up(reaping: socket.socket) -> bytes:
+        report = read_all(reaping)
+        signal.getsignal(signal.SIGHUP)(signal.SIGHUP, None)
+        return report
+
+    monkeypatch.setattr(child_process, "_read_all", read_and_hang_up)
+    signals: list[int] = []
+    assert child_process.run(["true"], {}, on_stop=signals.append) == 0
+    assert signals == [signal.SIGHUP]
+
+
+def test_command_that_exited_before_sighup_has_not_survived_it() -> None:
+    """It succeeded only because the signal came too late, before the reaper had seen its exit."""
+    with subprocess.Popen(["true"]) as process:
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        tree = reaper._ProcessTree(process.pid, DEADLINE_S, math.inf, True)
+        tree.handle(signal.SIGHUP, is_typed=False)
+    tree._note_exit(process.returncode)
+    assert (tree.status, tree.has_survived_sighup) == (0, False)
 
 
 def test_ignored_signals_stay_ignored(run: Run) -> None:
