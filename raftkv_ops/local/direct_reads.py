@@ -80,9 +80,11 @@ class DirectReads(InProcessTransport):
             view = self._view
             if view is not None and view.revision == self._machine.revision:
                 try:
-                    return (_read_entry(view, key),)
+                    entry = _read_entry(view, key)
                 except StorageError:  # the route meets the same error, and reports it
                     return None
+                self._watched.is_floor_outdated = True  # a stale read must see what a get has seen
+                return (entry,)
 
         with suppress(RuntimeError):  # the node has stopped
             self._loop.call_soon_threadsafe(self._renew_if_behind)
@@ -111,11 +113,9 @@ class DirectReads(InProcessTransport):
         if first_revision != view.revision + 1:
             return
 
-        revision = self._machine.revision
         table_keys = [KEY_PREFIX + key for _revision, key in changes]
-        self._watched.raise_floor(revision)  # a stale read must see what a get has seen
         view.rows.update(self._machine.buffer.pending_rows(table_keys))
-        view.revision = revision
+        view.revision = self._machine.revision
 
     def _renew_if_behind(self) -> None:
         """A get also misses while an entry is being applied, after which the view is current again."""
@@ -149,7 +149,6 @@ class DirectReads(InProcessTransport):
         if stored.revision < self._machine.revision and self._buffered.is_buffer_readable:
             view.rows = self._machine.buffer.all_pending_rows()
             view.revision = self._machine.revision
-            self._watched.raise_floor(view.revision)
 
         self._view = view
         self._renewal = self._loop.call_later(_RENEW_INTERVAL_S, self._renew_after_commit, stored.position)

@@ -101,7 +101,7 @@ class LocalStore(ReadingStore):
                 barrier.reach,
                 notifier,
                 lambda: self._acknowledged,
-                floor=lambda: watched.floor,
+                floor=watched.refresh_floor,
                 overlay_barrier=buffered.reach,
             ),
             self._feed,

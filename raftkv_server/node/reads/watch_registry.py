@@ -102,6 +102,8 @@ class WatchRegistry:
         """Called when `ranges` may have got its first range, or lost its last."""
         self.floor = 0
         """Stale reads must see this revision, because clients may know of it."""
+        self.is_floor_outdated = False
+        """Set by any thread that has read applied changes itself, before it shows them to a client."""
         self.on_floor: Callable[[int], None] = lambda _floor: None
         """Called with each new `floor`, before any client can learn of it."""
         self.on_changes: Callable[[int, Sequence[tuple[int, bytes]]], None] = lambda _after, _changes: None
@@ -115,6 +117,13 @@ class WatchRegistry:
         if (revision := min(revision, self._applied())) > self.floor:
             self.floor = revision
             self.on_floor(revision)
+        return self.floor
+
+    def refresh_floor(self) -> int:
+        """Return the floor for a stale read in this process, after raising it if it is outdated."""
+        if self.is_floor_outdated:
+            self.is_floor_outdated = False
+            self.raise_floor(self._applied())
         return self.floor
 
     # ---------------------------------------------------------------- watchers

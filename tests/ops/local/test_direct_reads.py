@@ -90,6 +90,25 @@ def test_get_after_a_write_needs_no_storage_commit(tmp_path: Path) -> None:
             node._loop.call_soon_threadsafe(parts.state.committer.resume)
 
 
+def test_stale_read_after_a_write_needs_no_storage_commit(tmp_path: Path) -> None:
+    """It must see the write only once a get has shown it."""
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        db.put("key", "committed")
+        node = embedded_node(db)
+        parts = node._runtime.parts
+        wait_for(lambda: parts.machine.visible_revision and direct(db, b"key"), "a direct get after a commit")
+        assert db.get("key", level="stale").text == "committed"
+        asyncio.run_coroutine_threadsafe(parts.state.committer.pause(), node._loop).result()
+        try:
+            db.put("key", "applied")
+            assert db.get("key", level="stale").text == "committed"
+
+            assert wait_for(lambda: direct(db, b"key"), "a direct get")[0].text == "applied"
+            assert db.get("key", level="stale").text == "applied"
+        finally:
+            node._loop.call_soon_threadsafe(parts.state.committer.resume)
+
+
 def test_view_keeps_no_rows_that_storage_has_committed(tmp_path: Path) -> None:
     """Its memory is therefore bounded under steady writes, also if nothing reads."""
     with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
