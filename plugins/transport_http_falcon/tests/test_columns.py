@@ -63,6 +63,26 @@ def test_page_too_large_for_one_step_is_sent_in_rows(filled: Any, monkeypatch: A
     assert [entry.key for entry in decode_page(response)[1]] == ["text/x", "text/ü"]
 
 
+def test_node_with_middleware_sends_rows(serve: Any) -> None:
+    """Middleware may edit a page's JSON, or cache it for clients that cannot read columns."""
+
+    class Redaction:
+        async def process_response(self, req: Any, resp: Any, resource: Any, succeeded: bool) -> None:
+            if resp.content_type == "application/json" and resp.data:
+                resp.data = resp.data.replace(b"secret", b"hidden")
+
+    served = serve(Redaction())
+    served.request("PUT", "/v1/kv/key", b"secret")
+    (entry,) = decode_page(fetch(served, "/v1/kv", PAGE_HEADERS))[1]
+    assert entry.text == "hidden"
+
+
+def test_client_that_falls_back_to_msgpack_gets_msgpack(filled: Any) -> None:
+    """The page's other fields are then binary, which the JSON of columns would turn into unmarked base64."""
+    response = fetch(filled, "/v1/kv?limit=1", {"accept": f"{COLUMNS}, application/msgpack"})
+    assert response.headers["content-type"] == "application/msgpack"
+
+
 def test_truncated_values_are_an_error(filled: Any) -> None:
     """The client returns no shortened value."""
     response = fetch(filled, "/v1/kv?prefix=text/", PAGE_HEADERS)

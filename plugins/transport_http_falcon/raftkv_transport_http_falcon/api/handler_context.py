@@ -29,6 +29,8 @@ class Service:
     """
     authenticator: Authenticator = field(init=False)
     """The authenticator of the client listener."""
+    has_middleware: bool = False
+    """Whether the client listener has middleware; set when the application starts."""
     paths: dict[str, dict[str, Mapping[str, Operation]]] = field(default_factory=dict)
     """The operations that are served, by listener, path and method. The routers fill it."""
 

@@ -144,6 +144,7 @@ class Site:
             with_tokens(token_file=settings.management_token_file),
         )
         service.authenticator = clients
+        service.has_middleware = bool(middleware)
         if not (clients.is_open and managers.is_open):
             await self._access.start()
         access_control = AccessControl(settings.bind, clients, hosts=_hosts(settings.hosts, settings.advertise))

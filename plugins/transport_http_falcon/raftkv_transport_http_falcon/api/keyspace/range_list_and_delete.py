@@ -87,9 +87,32 @@ class RangeResource(Resource):
             answer["next"] = _next_link(query, last, as_of)
         resp.set_headers(read_headers(page.info))
         resp.set_header("raftkv-epoch", req.store.standing().history_id.hex())
-        await _respond_with_page(req, resp, as_of, page.rows, answer, with_value=not keys_only)
+        await self._respond_with_page(req, resp, as_of, page.rows, answer, with_value=not keys_only)
 
     on_head = on_get
+
+    async def _respond_with_page(
+        self,
+        req: Request,
+        resp: Response,
+        revision: int,
+        rows: Sequence[Row],
+        rest: dict[str, Any],
+        *,
+        with_value: bool,
+    ) -> None:
+        """Respond in columns if the client prefers them and the page allows it. `rest` has the page's other fields.
+
+        Middleware always gets rows, because it may edit their JSON, or cache a page for other clients.
+        """
+        if wants_columns(req) and not self._service.has_middleware:
+            resp.data = encode_columns({"revision": revision, **rest}, rows)
+            if resp.data is not None:
+                resp.content_type = COLUMNS
+                return
+
+        encoded_rows = await _encode_rows(rows, binary=wants_msgpack(req), with_value=with_value)
+        await respond_with(req, resp, rows, lambda: {"revision": revision, "rows": encoded_rows, **rest})
 
     @writes(
         "[remove a range of keys](#remove-a-range)",
@@ -143,20 +166,6 @@ class RangeResource(Resource):
         if outcome.replayed:
             answer["replayed"] = True
         respond(req, resp, {**answer, **part})
-
-
-async def _respond_with_page(
-    req: Request, resp: Response, revision: int, rows: Sequence[Row], rest: dict[str, Any], *, with_value: bool
-) -> None:
-    """Respond in columns if the client prefers them and the page allows it. `rest` has the page's other fields."""
-    if wants_columns(req):
-        resp.data = encode_columns({"revision": revision, **rest}, rows)
-        if resp.data is not None:
-            resp.content_type = COLUMNS
-            return
-
-    encoded_rows = await _encode_rows(rows, binary=wants_msgpack(req), with_value=with_value)
-    await respond_with(req, resp, rows, lambda: {"revision": revision, "rows": encoded_rows, **rest})
 
 
 async def _encode_rows(rows: Sequence[Row], *, binary: bool, with_value: bool) -> list[dict[str, Any]]:

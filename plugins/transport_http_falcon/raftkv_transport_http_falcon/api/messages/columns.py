@@ -15,7 +15,7 @@ import msgspec
 from raftkv_core.values import WRITER
 from raftkv_server.frontend.paging import Row
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.messages.responses import CONTENT_TYPE
+from raftkv_transport_http_falcon.api.messages.responses import CONTENT_TYPE, wants_msgpack
 
 __all__ = ["COLUMNS", "encode_columns", "wants_columns"]
 
@@ -28,9 +28,12 @@ _VALUES_BYTES_MAX: Final = 6 << 20
 
 
 def wants_columns(req: Request) -> bool:
-    """Whether Accept begins with `COLUMNS`. Rate-limited users get rows, which are encoded in small steps."""
+    """Whether Accept begins with `COLUMNS`, and continues with JSON.
+
+    Rate-limited users get rows, which are encoded in small steps.
+    """
     first_type = req.text_field(b"accept").partition(",")[0]
-    return first_type == COLUMNS and not req.store.is_limited
+    return first_type == COLUMNS and not wants_msgpack(req) and not req.store.is_limited
 
 
 def encode_columns(page: Mapping[str, Any], rows: Sequence[Row]) -> bytes | None:
