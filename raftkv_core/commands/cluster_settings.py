@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -59,11 +59,7 @@ def check_settings(changes: Mapping[str, int]) -> None:
             )
 
 
-def settings_warnings(settings: Mapping[str, int]) -> Iterator[str]:
-    """Yield a warning for each valid setting that makes ordinary requests fail."""
-    for name in ("dedupe_keys", "dedupe_bytes"):
-        if settings.get(name) == 0:
-            yield (
-                f"{name} = 0 refuses every write with an idempotency key, "
-                "and so those of the Python client and the command line"
-            )
+def settings_warnings(settings: Mapping[str, int]) -> dict[str, str]:
+    """Return a warning for each valid setting that makes ordinary requests fail, by the setting's name."""
+    effect = "refuses every write with an idempotency key, and so those of the Python client and the command line"
+    return {name: f"{name} = 0 {effect}" for name in ("dedupe_keys", "dedupe_bytes") if settings.get(name) == 0}

@@ -140,7 +140,10 @@ def check_config(config: Config, registry: Registry, where: Where) -> list[str]:
     for fault in _run_checks(config, registry, where):
         if fault:
             raise ConfigError(fault)
-    return list(config_warnings(config, registry))
+
+    # A running node reports `config_warnings` too, but warns of the cluster's current settings instead of these.
+    initial_warnings = settings_warnings(config.cluster.settings).values()
+    return [*config_warnings(config, registry), *(f"cluster.settings.{each}" for each in initial_warnings)]
 
 
 def _run_checks(config: Config, registry: Registry, where: Where) -> Iterator[str]:
@@ -437,8 +440,6 @@ def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
                 yield f"other members cannot connect to {at}; give {member} a reachable address in cluster.members"
     if not config.log.sync:
         yield "log.sync = false: a power loss loses the newest acknowledged writes"
-    for warning in settings_warnings(config.cluster.settings):
-        yield f"cluster.settings.{warning}"
 
 
 def config_finding(warning: str) -> Finding:

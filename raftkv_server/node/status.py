@@ -261,8 +261,8 @@ class NodeStatus:
         for finding in map(config_finding, self.warnings):
             is_open = any(listener in finding.summary for listener in self.insecure_listeners)
             yield finding._replace(check="open_listener", severity="critical") if is_open else finding
-        for warning in settings_warnings(self.machine.settings):
-            command = f"raftkv settings dedupe_keys={DEFAULTS['dedupe_keys']} dedupe_bytes={DEFAULTS['dedupe_bytes']}"
+        for name, warning in settings_warnings(self.machine.settings).items():
+            command = f"raftkv settings {name}={DEFAULTS[name]}"
             summary = f"the cluster's setting {warning}"
             yield Finding("configuration", "warning", summary, "Raise it", command, listed_in="warnings")
 

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv_core.addresses import Address
 from raftkv_core.config import Resolution, load_config
-from raftkv_core.config.checks import capabilities, check_machine, insecure_listeners, listeners
+from raftkv_core.config.checks import capabilities, check_machine, config_warnings, insecure_listeners, listeners
 from raftkv_core.errors import ConfigError
 from raftkv_core.hookspecs import ConsensusPlugin, Listener, TransportPlugin
 from raftkv_core.registry import Registry
@@ -415,3 +415,9 @@ def test_idempotency_limit_of_zero_is_accepted_with_a_warning(tmp_path: Path, na
     (warning,) = resolve(tmp_path, f"cluster.settings.{name} = 0").warnings
     assert warning.startswith(f"cluster.settings.{name} = 0 refuses every write with an idempotency key")
     assert resolve(tmp_path, f"cluster.settings.{name} = 1").warnings == []
+
+
+def test_initial_settings_are_no_risk_of_a_running_node(tmp_path: Path) -> None:
+    """Only the bootstrap reads them. A running node warns of the cluster's current settings instead."""
+    config = resolve(tmp_path, "cluster.settings.dedupe_keys = 0").config
+    assert list(config_warnings(config, registry())) == []

@@ -314,6 +314,19 @@ def test_status_warns_while_the_idempotency_limit_is_zero(run: Run, start_node: 
     run(work())
 
 
+def test_remedy_for_an_idempotency_limit_of_zero_keeps_the_other_limit(run: Run, start_node: Any) -> None:
+    """An operator who runs the suggested command does not lose a setting of their own."""
+
+    async def work() -> None:
+        async with start_node() as node:
+            await node.store.propose(commands.settings({"dedupe_keys": 0, "dedupe_bytes": 1 << 30}))
+            findings = (await node.store.status())["findings"]
+            suggested = [each["command"] for each in findings if each["check"] == "configuration"]
+            assert suggested == ["raftkv settings dedupe_keys=100000"]
+
+    run(work())
+
+
 def test_puts_are_refused_on_a_full_disk_until_space_is_freed(run: Run, start_node: Any, monkeypatch: Any) -> None:
     """Puts are refused, and the status shows it before any is tried. Deletes pass and history is compacted. Once
     there is room again, puts pass.
