@@ -1,0 +1,1 @@
+"""The functions that build commands, by their audience. Import them from `raftkv_core.commands`."""
