@@ -1,6 +1,6 @@
 """Consensus engines order entries, make them durable on a majority, and pass them to the state machine in order.
 
-The core creates an engine with `factory(context, settings)` and runs it on the node's event loop. It works the same
+The node creates an engine with `factory(context, settings)` and runs it on its event loop. It works the same
 on every member: followers forward requests to the leader. An engine takes time, randomness, files, sockets and tasks
 only from its context, so that tests can simulate it; one that runs Raft in another process does not declare the
 capability `simulatable`.
@@ -146,7 +146,7 @@ class Snapshot(Protocol):
 
 
 class Machine(Protocol):
-    """The replicated state machine of this node, which the core passes to the engine.
+    """The replicated state machine, which the node passes to the engine.
 
     Only pass it entries that this node's own log has synced. Make all calls on the node's event loop.
     """
@@ -167,7 +167,7 @@ class Machine(Protocol):
     def history_id(self) -> bytes:
         """The 16-byte id of the epoch, which identifies the cluster's current Raft log; b"" while unknown.
 
-        `Consensus.set_history` passes it to an engine's own log; the core updates its own log itself.
+        `Consensus.set_history` passes it to an engine's own log; the node updates its own log itself.
         """
 
     @property
@@ -190,7 +190,7 @@ class Machine(Protocol):
         which have the data, can apply such a log from entry 1. Any other node needs a snapshot first; given entry 1,
         it stops with the error "needs a stream".
 
-        Once the engine or the core has reported an unrecoverable error through `fatal`, no more entries are applied
+        Once the engine or the node has reported an unrecoverable error through `fatal`, no more entries are applied
         and `applied` no longer advances.
         """
 
@@ -327,7 +327,7 @@ class ConsensusContext:
     secret: bytes = field(default=b"", repr=False)
     """The shared secret with which peers authenticate each other; b"" if none is required."""
     insecure: bool = False
-    """The configuration allows peers from beyond loopback without a credential. The core has checked it."""
+    """The configuration allows peers from beyond loopback without a credential. The node has checked it."""
     describe: Callable[[], bytes] = bytes
     """Returns this node's response to another member's `Consensus.ask_description`: a few KiB."""
     previous_secret: bytes = field(default=b"", repr=False)
@@ -400,17 +400,17 @@ class Consensus(ABC):
 
         Returns once every other member has replied that it belongs to no cluster. If several members bootstrap at the
         same time, they agree on one of them. False: the cluster already exists, started by this node or another
-        member, so the core only calls `start`. Raises IdentityMismatch if a member belongs to a cluster of which this
+        member, so the node only calls `start`. Raises IdentityMismatch if a member belongs to a cluster of which this
         node, in its current state, is not a member.
         """
         return True
 
     async def surviving_log(self) -> SurvivingLog | None:
-        """Describe the log that the engine has on disk, or return None if it uses the core's.
+        """Describe the log that the engine has on disk, or return None if it uses the node's.
 
         Called before each start, after `bootstrap`, and by `recover`.
 
-        The core compares the described log with the store, as it does for its own log. It refuses to start if
+        The node compares the described log with the store, as it does for its own log. It refuses to start if
         acknowledged entries are lost, or if log and store belong to different nodes.
         """
         return None
@@ -419,7 +419,7 @@ class Consensus(ABC):
         """Persist the 16-byte id of the epoch (the cluster's current Raft log) when it is created or joined.
 
         Called within `Machine.apply` or `restore`, before storage holds any of that epoch's data. An engine that
-        keeps its own log makes the id durable in that log before it returns; the core updates its own log itself.
+        keeps its own log makes the id durable in that log before it returns; the node updates its own log itself.
         """
 
     async def surviving_members(self, engine_state: bytes) -> Sequence[Member] | None:  # noqa: ARG002
@@ -482,7 +482,7 @@ class Consensus(ABC):
 
         Return the entry's log position if known, else None. If the leader that received the entry does not respond,
         return index 0 with that leader's term. This means that the entry may or may not reach a log, but only ever
-        with that term. The core notifies waiters as entries are applied, and works out from the applied entries which
+        with that term. The node notifies waiters as entries are applied, and works out from the applied entries which
         proposals can never arrive.
 
         Finish within `timeout_s`. Raise NotApplied only if the entry can never be applied. If the entry may have left
@@ -492,7 +492,7 @@ class Consensus(ABC):
 
     def place(self, entry: bytes) -> Position | None:  # noqa: ARG002
         """Optional fast path of `submit` for entries that need no waiting, such as on a leader that appends to its
-        own log. Return None if it did nothing, also for an entry that `submit` would refuse; the core then calls
+        own log. Return None if it did nothing, also for an entry that `submit` would refuse; the node then calls
         `submit`.
         """
         return None
@@ -619,7 +619,7 @@ class Consensus(ABC):
     def trim(self, index: int) -> None:  # noqa: B027
         """Drop log entries at or below `index` when convenient: the state machine has stored them durably.
 
-        The core has already left out the entries that slow followers need, according to `[log] keep_entries` and
+        The node has already left out the entries that slow followers need, according to `[log] keep_entries` and
         `keep_bytes`. It measures those bytes in its own log (`ConsensusContext.open_log`); an engine that keeps its
         own log must limit its size itself.
         """

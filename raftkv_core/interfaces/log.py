@@ -1,4 +1,4 @@
-"""The core's write-ahead log, for consensus engines; `ConsensusContext.open_log` returns one.
+"""The node's write-ahead log, for consensus engines; `ConsensusContext.open_log` returns one.
 
     log.set_state(term=1, vote="node1")
     log.append([Entry(1, 1, EntryKind.COMMAND, data)])
@@ -29,7 +29,7 @@ class Log(Protocol):
 
     @property
     def history_id(self) -> bytes:
-        """The 16-byte cluster-wide id of this Raft log (the epoch), set by the core.
+        """The 16-byte cluster-wide id of this Raft log (the epoch), set by the node.
 
         It is b"" until the first command is applied or a snapshot is installed.
         """

@@ -21,8 +21,8 @@ it. All calls are synchronous, and none may touch an event loop. The node calls
 Before the first and after the last of these calls, a single thread opens the engine, loads data and closes it.
 
 Errors: `StorageFull` if there is no space, `StorageError` for every other failure. A commit that raises `StorageFull`
-did not happen, and a `sync` that raises it lost nothing: the core releases the engine's reserve, if it has one, and
-writes the same data once more. After any other failure of `commit` or `sync`, the core only closes the engine; the
+did not happen, and a `sync` that raises it lost nothing: the node releases the engine's reserve, if it has one, and
+writes the same data once more. After any other failure of `commit` or `sync`, the node only closes the engine; the
 node stops and replays its log at the next start.
 """
 
@@ -262,7 +262,7 @@ class Storage(StorageReader):
     def generation(self) -> int:
         """Version number of the store's files, incremented each time a restore is activated.
 
-        The core then opens a new reader, because an existing reader never moves to the new generation.
+        The node then opens a new reader, because an existing reader never moves to the new generation.
         """
 
     @abstractmethod

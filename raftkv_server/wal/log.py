@@ -1,5 +1,5 @@
 """The durable log. `raftkv_core.interfaces.log.Log` describes how consensus engines use it; this module implements
-that, and the functions that only the core uses.
+that, and the functions that only the node uses.
 
 ```python
 log = DurableLog(directory, executor=ThreadExecutor(loop), on_failed=machine.fatal)

@@ -39,7 +39,7 @@ class BasicsContract(ConsensusKit):
 
     @on_cluster()
     async def test_a_position_is_where_the_entry_is_applied(self, cluster: ClusterUnderTest) -> None:
-        """`submit` returns the entry's log position, or None; the core uses it to notify waiters."""
+        """`submit` returns the entry's log position, or None; the node uses it to notify waiters."""
         for member in cluster.members.values():
             for _ in range(5):
                 await member.write()

@@ -189,7 +189,7 @@ class ClusterMember:
         await self.engine.start(self.machine)
 
     def _record_epoch(self, history_id: bytes) -> None:
-        """Record the id of the Raft log (epoch) in the log and the engine before storage has it, as the core does."""
+        """Record the id of the Raft log (epoch) in the log and the engine before storage has it, as the node does."""
         try:
             if self.life.log is not None:
                 self.life.log.set_history(history_id)
@@ -243,7 +243,7 @@ class ClusterMember:
         return self._node.member
 
     def lose_log(self) -> None:
-        """Delete the log, the core's or the engine's own, but not the store. The member must be down."""
+        """Delete the log, the node's or the engine's own, but not the store. The member must be down."""
         self._node.lose_log()
 
     def swap_store(self) -> None:
@@ -283,7 +283,7 @@ class ClusterMember:
     async def _submit(self, submission: Submission, timeout_s: float) -> None:
         complain = self._cluster.referee.complain
         try:
-            if len(self._cluster.referee.submissions) % 2:  # the core always tries `place` first
+            if len(self._cluster.referee.submissions) % 2:  # the node always tries `place` first
                 submission.position = self.engine.place(submission.data)
             if submission.position is None:
                 submission.position = await self._in_time(self.engine.submit(submission.data, timeout_s), timeout_s)
@@ -355,7 +355,7 @@ class ClusterMember:
         raise AssertionError(f"{self} did not apply the entries submitted to it in time: {self.where()}")
 
     async def read(self, level: Level = "linearizable", *, timeout_s: float = TIMEOUT_S) -> int:
-        """Read at this level, as the core does, and check that the read sees everything acknowledged before.
+        """Read at this level, as the node does, and check that the read sees everything acknowledged before.
 
         Raises Unavailable if the engine does.
         """

@@ -120,7 +120,7 @@ class ConsensusKit:
         return found
 
     def make_member(self, context: ConsensusContext) -> Consensus:
-        """Create one member's engine, as the core does. Override this if the engine needs additional objects."""
+        """Create one member's engine, as the node does. Override this if the engine needs additional objects."""
         return self.engine()(context, self.checked_settings())
 
     # ---------------------------------------------------------------- running

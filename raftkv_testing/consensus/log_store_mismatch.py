@@ -1,6 +1,6 @@
 """The consensus contract, part eight: logs that do not match their store.
 
-The core checks its own log, and an engine's own log through `Consensus.surviving_log`; an engine may also refuse by
+The node checks its own log, and an engine's own log through `Consensus.surviving_log`; an engine may also refuse by
 itself.
 """
 

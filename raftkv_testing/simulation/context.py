@@ -5,7 +5,7 @@
         nodes = simulation.add_nodes(3)
         node = nodes["node1"]
         life = node.begin(members=simulation.members, on_fatal=machine.fatal)
-        engine = MyEngine(life.context, settings)        # as the core would
+        engine = MyEngine(life.context, settings)        # as the node would
         await engine.start(machine)
         ...
         node.disk.fail("sync")                           # see disk.py
@@ -258,7 +258,7 @@ class Life:
 def open_checked_log(
     stored: Stored, disk: Disk, directory: Path, open_log: Callable[[Path], DurableLog], *, begins: bool
 ) -> DurableLog:
-    """Open the core's log in `directory` as the core does, for a store with the content `stored`. `begins`: the store
+    """Open the node's log in `directory` as the node does, for a store with the content `stored`. `begins`: the store
     has data and the log is new, because the engine was changed.
 
     Raises DataDirectoryError if log and store do not belong together.

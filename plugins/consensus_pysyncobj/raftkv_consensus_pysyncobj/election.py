@@ -357,7 +357,7 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
         return False  # the engine applies entries, once they are synced here
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        pass  # the store is the snapshot, and the core trims the log
+        pass  # the store is the snapshot, and the node trims the log
 
     def _SyncObj__setState(self, state: int) -> None:
         self._SyncObj__raftState = state

@@ -1,7 +1,7 @@
 """Forward entries from a follower to the leader.
 
 A forward names the leader's term, and any other term refuses it. So the entry enters the log in that term or never,
-however long the message travels. If the leader does not respond, nothing more is known, and the core works out
+however long the message travels. If the leader does not respond, nothing more is known, and the node works out
 whether the entry was applied.
 """
 

@@ -90,7 +90,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.peers.is_member = lambda peer: peer in self.membership.latest
         self._handlers: Mapping[type[Any], Callable[[str, Any], object]]
         self._reported: tuple[Any, ...] = ()
-        """The role, term and leader last reported to the core."""
+        """The role, term and leader last reported to the node."""
         self._step_is_due = False
         self._time_passed = False
         self._ticks_fast = False
@@ -364,7 +364,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self._is_applying = False
 
     def _report_role(self) -> None:
-        """Report role, term and leader to the core."""
+        """Report role, term and leader to the node."""
         raft = self.raft
         self._reported = raft.election.state
         role = self._role if self._role == "stopped" else raft.election.role

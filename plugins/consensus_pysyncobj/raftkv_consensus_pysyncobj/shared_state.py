@@ -220,7 +220,7 @@ class RaftNode(ABC):
             link.addresses = self.addresses(link.node_id)
 
     def report_alone(self) -> None:
-        """Notify the core whether this node is the cluster's only member.
+        """Notify the node whether it is the cluster's only member.
 
         Also called before a new member catches up, because that member then starts to expose writes to its own
         clients.

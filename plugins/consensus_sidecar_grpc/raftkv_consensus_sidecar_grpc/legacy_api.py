@@ -55,7 +55,7 @@ async def propose(
 
 
 def _encode_command(command: pb.Command) -> bytes:
-    """Encode a command for the core. Raises InvalidRequest."""
+    """Encode a command for the node. Raises InvalidRequest."""
     if command.data:
         raise InvalidRequest("the field `data` is not used; send the value in the field `value`")
     if command.op == "SET":

@@ -1,7 +1,7 @@
 """Send entries to the leader's log.
 
 The response gives an entry's position in the leader's log, or says that no log has it. Without a response, the entry
-may be in a log or still get there, but only with the term in which it was sent to that leader. The core then works
+may be in a log or still get there, but only with the term in which it was sent to that leader. The node then works
 out whether it was applied.
 """
 
@@ -20,7 +20,7 @@ __all__ = ["Proposals"]
 
 
 class Proposals:
-    """Submits proposed log entries to the sidecar, each at once, because the core has batched them already.
+    """Submits proposed log entries to the sidecar, each at once, because the node has batched them already.
 
     The callback `serving` returns the running sidecar's session, or raises Unavailable.
     """

@@ -15,9 +15,9 @@ Modules:
     proposals.py              entries on their way to the leader
     dry_run.py                checks whether a new sidecar would accept the current files
     proto_conversion.py       conversion between messages and the core's types
-    sidecar_consensus.py      the interface to the core
+    sidecar_consensus.py      the interface to the node
 
-The sidecar has its own log, so this engine never opens the core's (`ConsensusContext.open_log`).
+The sidecar has its own log, so this engine never opens the node's (`ConsensusContext.open_log`).
 """
 
 from __future__ import annotations

@@ -125,7 +125,7 @@ class Supervisor:
     def _check_disk_space(self, exited: ExitStatus) -> None:
         """Raise DirectoryFull if the disk is full.
 
-        The core then serves its data, and restarts once there is free space.
+        The node then serves its data, and restarts once there is free space.
         """
         directory = self._context.directory
         if exited.status == BAD_DISK and free_bytes(directory) < self._settings.log_segment_bytes:

@@ -1,6 +1,6 @@
 """The memory storage engine: tables in dictionaries, for tests, caches and machines with slow disks.
 
-Nothing survives the process. That is still safe with a durable log, because the core then keeps a snapshot in a
+Nothing survives the process. That is still safe with a durable log, because the node then keeps a snapshot in a
 synced file and replays the log on top of it. This is also the smallest complete engine, so read it as an example:
 `tables.py` holds the rows and snapshots, this file the interface around them.
 

@@ -64,7 +64,7 @@ class Assembly:
         """Open storage, state machine and log.
 
         `make_engine` replaces the configured engine. Pass `begins_log` when another engine takes over the store: the
-        core's log then begins at the store's position, under the store's log id (epoch). `triage` decides how to
+        node's log then begins at the store's position, under the store's log id (epoch). `triage` decides how to
         handle a corrupt store. Only a running node passes it, and only with it may a directory be opened whose store
         is quarantined for repair.
 

@@ -303,7 +303,7 @@ class ConsensusParts:
     async def surviving_log(self) -> SurvivingLog | None:
         """Describe the Raft log found on disk, before the engine starts; None if the engine does not expose it.
 
-        Raises DataDirectoryError if the log does not continue the store. The core's own log was checked when it was
+        Raises DataDirectoryError if the log does not continue the store. The node's own log was checked when it was
         opened.
         """
         log = await self.engine.surviving_log()

@@ -9,7 +9,7 @@
 | has a newer term at the store's index | | refused |
 | ends below the store's index | | accepted if a snapshot may have been installed; else refused: its end was lost |
 
-The core's log records an epoch before a snapshot of it is activated. A log with an epoch may therefore lag behind the
+The node's log records an epoch before a snapshot of it is activated. A log with an epoch may therefore lag behind the
 store, or hold entries that a dead leader never committed; it then restarts at the store's position. An engine that
 keeps its own log says whether this can happen (`SurvivingLog.may_lag`), and resets the log itself.
 """
@@ -73,7 +73,7 @@ def describe_log(log: Log) -> SurvivingLog:
 
 
 def check_core_log(log: Log, directory: Path, store: Position, store_history: bytes) -> bool:
-    """Raise DataDirectoryError unless the core's log in `directory` continues the store.
+    """Raise DataDirectoryError unless the node's log in `directory` continues the store.
 
     Returns True if the log can be used as it is. Returns False if the store was installed from a snapshot, so that
     the log must restart at the store's position.

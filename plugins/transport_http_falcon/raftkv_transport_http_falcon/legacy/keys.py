@@ -38,7 +38,7 @@ class InsertResource(Resource):
     """POST: set or delete a key; the body is a msgpack map with `op`, `key` and `value`."""
 
     @Operation(
-        "[the older API](#the-older-api): set or delete",
+        "[the legacy API](#the-legacy-api): set or delete",
         "write",
         (text(), text(404)),
         body={MSGPACK: None},
@@ -89,7 +89,7 @@ def _octets(value: Any) -> bytes | None:
 class GetResource(Resource):
     """GET: the value of `?key=`."""
 
-    @Operation("the older API: read", "read", (text(),), ("key", "level"))
+    @Operation("the legacy API: read", "read", (text(),), ("key", "level"))
     async def on_get(self, req: Request, resp: Response) -> None:
         query = Query(req.scope["query_string"], None)
         key = query.get("key") or b""
