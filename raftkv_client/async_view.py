@@ -107,7 +107,8 @@ class AsyncView(BaseView[V]):
     def _after_fork(self) -> None:
         # Freeing the parent's task would take its socket out of the epoll set that both processes share.
         self._inherited.append(self._task)
-        self._task, self._waiters = None, set()
+        self._task = None
+        self._waiters = set()
 
     @property
     def _is_following(self) -> bool:

@@ -22,7 +22,8 @@ class _LockName(Formatter):
     """Fills a template such as `report-{user.id}` with the arguments of a call."""
 
     def __init__(self, template: str, function: Function) -> None:
-        self._template, self._signature = template, inspect.signature(function)
+        self._template = template
+        self._signature = inspect.signature(function)
         for _text, field, _spec, _conversion in self.parse(template):
             if field is not None and re.split(r"[.\[]", field)[0] not in self._signature.parameters:
                 known = ", ".join(self._signature.parameters) or "none"

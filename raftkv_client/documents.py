@@ -62,7 +62,8 @@ def _from_object(value: Any) -> Any:
 
 def from_plain(plain: Any, kind: Any, place: str = "the value") -> Any:
     """Convert parsed JSON to a type. Raises ValueError if it does not fit, and TypeError for an unknown type."""
-    origin, arguments = get_origin(kind) or kind, get_args(kind)
+    origin = get_origin(kind) or kind
+    arguments = get_args(kind)
     if origin in (Union, UnionType):
         return _to_union_member(plain, kind, place)
     if origin in (Any, object) or (origin is Literal and plain in arguments):
@@ -86,10 +87,12 @@ def _to_union_member(plain: Any, union: Any, place: str) -> Any:
 
     If several fit, choose the one that drops fewest fields.
     """
-    kinds, fitting = get_args(union), []
+    kinds = get_args(union)
+    fitting = []
     for kind in kinds:
         try:
-            value, kept = from_plain(plain, kind, place), 0
+            value = from_plain(plain, kind, place)
+            kept = 0
         except ValueError:  # the error below names all of them
             continue
         with suppress(TypeError, ValueError):  # it cannot be stored

@@ -172,7 +172,8 @@ def error_of(status: int, body: bytes) -> RequestError:
     """Convert an HTTP error response, with its JSON problem details, to the matching exception."""
     try:
         problem: Any = json.loads(body)
-        code, detail = str(problem["code"]), str(problem["detail"])
+        code = str(problem["code"])
+        detail = str(problem["detail"])
         outcome: Outcome = "unknown" if problem["outcome"] == "unknown" else "not_applied"
         retryable = bool(problem["retryable"])
     except (ValueError, KeyError, TypeError):  # a proxy's own page

@@ -46,7 +46,8 @@ class Latch:
         """Like `wait`, for a task."""
         import asyncio  # noqa: PLC0415 - it would slow down every start
 
-        loop, woken = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        woken = asyncio.Event()
         wake = partial(loop.call_soon_threadsafe, woken.set)
         self._wakers.add(wake)
         timer = None if timeout is None else loop.call_later(timeout, woken.set)

@@ -259,7 +259,8 @@ class Ledger(Generic[F]):
                 self._replace_placeholder(attempt)  # first, as it determines the caller
                 self._resume_block(attempt, bound)
             self._granted.append(attempt)
-            attempt.state, self._last = _State.GRANTED, attempt
+            attempt.state = _State.GRANTED
+            self._last = attempt
 
     def fail(self, attempt: Acquisition[F], error: BaseException) -> None:
         """Record a failed attempt. This also undoes `grant`, which a KeyboardInterrupt may follow or interrupt."""
@@ -274,7 +275,8 @@ class Ledger(Generic[F]):
 
     def read(self, bound: Acquisition[F] | None) -> Acquisition[F]:
         """Return the acquisition that supplies the lock object's `fence`, `token` and `lost` for this caller."""
-        own, oldest = self._find_own(bound), next(iter(self._list_granted()), self._last)
+        own = self._find_own(bound)
+        oldest = next(iter(self._list_granted()), self._last)
         if own and (bound or not self._is_left_on_thread(own, oldest)):
             return own
         return self._unused if oldest.may_be_orphaned else oldest
@@ -323,7 +325,8 @@ class Ledger(Generic[F]):
             if not ended:
                 self.unassigned_exits += 1
             if len(ended) + self.unassigned_exits >= len(unpaired):  # only now is none of them running
-                ended, self.unassigned_exits = unpaired, 0
+                ended = unpaired
+                self.unassigned_exits = 0
             return [removed for each in ended for removed in self._end_block(each)]
 
     def _is_left_on_thread(self, own: Acquisition[F], oldest: Acquisition[F]) -> bool:
@@ -409,7 +412,8 @@ class Ledger(Generic[F]):
             if block not in self._blocks or block.current.state is _State.GRANTED:
                 continue
             if block is bound or block.caller == attempt.caller:
-                block.replaced_by, attempt.is_for_block = attempt, True
+                block.replaced_by = attempt
+                attempt.is_for_block = True
                 return
 
     def _end_block(self, block: Acquisition[F]) -> list[Acquisition[F]]:

@@ -143,7 +143,8 @@ class View(BaseView[V]):
 
     def _follow_here(self, is_reached: Callable[[], bool], timeout: float) -> None:
         """Update the view on the calling thread until `is_reached`, since a uWSGI master must not start threads."""
-        until, self._role.is_follower = clock() + timeout, True
+        until = clock() + timeout
+        self._role.is_follower = True
         try:
             while not is_reached():
                 if clock() >= until:
@@ -154,7 +155,8 @@ class View(BaseView[V]):
             self._role.is_follower = False
 
     def _run_callbacks(self) -> None:
-        state, process = self._follower.state, os.getpid()
+        state = self._follower.state
+        process = os.getpid()
         for callback in self._due_callbacks(state):
             try:
                 callback(state.changed)

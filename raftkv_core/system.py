@@ -230,7 +230,8 @@ else:
     sync_data = sync_file
 
     def allocate(descriptor: int, offset: int, size: int) -> None:
-        at, end = max(offset, os.fstat(descriptor).st_size), offset + size
+        at = max(offset, os.fstat(descriptor).st_size)
+        end = offset + size
         while at < end:
             at += write_at(descriptor, bytes(min(_ZEROS_BYTES, end - at)), at)
 

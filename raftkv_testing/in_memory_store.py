@@ -135,7 +135,9 @@ class MachineStore:
         self.applied_user_changes = self._users.applied_changes
         self.names_unconfirmed = self._users.unconfirmed
         self._ledger = ledger = Ledger(self._machine, boottime)
-        self.tell_use, self.draw, self.count_watches = ledger.tell_use, ledger.draw, ledger.count_watches
+        self.tell_use = ledger.tell_use
+        self.draw = ledger.draw
+        self.count_watches = ledger.count_watches
         self.waive = Waivers(self._machine, boottime, partial(recall, self._machine), lambda _command: False).waive
         self.closed = False
         self.apply(commands.genesis(_CLUSTER, _EPOCH, DEFAULTS))
@@ -199,7 +201,8 @@ class MachineStore:
     def release(self, *, reverse: bool = False) -> None:
         """Let the blocked requests proceed, oldest first unless `reverse`, and stop blocking."""
         self._holding = False
-        held, self.held = self.held, []
+        held = self.held
+        self.held = []
         for waiter in reversed(held) if reverse else held:
             if not waiter.done():
                 waiter.set_result(None)
@@ -230,7 +233,8 @@ class MachineStore:
         assert layer is not None
         self._machine.write_commit(layer, sync=False)
         self._machine.end_commit(layer, synced=False)
-        moved, self._moved = self._moved, asyncio.Event()
+        moved = self._moved
+        self._moved = asyncio.Event()
         moved.set()
         self._users.poll()
         for callback in self.on_moved:
@@ -254,7 +258,8 @@ class MachineStore:
         await asyncio.sleep(0)
         outcome = self.outcome if self.outcome is not None else self.apply(command)
         if self.error_once is not None:
-            error, self.error_once = self.error_once, None
+            error = self.error_once
+            self.error_once = None
             raise error
         return outcome
 

@@ -79,7 +79,8 @@ class RealNode:
 
     def end(self) -> None:
         """Clean up after the engine has stopped."""
-        life, self.life = self.life, None
+        life = self.life
+        self.life = None
         if life is not None:
             life.end()
 

@@ -72,7 +72,8 @@ class Redirection:
             with patch.object(Operations, "nodes", nodes, create=True):
                 yield
         finally:
-            self._is_guarding, self._real = False, set()
+            self._is_guarding = False
+            self._real = set()
 
     @contextmanager
     def to(self, url: str) -> Iterator[None]:

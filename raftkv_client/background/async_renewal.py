@@ -69,7 +69,8 @@ class _Heartbeat:
 
         Thread-safe.
         """
-        stall_s, ttl = clock() - self._beat_at, self._renewer.ttl
+        stall_s = clock() - self._beat_at
+        ttl = self._renewer.ttl
         if stall_s < ttl / 2 or self._loop.is_closed():
             return
         holds = self._renewer.holds

@@ -178,7 +178,8 @@ class CliClient(Client):
             raise client.InvalidRequest(f"{url} loses its data when the command ends; use file:FOLDER, or {SERVE_IT}")
         self._operations.nodes.is_patient = timeout == TIMEOUT_S
         self._operations.nodes.outage_log.grace_s = math.inf  # a command reports its failures itself
-        self._example, self._token_file = example, tokens
+        self._example = example
+        self._token_file = tokens
         given = {"url": url, "token_file": tokens, "ca_file": authorities}
         self.options = [
             word

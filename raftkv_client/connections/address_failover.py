@@ -79,7 +79,8 @@ class MoveBudget:
     def take(self, now: float) -> bool:
         """Return whether the client may switch to another member now, and count the switch."""
         if now - self._asked_at > BACKOFF_MAX_S:  # the last impairment is over
-            self._left, self._backoff_s = self._burst, BACKOFF_S
+            self._left = self._burst
+            self._backoff_s = BACKOFF_S
         self._asked_at = now
         if self._left > 0:
             self._left -= 1

@@ -65,7 +65,8 @@ class AsyncConnection(asyncio.Protocol):
         The future gives the response or an OSError.
         """
         if data:
-            self.answer, self._is_complete = Response(self.route), False
+            self.answer = Response(self.route)
+            self._is_complete = False
         self._response_future = over = asyncio.get_running_loop().create_future()
         if self._is_complete:
             over.set_result(self.answer)

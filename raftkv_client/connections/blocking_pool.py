@@ -71,7 +71,8 @@ def connect(node: Node, timeout: float, rivals: Rivals) -> BlockingConnection:
 
 def _connect_with_retries(node: Node, timeout: float) -> BlockingConnection:
     """Connect, and retry after a timeout, as the address may also lead to healthy members. Raises NotSent."""
-    left_s, attempt_s = timeout, min(ATTEMPT_S, timeout / 4)
+    left_s = timeout
+    attempt_s = min(ATTEMPT_S, timeout / 4)
     while attempt_s < left_s:
         try:
             return connect(node, attempt_s, NO_RIVALS)
@@ -305,7 +306,8 @@ class BlockingPool:
         """
         for connection in list(self._used):  # a greenlet survives a fork, and would read the parent's response
             connection.close_if_inherited()
-        self._idle, self._used = defaultdict(deque), set()
+        self._idle = defaultdict(deque)
+        self._used = set()
         self._process = os.getpid()  # last, so that no other thread takes an inherited connection meanwhile
 
     def _take(self, node: Node) -> BlockingConnection | None:

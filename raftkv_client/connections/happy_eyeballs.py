@@ -110,4 +110,5 @@ class Race:
 
     def _record_error(self, node: Node, error: OSError) -> None:
         if node is self._node:
-            self._error, self._next = error, 0.0
+            self._error = error
+            self._next = 0.0

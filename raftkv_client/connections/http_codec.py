@@ -112,7 +112,8 @@ class Response:
             return False
         first, *lines = self._rest[:end].decode("latin-1").split("\r\n")
         del self._rest[: end + 4]
-        version, status = first[:9], first[9:12]
+        version = first[:9]
+        status = first[9:12]
         if version not in ("HTTP/1.1 ", "HTTP/1.0 ") or not status.isdigit():
             raise NoHttp("the server does not speak HTTP")
         if status[0] == "1":  # a 1xx response; the final response follows
@@ -130,7 +131,8 @@ class Response:
         elif "content-length" in headers:
             self._left = _number(headers["content-length"], 10)
         else:
-            self._left, self.is_reusable = _UNTIL_CLOSE, False
+            self._left = _UNTIL_CLOSE
+            self.is_reusable = False
         return True
 
     def _read_chunks(self) -> bool:

@@ -154,7 +154,8 @@ def lacks_store(folder: str) -> bool:
     from pathlib import Path  # noqa: PLC0415 - slow to import
 
     node = Path(folder, "node1")
-    data, config = node / "data", node / "raftkv.toml"
+    data = node / "data"
+    config = node / "raftkv.toml"
     try:
         if data.is_dir() and any(data.iterdir()):
             return False
@@ -188,7 +189,8 @@ class LocalStore:
 
     def connect(self, timeout_s: float) -> socket.socket:
         """Return a new connection. Blocks while the store opens. Raises CannotOpen."""
-        shared, until = self._shared, system.clock() + timeout_s
+        shared = self._shared
+        until = system.clock() + timeout_s
         lock = shared.lock
         try:  # Ctrl-C can strike after any call, so none comes between `acquire`, this block and `release`
             if not lock.acquire(timeout=max(0.0, timeout_s)):
@@ -273,7 +275,8 @@ def _import_thread_pools() -> None:
     By then it is too late to register that module's exit handler, so the import fails. Other threads may still want a
     store, so run the handler at once, as if it had been in time. CPython has no public way to do that.
     """
-    module, hook = "concurrent.futures.thread", "_register_atexit"
+    module = "concurrent.futures.thread"
+    hook = "_register_atexit"
     try:
         __import__(module)
     except RuntimeError:

@@ -240,7 +240,8 @@ class _RetryState:
         if not 0.001 <= left_s <= ATTEMPT_MAX_S:
             left_s = min(ATTEMPT_MAX_S, max(left_s, 0.001))
         timeout_s, rivals = self._allot_time(left_s)
-        self._refused_epochs, self._is_in_flight = self._nodes.refused_epochs, True
+        self._refused_epochs = self._nodes.refused_epochs
+        self._is_in_flight = True
         self._node, self._head, self.request = node, node.head, call.request
         if timeout_s < REFUSAL_S and call.needs_outcome:
             self.request = with_deadline(call.request, timeout_s)
@@ -249,7 +250,8 @@ class _RetryState:
 
     def _allot_time(self, left_s: float) -> tuple[float, Rivals]:
         """Return the timeout and the fallback options for the next attempt, leaving time to try another node."""
-        call, nodes = self._call, self._nodes
+        call = self._call
+        nodes = self._nodes
         if nodes.local:
             return left_s, self._rivals
         has_one_address = len(nodes.all) == 1
@@ -309,7 +311,8 @@ class _RetryState:
 
     def note_answer(self, answer: Response) -> None:
         self._node.has_answered = True
-        nodes, call = self._nodes, self._call
+        nodes = self._nodes
+        call = self._call
         if answer.status < 429:
             nodes.repeats.note_response(call.sent, self._clock() - call.sent - call.waits, call.is_sequenced)
             if nodes.outage_log.is_failing:
@@ -343,7 +346,9 @@ class _RetryState:
             if verdict is Verdict.NEW_CLIENT_ID:
                 if self.overdue:
                     self.overdue.close()
-                self.sequence, self.overdue, self._has_unknown_attempt = SequenceNumber(), None, False
+                self.sequence = SequenceNumber()
+                self.overdue = None
+                self._has_unknown_attempt = False
             elif verdict is not Verdict.NEW_TOKEN:
                 self._note_failure(is_answered=answer is not None)
                 if verdict is Verdict.GIVE_UP:
@@ -366,7 +371,8 @@ class _RetryState:
         )
 
     def _note_failure(self, *, is_answered: bool) -> None:
-        call, error = self._call, self.error
+        call = self._call
+        error = self.error
         if not is_answered:
             self._rivals = self._rivals.without(self._node)  # a hung node still accepts connections
         elif call.needs_outcome:
@@ -398,7 +404,8 @@ class _RetryState:
 
     def _wait(self, pause_s: float) -> Steps[None]:
         """Sleep before the next attempt, or raise the last error if too little time would remain."""
-        call, nodes = self._call, self._nodes
+        call = self._call
+        nodes = self._nodes
         has_tried_all = self.error.code == "unreachable" and call.tried >= len(nodes.all)
         if self._timeouts and len(nodes.all) == 1:  # the address may lead to other members than the hung one
             has_tried_all = False
@@ -434,7 +441,8 @@ def _foreign_answer_error(node: Node) -> InvalidRequest:
 
 def _observe_exchange(exchange: Exchange, call: Call[Any], progress: _RetryState) -> Steps[Response]:
     node, encoded, timeout_s, rivals = exchange
-    request, attempt = progress.request, call.tried + progress.refusals
+    request = progress.request
+    attempt = call.tried + progress.refusals
     if call.probe:  # a lock request that was not sent needs no clean-up
         rivals = rivals._replace(on_unsent=progress.note_unsent)
 
@@ -451,7 +459,8 @@ def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
     if call.probe is None or call.waits <= PROBE_INTERVAL_S:
         answer: Response = yield exchange
         return answer
-    until, connection = clock() + timeout_s, None
+    until = clock() + timeout_s
+    connection = None
     while True:
         silence_s = PROBE_INTERVAL_S * (1 + os.urandom(1)[0] / 512)  # waiters that began together probe apart
         try:
@@ -469,11 +478,13 @@ def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
         if not is_waiting:
             node.routes.retire(connection.route)
             raise TimeoutError("timed out")
-        data, timeout_s = b"", max(until - clock(), 0.001)
+        data = b""
+        timeout_s = max(until - clock(), 0.001)
 
 
 def _log_exchange(steps: Steps[Response], node: Node, request: Request, attempt: int) -> Steps[Response]:
-    url, began = node.url, clock()
+    url = node.url
+    began = clock()
     try:
         answer = yield from steps
     except (OSError, GeneratorExit) as error:

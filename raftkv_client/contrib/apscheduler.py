@@ -211,7 +211,8 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
 
     def _identify(self, job: Job, *, replaces: bool) -> None:
         """Give a `@scheduled_job` a stable id from its function's name. For other jobs with random ids, only warn."""
-        function, is_at_start = job.func_ref, self._scheduler.state == STATE_STOPPED
+        function = job.func_ref
+        is_at_start = self._scheduler.state == STATE_STOPPED
         if is_at_start and replaces and not (job.args or job.kwargs or ismethod(job.func)):
             is_dated = isinstance(job.trigger, DateTrigger)  # another date is another run, not a new schedule
             name = f"{function}@{job.trigger.run_date.timestamp()}" if is_dated else function

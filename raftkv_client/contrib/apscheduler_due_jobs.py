@@ -54,7 +54,10 @@ class Runs:
     def __init__(
         self, client: Client, prefix: str, ttl: Seconds, load: Callable[[Entry], Any], wake: Callable[[], None]
     ) -> None:
-        self._client, self._prefix, self._load, self._wake = client, prefix, load, wake
+        self._client = client
+        self._prefix = prefix
+        self._load = load
+        self._wake = wake
         self._leadership = Leadership(client, prefix, ttl)
         self._outage_log = OutageLog()
         self._future_runs = FutureRuns("add the job again; or, to keep the job, call `scheduler.resume_job` instead")
@@ -113,7 +116,9 @@ class Runs:
         self._has_more = False
 
     def _forget(self) -> None:
-        timetable, self._timetable, self._unrunnable = self._timetable, None, {}
+        timetable = self._timetable
+        self._timetable = None
+        self._unrunnable = {}
         if timetable is not None:
             timetable.view.close()
 
@@ -121,7 +126,8 @@ class Runs:
         if self._timetable is None:
             self._timetable = Timetable(self._client.view(self._prefix, decode=self._read_next_run_s), self._wake)
             self._offered = None
-        timetable, now_s = self._timetable, now.timestamp()
+        timetable = self._timetable
+        now_s = now.timestamp()
         self._future_runs.warn(time(), self._read_last_runs())
         self._offer(timetable, now_s)  # here too, as a busy leader may never finish the loop
         while (first := timetable.first())[0] <= now_s:
@@ -201,7 +207,8 @@ class Runs:
         return None
 
     def _advance(self, job: DueJob, entry: Entry, now: datetime) -> DueJob | None:
-        following, job.run_times = copy(job), []
+        following = copy(job)
+        job.run_times = []
         while next_run_s(following) <= now.timestamp():
             job.run_times.append(following.next_run_time)
             following.next_run_time = _following_run_time(following, now)

@@ -197,10 +197,12 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def _restore(self, entry: Any, stored: values.Entry) -> bool:
         """Set an entry's last run time from its stored record. Returns False if the record must be rewritten."""
         now = entry.default_now()  # a crontab reads the hour in its zone; `nowfun` may choose another than the app's
-        entry.last_run_at, entry.total_run_count = now, 0
+        entry.last_run_at = now
+        entry.total_run_count = 0
         try:
             record = stored.json()
-            last, count = datetime.fromisoformat(record["last_run_at"]), int(record["total_run_count"])
+            last = datetime.fromisoformat(record["last_run_at"])
+            count = int(record["total_run_count"])
             is_restored = "removed_s" in record and record["removed_s"] < self._started_s
         except (KeyError, TypeError, ValueError) as error:
             log.error("key %s holds no valid last run time (%r); resetting it", stored.key, error)
@@ -212,8 +214,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             log.warning("the time zone has changed, so the last run time stored in %s is reset", stored.key)
             return False
         if is_restored:  # the runs before this process started are not made up for
-            local, count = datetime.fromtimestamp(max(last.timestamp(), self._started_s), now.tzinfo), 0
-        entry.last_run_at, entry.total_run_count = local, count
+            local = datetime.fromtimestamp(max(last.timestamp(), self._started_s), now.tzinfo)
+            count = 0
+        entry.last_run_at = local
+        entry.total_run_count = count
         self._future_runs.note(local)
         return "removed_s" not in record and record.get("schedule") == repr(entry.schedule)
 

@@ -58,7 +58,8 @@ class Leadership:
         return self.term
 
     def _is_vacant(self) -> bool:
-        known, self._leader = self._leader, self._client.leader(self._name)
+        known = self._leader
+        self._leader = self._client.leader(self._name)
         self.has_reached_store = True
         if self._leader not in (None, known):
             log.info("standing by: %r is the leader of the election %r", self._leader, self._name)
@@ -71,7 +72,8 @@ class Leadership:
 
     def resign(self) -> None:
         """Let another candidate take over at once, or as soon as the store is reachable."""
-        term, self.term = self.term, None
+        term = self.term
+        self.term = None
         atexit.unregister(self.resign)
         if term is not None:
             try:

@@ -158,7 +158,8 @@ def _may_have(kind: Any, name: str) -> bool:
 
 
 def _alternatives(annotation: Any) -> Iterator[Any]:
-    origin, arguments = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
     if origin is Annotated:
         yield from _alternatives(arguments[0])
     elif origin in (Union, UnionType):

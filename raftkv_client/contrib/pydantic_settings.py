@@ -223,7 +223,8 @@ class LiveSettings(Generic[S]):
         operations = getattr(client, "_operations", None)  # a mock may have none
         full_prefix = operations.namespace.prefix + prefix if operations else prefix
         if self._view is None:
-            self._view, self._prefix = (client or Client()).view(prefix, decode=bytes), full_prefix
+            self._view = (client or Client()).view(prefix, decode=bytes)
+            self._prefix = full_prefix
             self._view.on_change(self._rebuild)
         if full_prefix != self._prefix:
             raise TypeError(f"live settings follow one prefix, not both {self._prefix!r} and {full_prefix!r}")

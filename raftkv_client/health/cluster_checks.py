@@ -28,8 +28,10 @@ def findings(survey: Survey) -> Iterator[Finding]:
 
 
 def _quorum(survey: Survey) -> Iterator[Finding]:
-    voters, away = survey.voters, survey.away
-    up, needed = len(voters) - len(away), len(voters) // 2 + 1
+    voters = survey.voters
+    away = survey.away
+    up = len(voters) - len(away)
+    needed = len(voters) // 2 + 1
     if voters and up < needed:
         told = (each for status in survey.answers.values() for each in status["findings"])
         if any((each["check"], each["severity"]) == ("rolled_back", "critical") for each in told):
@@ -38,7 +40,8 @@ def _quorum(survey: Survey) -> Iterator[Finding]:
             remedy = "Follow the warnings below: a node with other data, which may be newer, answered for a member"
         else:
             remedy = f"Start {listed(away)}, or repair the network. Nothing acknowledged is lost"
-        noun, last_resort = "members", "stop a surviving node and run `raftkv recover` there"
+        noun = "members"
+        last_resort = "stop a surviving node and run `raftkv recover` there"
         if survey.observers:
             noun = "voters"
             last_resort = f"run `raftkv deploy FOLDER --take-over ZONE`; or without a folder, {last_resort}"
@@ -84,7 +87,8 @@ def _clocks(survey: Survey) -> Iterator[Finding]:
 
 
 def _spare_members(survey: Survey) -> Iterator[Finding]:
-    count, away = len(survey.voters), survey.away
+    count = len(survey.voters)
+    away = survey.away
     spare = (count - 1) // 2 - len(away)
     add = "raftkv members add NEW_ID HOST:PORT"
     if away and spare == 0:
@@ -142,7 +146,8 @@ def _is_reported_impaired(survey: Survey, node_id: str) -> bool:
 
 def _absences(survey: Survey) -> Iterator[Finding]:
     for member in survey.members:
-        node_id, address = member["node_id"], member["address"]
+        node_id = member["node_id"]
+        address = member["address"]
         if member["role"] == "learner":
             state = "does not answer" if member["reachable"] is False else "is not a member yet"
             remedy = (
@@ -169,7 +174,8 @@ def _absences(survey: Survey) -> Iterator[Finding]:
             yield Finding("member_away", "warning", node_id, summary, remedy)
         elif node_id in survey.away:
             summary = f"{node_id} is unavailable: it cannot be reached at {address}"
-            remedy, command = "Start it, or check its machine, the network and cluster.members", ""
+            remedy = "Start it, or check its machine, the network and cluster.members"
+            command = ""
             if survey.leader:
                 remedy += ". If its disk is lost, start a new node and replace it (node.auto_join does that itself)"
                 command = f"raftkv members replace {node_id} NEW_ID"
@@ -194,7 +200,8 @@ def _lag(survey: Survey) -> Iterator[Finding]:
         if node_id in survey.unreachable or member["role"] == "learner":
             continue
         status = survey.statuses.get(node_id, {})
-        entries, behind_s = max(member["lag"] or 0, status.get("lag", 0)), status.get("behind_s") or 0
+        entries = max(member["lag"] or 0, status.get("lag", 0))
+        behind_s = status.get("behind_s") or 0
         if entries > LAG_ENTRIES_MAX:
             yield Finding("lag", "warning", node_id, f"{node_id} is {entries:,} log entries behind", remedy)
         elif behind_s > BEHIND_S_MAX:

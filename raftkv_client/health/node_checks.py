@@ -40,7 +40,8 @@ def _readiness(node_id: str, status: Status, survey: Survey) -> Iterator[Finding
 
 def _space(node_id: str, status: Status) -> Iterator[Finding]:
     space = status.get("space", {})
-    free, threshold = space.get("free_bytes"), space.get("low_bytes", status.get("limits", {}).get("space_low_bytes"))
+    free = space.get("free_bytes")
+    threshold = space.get("low_bytes", status.get("limits", {}).get("space_low_bytes"))
     remedy = "Give it more space, or delete keys"
     if space.get("low"):
         summary = f"{node_id} has only {size(free)} left: the whole cluster refuses new data"
@@ -51,7 +52,8 @@ def _space(node_id: str, status: Status) -> Iterator[Finding]:
 
 
 def _sync_times(node_id: str, status: Status) -> Iterator[Finding]:
-    syncs, seconds = figure(status, "recent", "syncs"), figure(status, "recent", "sync_s")
+    syncs = figure(status, "recent", "syncs")
+    seconds = figure(status, "recent", "sync_s")
     when = "in the last five minutes"
     if syncs is None:  # release 0.1.2
         (syncs, seconds), when = log_syncs(status), "since its start"

@@ -58,7 +58,8 @@ def delete_range(
     if not prefix and start is None and end is None:
         raise ValueError("this would remove every key; pass start='' if you mean that")
     options = {**bounds(operations.namespace, prefix, start, end), "keys_only": "true"}
-    removed, after = 0, None
+    removed = 0
+    after = None
     try:
         while True:
             pages = Pages(
@@ -82,7 +83,8 @@ def in_parts(
 
     A transaction that the server rejects as too large is halved. Returns the last revision, or 0 without changes.
     """
-    revision, has_written = 0, False
+    revision = 0
+    has_written = False
     try:
         for waiting in _split(changes):
             maximum = PART
@@ -107,7 +109,8 @@ def in_parts(
 
 def _split(changes: Iterable[Operation]) -> Iterator[list[Operation]]:
     """Group `changes` into lists, each of which ends at `PART` operations or `PART_BYTES`."""
-    waiting, size = list[Operation](), 0
+    waiting = list[Operation]()
+    size = 0
     for change in changes:
         if not isinstance(change, Mapping) or "op" not in change:
             raise TypeError(
@@ -117,6 +120,7 @@ def _split(changes: Iterable[Operation]) -> Iterator[list[Operation]]:
         size += sum(len(field) for field in change.values() if isinstance(field, str))
         if len(waiting) == PART or size >= PART_BYTES:
             yield waiting
-            waiting, size = [], 0
+            waiting = []
+            size = 0
     if waiting:
         yield waiting

@@ -188,7 +188,8 @@ def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout:
     if plan.transactions > 1:
         changes = [each._replace(key=operations.namespace.prefix + each.key) for each in plan.changes]
         check_quotas(plan._replace(changes=changes), (yield from known_quotas(operations, timeout=timeout)))
-    revision, written = plan.revision, 0
+    revision = plan.revision
+    written = 0
     prefix = operations.namespace.expand_prefix(plan.prefix)
     target = f"/v1/revert{query(prefix=prefix, to=plan.to, revision=plan.revision)}"
     while target and written < len(plan.changes):
@@ -201,7 +202,9 @@ def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout:
                 error.args = (f"the first {written:,} of {len(plan.changes):,} keys were reverted, then: {error}",)
                 error.outcome = "unknown"  # "not applied" is true only of the last part
             raise
-        revision, written, target = done["revision"], written + done["changed"], done.get("next")
+        revision = done["revision"]
+        written = written + done["changed"]
+        target = done.get("next")
     return revision
 
 

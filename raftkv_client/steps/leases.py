@@ -302,7 +302,8 @@ class Claim(Hold):
         nodes = self.operations.nodes
         store = nodes.local.address if nodes.local else str(nodes)
         claims = _THREAD_CLAIMS.setdefault((os.getpid(), threading.get_ident(), store, self._path), set())
-        task, block = self.task, self.block
+        task = self.task
+        block = self.block
         if wait and self._find_blocked_holders(claims):
             try:
                 yield from self._acquire(0.0)  # the earlier claims may be lost, or all may be shared

@@ -45,7 +45,8 @@ class Operations:
 
     def describe(self) -> str:
         """Return the arguments that a client's `repr` shows."""
-        urls, prefix = repr(str(self.nodes)), self.namespace.prefix
+        urls = repr(str(self.nodes))
+        prefix = self.namespace.prefix
         return f"{urls}, namespace={prefix!r}" if prefix else urls
 
     def quote_key(self, key: Data) -> str:
@@ -73,7 +74,8 @@ class Operations:
                 content_type = ""
             text = name.decode("utf-8", "surrogateescape")
             changed = int(headers["etag"].strip('"'))
-            lease, writer = headers.get("raftkv-lease"), headers.get("raftkv-writer", "")
+            lease = headers.get("raftkv-lease")
+            writer = headers.get("raftkv-writer", "")
             return Entry(text, bytes(answer.body), changed, content_type, None, None, lease, writer)
 
         call = Call(Request("GET", target), read, timeout=timeout, absent={"key_not_found": None})

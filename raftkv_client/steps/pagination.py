@@ -88,7 +88,8 @@ class Pages:
 
     def next_batch(self, wait: float = math.inf) -> Steps[list[Entry] | None]:  # noqa: ARG002
         if self._first is not None:
-            first, self._first = self._first, None
+            first = self._first
+            self._first = None
             return first
         if self._target is None or (self._left == 0 and self.has_begun):
             return None
@@ -97,8 +98,10 @@ class Pages:
         call = Call(request, self._read_page, timeout=self._timeout, is_patient=self._is_patient)
         page, entries = yield from attempts(self._operations.nodes, call, self._operations.timeout)
         entries = self._operations.namespace.strip_keys(entries[: self._left])
-        self.revision, self.has_begun = page["revision"], True
-        self._target, self._is_patient = page.get("next"), True
+        self.revision = page["revision"]
+        self.has_begun = True
+        self._target = page.get("next")
+        self._is_patient = True
         if self._left is not None:
             self._left -= len(entries)
         return entries
@@ -252,7 +255,8 @@ def watch(
     if key is not None:
         if prefix or start is not None or end is not None:
             raise ValueError("pass either a key or a range, not both")
-        start, end = octets(key), octets(key) + b"\0"
+        start = octets(key)
+        end = octets(key) + b"\0"
     return WatchBatches(operations, bounds(operations.namespace, prefix, start, end), after=after, catch_up=catch_up)
 
 

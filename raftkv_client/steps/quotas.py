@@ -97,13 +97,15 @@ def require_room(
     for part in parts if by_prefix else ():
         its: Counter[tuple[bytes, str]] = Counter()
         for name, before, after in part:
-            key, keys = octets(name), (after is not None) - (before is not None)
+            key = octets(name)
+            keys = (after is not None) - (before is not None)
             for prefix in by_prefix.keys() & {key[:length] for length in lengths}:
                 its[prefix, "keys"] += keys
                 its[prefix, "bytes"] += keys * len(key) + len(after or b"") - len(before or b"")
         growth.update(its)
         for prefix, unit in +its:  # a write that does not increase usage always passes
-            used, most = getattr(by_prefix[prefix], unit), getattr(by_prefix[prefix], f"{unit}_max")
+            used = getattr(by_prefix[prefix], unit)
+            most = getattr(by_prefix[prefix], f"{unit}_max")
             if most is not None and (over := used + growth[prefix, unit] - most) > lacking[prefix, unit]:
                 lacking[prefix, unit] = over
     for (prefix, unit), amount in lacking.items():

@@ -112,7 +112,8 @@ class Follower(Generic[V]):
         except _Diverged:
             self.must_list = True
         except RequestError as error:
-            was_listing, self.must_list = self.must_list, True
+            was_listing = self.must_list
+            self.must_list = True
             if not was_listing and (isinstance(error, Compacted) or error.code == "future_revision"):
                 return
             if self.error is None:
@@ -202,7 +203,8 @@ class Follower(Generic[V]):
         return page
 
     def _publish(self, state: State) -> None:
-        known, self.state = self.state.snapshot.errors, state
+        known = self.state.snapshot.errors
+        self.state = state
         for name, error in state.snapshot.errors.items():
             if known.get(name) is not error:  # its text stays out of the log: it may quote a secret
                 log.warning(

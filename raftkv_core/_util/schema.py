@@ -295,7 +295,8 @@ def _string(kind: inspect.StrType) -> str:
         return "one of " + ", ".join(alternatives[1].split("|"))
     if kind.pattern:
         return f"text that matches {kind.pattern}"
-    low, high = kind.min_length, kind.max_length
+    low = kind.min_length
+    high = kind.max_length
     if high is not None:
         return f"text of {low or 0} to {high} characters"
     return f"text of at least {low} characters" if low else "text"

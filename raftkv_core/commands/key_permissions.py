@@ -81,7 +81,8 @@ class Permission(NamedTuple):
         """Describe the covered keys in human-readable form, as a key pattern if possible."""
         if rule := self.as_rule():
             return rule
-        start, end = repr(self.key)[1:], repr(self.range_end)[1:]
+        start = repr(self.key)[1:]
+        end = repr(self.range_end)[1:]
         if not self.range_end:
             return f"the key {start}"
         return f"from {start} on" if self.range_end == b"\x00" else f"from {start} to {end}"

@@ -153,10 +153,8 @@ def encode_change(  # noqa: PLR0917 - in the order of `ChangeRow`
         return CHANGE_HEAD.pack(FORMAT, 0, op, len(key), *prev, total_before) + key
     if not writer:
         return CHANGE_HEAD.pack(FORMAT, HAS_PREIMAGE, op, len(key), *prev, total_before) + key + preimage
-    head, name = (
-        CHANGE_HEAD.pack(FORMAT, HAS_PREIMAGE | HAS_WRITER, op, len(key), *prev, total_before),
-        writer.encode(),
-    )
+    head = CHANGE_HEAD.pack(FORMAT, HAS_PREIMAGE | HAS_WRITER, op, len(key), *prev, total_before)
+    name = writer.encode()
     return head + key + bytes((len(name),)) + name + preimage
 
 
@@ -165,9 +163,11 @@ def decode_change(row: bytes) -> ChangeRow:
     if format_version != FORMAT or flags not in (0, HAS_PREIMAGE, HAS_PREIMAGE | HAS_WRITER):
         raise _unknown("change", format_version, flags)
     end = CHANGE_HEAD.size + length
-    key, writer = row[CHANGE_HEAD.size : end], ""
+    key = row[CHANGE_HEAD.size : end]
+    writer = ""
     if flags & HAS_WRITER:
-        start, end = end + 1, end + 1 + row[end]
+        start = end + 1
+        end = end + 1 + row[end]
         writer = row[start:end].decode()
     return new(ChangeRow, (op, key, (prev_revision, prev_sub), total, row[end:] if flags else None, writer))
 
@@ -207,7 +207,8 @@ def rows_hash(rows: Iterable[tuple[bytes, bytes]], skipped: int = 0) -> int:
 
     Twice as fast as a loop of calls.
     """
-    digest, pack = xxhash.xxh3_64_intdigest, KEY_LENGTH.pack
+    digest = xxhash.xxh3_64_intdigest
+    pack = KEY_LENGTH.pack
     return sum([digest(pack(len(key) - skipped) + key[skipped:] + row) for key, row in rows])
 
 

@@ -77,7 +77,8 @@ def _guess_protection(listener: Listener, settings: Mapping[str, Any]) -> Listen
 
     `is_encrypted` stays None for a plugin without the standard listener settings.
     """
-    asks, is_encrypted = listener.protected, None
+    asks = listener.protected
+    is_encrypted = None
     if "access" in settings:
         keys = ["token_file", "tls_client_ca_file", *(["join_token_file"] if listener.name == "management" else [])]
         asks = settings["access"] == "names" or any(map(settings.get, keys))
@@ -427,7 +428,8 @@ def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
     yield from _unauthenticated_listeners(config, registry)
     for listener in insecure_listeners(config, registry):
         yield f"listener {listener} is open to the network without a credential (insecure = true)"
-    node, members = config.node, config.cluster.members
+    node = config.node
+    members = config.cluster.members
     if "replicated" in capabilities(config, registry):
         if (node.join_addr or node.id not in members) and _advertises_wildcard(config):
             at = node.raft_advertise or node.raft_bind

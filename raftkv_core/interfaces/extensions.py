@@ -51,7 +51,9 @@ class SignedIn(_UserAndExpiry):
     ) -> SignedIn:
         """Keep only `name` and `expires_s` as tuple items, because plugins unpack and compare the pair."""
         made = super().__new__(cls, name, expires_s)
-        made.person, made.exchange_s, made.issuer = person, exchange_s, issuer
+        made.person = person
+        made.exchange_s = exchange_s
+        made.issuer = issuer
         return made
 
 
@@ -122,7 +124,8 @@ class WriteCheck(ABC):
         `store` has admin permissions. Its node may still be starting, so a task that begins here must retry after
         Unavailable.
         """
-        self.store, self.settings = store, settings
+        self.store = store
+        self.settings = settings
 
     @abstractmethod
     async def check(self, caller: str, key: bytes, value: bytes, /) -> str:

@@ -135,7 +135,8 @@ class ReadTransaction(ABC):
         limit = _COUNT_KEYS_MIN
         while len(keys := self.scan_keys(table, start, end, limit)) == limit:
             yield limit
-            start, limit = keys[-1] + b"\0", min(2 * limit, _COUNT_KEYS_MAX)
+            start = keys[-1] + b"\0"
+            limit = min(2 * limit, _COUNT_KEYS_MAX)
         yield len(keys)
 
     def scan_heads(

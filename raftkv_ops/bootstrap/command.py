@@ -40,7 +40,8 @@ def begin(
     or cannot be read. It cannot know of members that are down.
     """
     resolved = load_config(config, registry=Registry.discover()).config
-    own, layout = resolved.node, Layout(resolved.node.data_dir)
+    own = resolved.node
+    layout = Layout(resolved.node.data_dir)
     if not own.auto_join and config is None:
         raise ConfigError("the environment does not set node.auto_join; pass the node's config file with --config")
     if not own.auto_join:
@@ -75,7 +76,8 @@ def describe_backups(config: Config) -> str:
     """
     for service in config.extensions.get("service", ()):
         if service.name == SERVICE:
-            target, credentials = service.settings["target"], service.settings["credentials_file"]
+            target = service.settings["target"]
+            credentials = service.settings["credentials_file"]
             if epochs := cli_operations.list_epoch_ids(target, Path(credentials) if credentials else None):
                 return f"{target} has backups of an earlier cluster (epoch {', '.join(each[:8] for each in epochs)})"
     return ""

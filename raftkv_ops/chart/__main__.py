@@ -50,7 +50,8 @@ def _roll_out(given: argparse.Namespace) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser()
     commands = parser.add_subparsers(required=True)
-    secrets, rollout = commands.add_parser("secrets"), commands.add_parser("rollout")
+    secrets = commands.add_parser("secrets")
+    rollout = commands.add_parser("rollout")
     for command, action in ((secrets, _make_secrets), (rollout, _roll_out)):
         command.add_argument("name")
         command.set_defaults(action=action)

@@ -27,7 +27,8 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
 
     `find_objection` returns a reason not to bootstrap an empty cluster, or raises RaftkvError if it cannot decide.
     """
-    namespace, name = workload.namespace, f"{workload.name}-begun"
+    namespace = workload.namespace
+    name = f"{workload.name}-begun"
 
     def has_cluster() -> bool:
         return any(pod.has_cluster for pod in pods)

@@ -90,7 +90,8 @@ class OwnNamespace(Namespace):
             time.sleep(POLL_INTERVAL_S)
 
     def _send(self, method: str, path: str, document: Any, media_type: str) -> tuple[int, bytes]:
-        host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+        host = os.environ["KUBERNETES_SERVICE_HOST"]
+        port = int(os.environ["KUBERNETES_SERVICE_PORT"])
         token = (_ACCOUNT / "token").read_text().strip()  # the kubelet replaces it each hour
         connection = HTTPSConnection(host, port, timeout=_REQUEST_TIMEOUT_S, context=self._tls)
         try:

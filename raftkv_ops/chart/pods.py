@@ -32,7 +32,9 @@ class StatefulSet:
     """
 
     def __init__(self, namespace: OwnNamespace, name: str, job: str) -> None:
-        self.namespace, self.name, self._job = namespace, name, job
+        self.namespace = namespace
+        self.name = name
+        self._job = job
         self._object = f"statefulset/{name}"
         namespace.wait(self._object, self._is_ours)  # kubectl and ArgoCD may create the Job first
         self.revision = namespace.wait_observed(self._object)["status"]["updateRevision"]
@@ -96,7 +98,9 @@ class ChartPod(Pod):
     """A pod of the Helm chart. `id` is the node id that the pod last reported, or else the pod's name."""
 
     def __init__(self, owner: StatefulSet, number: int) -> None:
-        self._owner, self._host, self._error = owner, owner.host_of(number), ""
+        self._owner = owner
+        self._host = owner.host_of(number)
+        self._error = ""
         place = f"{owner.name}-{number}"
         super().__init__(place, place, f"{self._host}:{_PORTS.raft}", owner.namespace)
         if self.found and self.found["metadata"]["labels"].get(REVISION) != owner.revision:
@@ -121,7 +125,8 @@ class ChartPod(Pod):
         if any(each["node_id"] == said["node_id"] and each["address"] != self.address for each in said["members"]):
             self._error = f"{said['node_id']} answers there"  # DNS still has an address that another pod got
             raise CommandFailed(self._error)
-        self.id, self._error = said["node_id"], ""
+        self.id = said["node_id"]
+        self._error = ""
         return status
 
     def describe_trouble(self) -> str:

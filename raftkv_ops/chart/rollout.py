@@ -61,7 +61,9 @@ class _ChartRollout(Rollout):
 
     def __init__(self, workload: StatefulSet, staying: Sequence[ChartPod], surplus: Sequence[ChartPod]) -> None:
         super().__init__(workload.name, staying)
-        self._workload, self._staying, self._surplus = workload, staying, surplus
+        self._workload = workload
+        self._staying = staying
+        self._surplus = surplus
 
     @property
     def leaving(self) -> list[str]:

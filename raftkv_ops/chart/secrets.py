@@ -34,7 +34,8 @@ class Secrets:
     """The Secrets of one cluster. Methods raise RaftkvError."""
 
     def __init__(self, namespace: OwnNamespace, name: str) -> None:
-        self._namespace, self._name = namespace, name
+        self._namespace = namespace
+        self._name = name
 
     def make_credentials(self) -> None:
         if not self._read("credentials"):
@@ -46,7 +47,8 @@ class Secrets:
 
         Renewal keeps the private key, and nodes reload it without a restart.
         """
-        tls, signer = self._read("tls"), self._read("authority")
+        tls = self._read("tls")
+        signer = self._read("authority")
         if tls and not signer:
             raise RaftkvError(
                 f"the Secret {self._name}-tls cannot be renewed without its CA. Create the Secret "
@@ -77,7 +79,8 @@ class Secrets:
         names = (f"{file} of the Secret {self._name}-authority" for file in (ROOT, ROOT_KEY))
         authority = Authority.parse(files.get(ROOT, b""), files.get(ROOT_KEY, b""), *names)
         if authority.ends_soon and len(authority.chain) == 1:
-            old_end, authority = authority.expires, authority.extended()
+            old_end = authority.expires
+            authority = authority.extended()
             self._change("authority", {ROOT: authority.root})
             say(f"the CA's validity was extended; give the new {ROOT} to the clients before {old_end:%Y-%m-%d}")
         return authority

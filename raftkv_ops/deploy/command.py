@@ -76,7 +76,8 @@ def deploy(
                 take_over(cluster, zone, user, dry_run=dry_run, yes=yes)
                 if dry_run:
                     return
-                cluster, yes = Cluster.read(folder), True
+                cluster = Cluster.read(folder)
+                yes = True
             deploy_machines(cluster, wheels, user, start or [], reinstate or [], dry_run=dry_run, yes=yes)
     except (KeyboardInterrupt, typer.Abort) as error:
         state = "No node was changed." if zone is None else "Run the same command again to finish."

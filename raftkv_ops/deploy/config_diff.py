@@ -48,7 +48,8 @@ def check_peers(node_id: str, new: Files, peer: Files) -> None:
     """Raise ConfigError with instructions if a node with the `new` files could not connect to a node with the
     `peer` files.
     """
-    one, other = _PeerCredentials(new), _PeerCredentials(peer)
+    one = _PeerCredentials(new)
+    other = _PeerCredentials(peer)
     if one.secrets.isdisjoint(other.secrets):
         recipe = (
             "another secret. Put the new secret into a second file, and deploy twice: with cluster.secret_file for "
@@ -80,7 +81,8 @@ class _PeerCredentials:
             return files.get(name, name.encode()).strip()
 
         self.secrets = {read("cluster", "secret_file"), *filter(None, [read("cluster", "previous_secret_file")])}
-        self.chain, self.roots = read(*engine, "tls_certificate_file"), read(*engine, "tls_authority_file")
+        self.chain = read(*engine, "tls_certificate_file")
+        self.roots = read(*engine, "tls_authority_file")
         self.accepts_clear_text = options.get((*engine, "tls_accept_clear_text"), False)
 
     def trusts(self, other: _PeerCredentials) -> bool:

@@ -20,7 +20,8 @@ def check_options(texts: Mapping[str, bytes], *, has_plugins: bool) -> None:
 
     With `has_plugins`, plugins that are not installed locally are skipped and reported.
     """
-    registry, skipped = installed_plugins(), set()
+    registry = installed_plugins()
+    skipped = set()
     for node_id, text in texts.items():
         options = parse(text, node_id)
         options.pop(PLUGIN_FILES, None)

@@ -102,7 +102,8 @@ class Host(Node):
 
     def write(self, file: str, content: bytes) -> None:
         """Replace a file on the host durably. Only root can read it."""
-        path, folder = shlex.quote(file), shlex.quote(file.rpartition("/")[0])
+        path = shlex.quote(file)
+        folder = shlex.quote(file.rpartition("/")[0])
         write = f"umask 077; mkdir -p {folder}; cat >{path}.new; [ $(wc -c <{path}.new) = {len(content)} ]"
         self.ssh.run(f"{write}; sync {path}.new; mv {path}.new {path}; sync {folder}", content)
 
@@ -139,7 +140,8 @@ class Host(Node):
 
     def apply(self) -> None:
         said = self._install("--apply", *self._new_wheels) if self.needs_start else self._install()
-        self.has_data, self.is_broken = True, False
+        self.has_data = True
+        self.is_broken = False
         say("\n".join(said.splitlines()[:-1]), "  ")
 
     def give_up(self) -> None:

@@ -48,7 +48,8 @@ def deploy_machines(
     dry_run: bool,
     yes: bool,
 ) -> None:
-    draft, machines = Draft(cluster), Machines(cluster)
+    draft = Draft(cluster)
+    machines = Machines(cluster)
     for node_id in cluster.current:
         if draft.get(f"{node_id}/{CONFIGURATION}") is None:
             raise ConfigError(f"{cluster.folder / node_id} is missing; put it back, or use `raftkv init --remove`")
@@ -93,7 +94,8 @@ def deploy_machines(
 
 def make_hosts(draft: Draft, user: str | None) -> tuple[list[Host], str]:
     """Return the cluster's hosts and the SSH user, which defaults to the user of the last deployment."""
-    cluster, login = draft.cluster, (draft.get(_USER) or b"").decode().strip() if user is None else user
+    cluster = draft.cluster
+    login = (draft.get(_USER) or b"").decode().strip() if user is None else user
     hosts = [
         Host(each, at, Machines(cluster).raft_address(each), Ssh(at, login), cluster.choices.id)
         for each, at in cluster.current.items()
@@ -149,7 +151,8 @@ def inspect_host(draft: Draft, host: Host) -> None:
 
     Raises ConfigError if the host belongs to another cluster, or to a newer copy of the folder.
     """
-    cluster, options = draft.cluster, draft.options(f"{host.id}/{CONFIGURATION}")
+    cluster = draft.cluster
+    options = draft.options(f"{host.id}/{CONFIGURATION}")
     host.inspect(str(options.get(("node", "data_dir"), "data")))
     if host.installed and host.options.get(("cluster", "id")) != cluster.choices.id:
         raise ConfigError(
@@ -203,7 +206,8 @@ def _obstacle(  # noqa: PLR0911 - one for each reason
     draft: Draft, host: Host, hosts: Sequence[Host], members: Sequence[str], start: Sequence[str]
 ) -> str:
     """Return the reason why starting this node would be unsafe, such as lost data; "" if there is none."""
-    init, has_begun = f"raftkv init {draft.cluster.argument('')}", _has_begun(draft, host.id)
+    init = f"raftkv init {draft.cluster.argument('')}"
+    has_begun = _has_begun(draft, host.id)
     has_leader = any(each.status.get("leader") for each in hosts)
     may_have_voted = host.id in members and (has_leader or host.may_join)
     if not host.has_data and (has_begun or (may_have_voted and host.id not in start)):

@@ -25,7 +25,8 @@ def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
     """
     _adopt_options(draft, host, generated)
     for name, content in host.files.items():
-        path, recorded = f"{host.id}/{name}", host.recorded.get(name)
+        path = f"{host.id}/{name}"
+        recorded = host.recorded.get(name)
         ours = draft.get(path)
         if name == CONFIGURATION or content in (recorded, ours) or is_released(content):
             continue
@@ -63,8 +64,10 @@ def choose_key(draft: Draft, host: Host) -> bytes:
 
 
 def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:
-    path, recorded = f"{host.id}/{CONFIGURATION}", host.recorded.get(CONFIGURATION, b"")
-    ours, text = draft.options(path), draft.get(path) or b""
+    path = f"{host.id}/{CONFIGURATION}"
+    recorded = host.recorded.get(CONFIGURATION, b"")
+    ours = draft.options(path)
+    text = draft.get(path) or b""
     founding = {key: value for key, value in ours.items() if is_founding(key)}
     deployed = parse(recorded, host.place) or first_options(generated, host.options) | founding
     edits = {key: value for key, value in differing(deployed, host.options).items() if value != ours.get(key)}

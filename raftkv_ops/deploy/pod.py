@@ -69,7 +69,8 @@ class Namespace(ABC):
 class Pod(Node):
     def __init__(self, node_id: str, place: str, address: str, namespace: Namespace) -> None:
         super().__init__(node_id, place, address)
-        self._namespace, self._name = namespace, f"pod/{place}"
+        self._namespace = namespace
+        self._name = f"pod/{place}"
         self.found = namespace.get(self._name)
 
     def apply(self) -> None:

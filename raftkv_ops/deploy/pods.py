@@ -74,11 +74,14 @@ class FolderPod(Pod):
 
 
 def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, yes: bool) -> None:
-    draft, target, kubectl = Draft(cluster), Kubernetes(cluster), Kubectl(cluster.choices.namespace)
+    draft = Draft(cluster)
+    target = Kubernetes(cluster)
+    kubectl = Kubectl(cluster.choices.namespace)
     target.update(draft)
     refuse_retired_keys(draft)
     objects, workload = _read_manifests(draft)
-    name, template = f"statefulset/{cluster.choices.name}", workload["spec"]["template"]
+    name = f"statefulset/{cluster.choices.name}"
+    template = workload["spec"]["template"]
     certificates = _files([kubectl.get(f"secret/{cluster.choices.name}-tls")])  # a second admin may lack them
     new = certificates | _files(objects)
     restarting = sorted((file, _BOOTSTRAP.sub(b"", each)) for file, each in new.items() if file not in CERTIFICATES)
@@ -173,7 +176,8 @@ def _read_manifests(draft: Draft) -> tuple[list[Any], Any]:
 
     Also sets the replica count in `draft` to the number of nodes. Raises ConfigError.
     """
-    path, count = draft.cluster.folder / WORKLOAD, len(draft.cluster.current)
+    path = draft.cluster.folder / WORKLOAD
+    count = len(draft.cluster.current)
     draft.changes[WORKLOAD] = re.sub(rb"(?m)^(  replicas: )\d+", b"\\g<1>%d" % count, path.read_bytes(), count=1)
     try:
         objects = [each for name in MANIFESTS for each in yaml.safe_load_all(draft.get(name) or b"") if each]
@@ -207,7 +211,8 @@ def _live_files(kubectl: Kubectl, objects: Sequence[Any]) -> Files:
     applied = _files(
         [json.loads(each["metadata"].get("annotations", {}).get(_APPLIED, "{}")) for each in live if each]
     )
-    old, new = _files(live), _files(objects)
+    old = _files(live)
+    new = _files(objects)
     if edited := [name for name in applied if old.get(name) not in (applied[name], new.get(name))]:
         raise ConfigError(
             f"{', '.join(edited)} was edited in Kubernetes; nothing was changed. Make the same edit in the cluster "
@@ -245,7 +250,8 @@ def _compare(pod: Pod, old: Files, new: Files, newest: tuple[str, str | None]) -
 def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -> None:
     """Validate the image with the new files, in a pod without data. Raises ConfigError."""
     say("checking")
-    name, spec = f"raftkv-check-{secrets.token_hex(4)}", deepcopy(workload["spec"]["template"]["spec"])
+    name = f"raftkv-check-{secrets.token_hex(4)}"
+    spec = deepcopy(workload["spec"]["template"]["spec"])
     (own,) = (each for each in spec["containers"] if each["name"] == "raftkv")
     container = {key: value for key, value in own.items() if not key.endswith(("Probe", "lifecycle"))}
     script = "\n".join(f"raftkv config check {ETC}{pod.place}.toml" for pod in pods)
@@ -256,10 +262,8 @@ def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -
     others = [each for each in volume["sources"] if all(source.get("name") not in ours for source in each.values())]
     volume["sources"] = [*others, {"secret": {"name": name}}]
     spec["volumes"] += [{"name": each["metadata"]["name"]} for each in workload["spec"]["volumeClaimTemplates"]]
-    secret, trial = (
-        _secret(name, files),
-        {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec},
-    )
+    secret = _secret(name, files)
+    trial = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
     try:
         kubectl("create", document=_list([secret]))
         _create_small_pod(kubectl, trial)

@@ -61,7 +61,9 @@ class Node(ABC):
     """A node to deploy to, on a host or in a pod. Methods raise CommandFailed."""
 
     def __init__(self, node_id: str, place: str, address: str) -> None:
-        self.id, self.place, self.address = node_id, place, address
+        self.id = node_id
+        self.place = place
+        self.address = address
         self.changes: list[str] = []
         """What a deployment would change; empty if nothing."""
         self.obstacle = ""
@@ -115,7 +117,9 @@ class Rollout:
 
         `former` has the ids of the nodes that were removed or replaced.
         """
-        self._name, self._nodes, self._former = name, nodes, former
+        self._name = name
+        self._nodes = nodes
+        self._former = former
         self._begun: set[str] = set()
         self.removed: dict[str, str] = {}
         """The address of each member that this run has removed. A node may list it a moment longer."""
@@ -400,6 +404,7 @@ def wait_until(ask: Callable[[], list[dict[str, Any]]], is_done: Callable[[], bo
             repr((each["applied_index"], [copy["done_bytes"] for copy in each.get("copies", ())])) for each in waiting
         }
         if states - seen:
-            seen, deadline = seen | states, time.monotonic() + PATIENCE_S
+            seen = seen | states
+            deadline = time.monotonic() + PATIENCE_S
         time.sleep(POLL_INTERVAL_S)
     return False

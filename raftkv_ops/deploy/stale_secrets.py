@@ -51,7 +51,8 @@ class SecretHistory:
 
         `copies` holds each host's stored result of `save`, or b"" if it has none. Raises ConfigError.
         """
-        self._draft, path = draft, draft.cluster.folder / _RECORD
+        self._draft = draft
+        path = draft.cluster.folder / _RECORD
         self._versions = _decode(draft.get(_RECORD) or b"", path)
         kept = [each.partition(b"\n") for each in copies if each]
         derived = hmac.digest(draft.cluster.shared[SECRET_FILE].strip(), b"fingerprints", "sha256").hex().encode()
@@ -78,7 +79,8 @@ class SecretHistory:
                     self._add(f"{node_id}/{name}", checksums)  # not installed by `deploy`
                 if name != KEY and not self._known(name):
                     self._add(name, checksums)
-        stale, newest = set(), defaultdict[str, set[str]](set)
+        stale = set()
+        newest = defaultdict[str, set[str]](set)
         for node_id, files in wanted.items():
             for name, content in files.items():
                 scopes = [f"{node_id}/{name}", *[name] * (name != KEY)]
@@ -107,7 +109,8 @@ class SecretHistory:
         return self._key + b"\n" + lines
 
     def _is_older(self, name: str, content: bytes) -> bool:
-        changed, known = self._checksums(name, content) - self._newest(name), self._known(name)
+        changed = self._checksums(name, content) - self._newest(name)
+        known = self._known(name)
         return bool(changed & known) or bool(changed and known and not _lines(name, content))
 
     def _add(self, name: str, checksums: set[str]) -> None:

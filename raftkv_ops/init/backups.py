@@ -43,7 +43,8 @@ def needs_new_key(draft: Draft, key_file: Path | None) -> bool:
 
     False if the folder has no key, or holds the key of another configured recipient.
     """
-    held, present = _keys_in(draft.cluster.folder / BACKUP_KEY), draft.cluster.choices.backup_recipient
+    held = _keys_in(draft.cluster.folder / BACKUP_KEY)
+    present = draft.cluster.choices.backup_recipient
     if not held or present in (*held, *_keys_in(key_file)):
         return False
     listed = draft.options(CONFIGURATION).get(RECIPIENTS) or ()
@@ -57,12 +58,16 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     file's last key. A cluster without a key takes the last key of its key file or else of `key_file`, preferring keys
     that are not retired. If there is neither file, a key is generated.
     """
-    cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
-    address, recipient, written = cli_operations.check_address(address), cluster.choices.backup_recipient, Files()
+    cluster = draft.cluster
+    own_key = draft.cluster.folder / BACKUP_KEY
+    address = cli_operations.check_address(address)
+    recipient = cluster.choices.backup_recipient
+    written = Files()
     if not recipient and own_key.is_symlink() and not own_key.exists():
         raise ConfigError(f"{own_key} links to a missing file; nothing was changed. Provide it, or remove the link")
     if not recipient and (file := own_key if own_key.exists() else key_file):
-        held, written[BACKUP_KEY] = cli_operations.public_keys(file), cli_operations.read_secret(file)
+        held = cli_operations.public_keys(file)
+        written[BACKUP_KEY] = cli_operations.read_secret(file)
         recipient = _choose_key(held, _retired_keys(draft))
     elif not recipient:
         private_key, recipient = cli_operations.make_key()
@@ -163,7 +168,8 @@ def print_key_advice(draft: Draft, former: str, key_file: Path | None) -> None:
 
     `draft` is already saved; `former` is the previous public key.
     """
-    cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
+    cluster = draft.cluster
+    own_key = draft.cluster.folder / BACKUP_KEY
     reader = next((file for file in (own_key, key_file) if _reads_uploads(file, draft)), None)
     if cluster.choices.backup_recipient in _retired_keys(draft):
         warn(

@@ -18,11 +18,14 @@ __all__ = ["check_authority", "load_authority", "trusted_authority", "trusted_ro
 def load_authority(folder: Path, choices: Choices, ca: Path | None, ca_key: Path | None) -> Authority:
     """Load the CA from `ca` and `ca_key` if given, otherwise from the location used by the first `raftkv init`."""
     if ca:
-        chain_file, key_file = ca, ca
+        chain_file = ca
+        key_file = ca
     elif choices.ca_file:
-        chain_file, key_file = Path(choices.ca_file), Path(choices.ca_key_file or choices.ca_file)
+        chain_file = Path(choices.ca_file)
+        key_file = Path(choices.ca_key_file or choices.ca_file)
     else:
-        chain_file, key_file = folder / ROOT, folder / ROOT_KEY
+        chain_file = folder / ROOT
+        key_file = folder / ROOT_KEY
     return Authority.load(chain_file, ca_key or key_file, _ask_passphrase)
 
 

@@ -150,7 +150,8 @@ class Authority:
         """Return the `trusted` PEM bundle with this CA's root replacing its earlier versions; None if the bundle
         lacks this CA.
         """
-        own, roots = self.chain[-1], x509.load_pem_x509_certificates(trusted)
+        own = self.chain[-1]
+        roots = x509.load_pem_x509_certificates(trusted)
         updated = [
             own if (each.subject, each.public_key()) == (own.subject, own.public_key()) else each for each in roots
         ]

@@ -194,7 +194,8 @@ class Cluster:
 
     def check_observers(self) -> None:
         """Raise ConfigError if the observers in cluster.toml are unknown, or leave no voter."""
-        observers, option = {*(self.choices.observers or ())}, f"observers in {self.folder / CHOICES}"
+        observers = {*(self.choices.observers or ())}
+        option = f"observers in {self.folder / CHOICES}"
         if unknown := sorted(observers - {*self.hosts, *self.removed}):
             raise ConfigError(f"{option}: unknown node {unknown[0]!r}; the nodes are {', '.join(self.current)}")
         if observers >= self.current.keys():
@@ -265,7 +266,8 @@ class Cluster:
         directory prefix for file names. That directory is read-only, so with `at` the audit log is stored beside the
         data.
         """
-        ports, engine = self.choices.ports, self.choices.consensus
+        ports = self.choices.ports
+        engine = self.choices.consensus
 
         def listens(prefix: str, port: int) -> dict[str, str]:
             advertised = {f"{prefix}advertise": address(host, port)} if bind != host else {}

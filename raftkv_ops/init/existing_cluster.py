@@ -52,10 +52,8 @@ def add_node(
     save(cluster, written | cluster.record_hosts(), [node_id])
     typer.echo(f"Wrote {node_id} on {host} to {cluster.folder}. {validity(authority)}")
     new = f"{node_id} {shlex.quote(target.raft_address(node_id))}"
-    add, replace = (
-        f"raftkv members add {new}{' --observer' * observes}",
-        f"raftkv members replace {replaced or 'OLD'} {new}",
-    )
+    add = f"raftkv members add {new}{' --observer' * observes}"
+    replace = f"raftkv members replace {replaced or 'OLD'} {new}"
     forget = f"raftkv init {cluster.argument('')} --remove"
     if replaced:
         typer.echo(f"It takes the place of {replaced}.")
@@ -97,7 +95,8 @@ def remove_host(cluster: Cluster, text: str) -> None:
 
 def renew_certificates(cluster: Cluster, ca: Path | None, ca_key: Path | None, extra_hosts: list[str]) -> None:
     cluster.add_extra_hosts(extra_hosts)
-    authority, before = load_authority(cluster.folder, cluster.choices, ca, ca_key), cluster.shared[ROOT]
+    authority = load_authority(cluster.folder, cluster.choices, ca, ca_key)
+    before = cluster.shared[ROOT]
     if authority.ends_soon and not (ca or cluster.choices.ca_file):
         authority = authority.extended()
     cluster.shared[ROOT] = trusted_roots(cluster, authority)
@@ -117,8 +116,10 @@ def update_nodes(cluster: Cluster, image: str) -> None:
 
 
 def set_backups(cluster: Cluster, address: str, key_file: Path | None, credentials_file: Path | None) -> None:
-    before, former = cluster.choices.backup, cluster.choices.backup_recipient
-    draft, target = Draft(cluster), target_of(cluster)
+    before = cluster.choices.backup
+    former = cluster.choices.backup_recipient
+    draft = Draft(cluster)
+    target = target_of(cluster)
     if is_replaced := bool(before) and needs_new_key(draft, key_file):
         target.update(draft)  # recipients that all nodes have go into the shared file
     written = set_target(draft, address, key_file, credentials_file)

@@ -105,13 +105,15 @@ class Kubernetes:
     def __init__(self, cluster: Cluster, image: str = "") -> None:
         self._cluster = cluster
         self._image = image or f"raftkv:{__version__}"
-        self._name, self._namespace = cluster.choices.name, cluster.choices.namespace
+        self._name = cluster.choices.name
+        self._namespace = cluster.choices.namespace
         self._domain = members_domain(self._name, self._namespace)
         self._kubectl = f"kubectl --namespace {self._namespace}"
         self._deploy = f"raftkv deploy {cluster.argument('')}"
 
     def create(self, authority: Authority, _restore: Restore | None) -> Files:
-        cluster, key = self._cluster, new_key()
+        cluster = self._cluster
+        key = new_key()
         members = {node_id: f"{pod}.{self._domain}" for node_id, pod in cluster.hosts.items()}
         nodes = {f"{pod}.toml": self._configuration(node_id, members) for node_id, pod in cluster.hosts.items()}
         return {
@@ -134,7 +136,8 @@ class Kubernetes:
 
         Each ends in `&&`, so that a failure skips all later commands.
         """
-        cluster, copy = self._cluster, f"/data/{BACKUP}"
+        cluster = self._cluster
+        copy = f"/data/{BACKUP}"
         stop = f"{self._kubectl} delete statefulset {self._name} --ignore-not-found --cascade=foreground"
         ready = f"'--for=jsonpath={{.status.readyReplicas}}={len(cluster.hosts)}'"
         wait = f"{self._kubectl} wait statefulset/{self._name} {ready} --timeout=10m"
@@ -189,7 +192,8 @@ class Kubernetes:
 
         The `new` nodes have not run yet. Raises ConfigError.
         """
-        nodes, entries = self._read_nodes(draft), {each: f"{pod}.toml" for each, pod in self._cluster.current.items()}
+        nodes = self._read_nodes(draft)
+        entries = {each: f"{pod}.toml" for each, pod in self._cluster.current.items()}
         texts = {each: nodes["data"][name].encode() for each, name in entries.items() if name in nodes["data"]}
         generated = {each: parse(self._configuration(each, {}).encode(), each) for each in texts}
         if (merged := merge_options(draft, texts, generated, new, "")) != texts:
@@ -233,7 +237,8 @@ class Kubernetes:
         )
 
     def _folder_steps(self) -> list[str]:
-        folder, workload = self._cluster.choices.backup_folder, self._cluster.argument(WORKLOAD)
+        folder = self._cluster.choices.backup_folder
+        workload = self._cluster.argument(WORKLOAD)
         return [f"# in {workload}, mount one shared volume at {folder}"] if folder else []
 
     def _read_nodes(self, draft: Draft) -> Any:

@@ -131,7 +131,9 @@ def begin_cluster(
     cluster.remove(former := list(cluster.hosts))
     for host in hosts:
         cluster.add(host)
-    former_key, key_file, source = cluster.choices.backup_recipient, options.key_file, None
+    former_key = cluster.choices.backup_recipient
+    key_file = options.key_file
+    source = None
     if options.restore is not None:
         key_file = _or_own(key_file, cluster.folder / BACKUP_KEY)
         credentials_file = _or_own(options.credentials_file, cluster.folder / CREDENTIALS)
@@ -182,7 +184,8 @@ def _write(
     former_key: str,
     key_file: Path | None,
 ) -> None:
-    target, count = target_of(cluster, image), len(cluster.hosts)
+    target = target_of(cluster, image)
+    count = len(cluster.hosts)
     draft = save(cluster, written | target.create(authority, restore) | cluster.own_files(), [*cluster.hosts], image)
     cluster.folder.chmod(0o700)
     if restore is not None and isinstance(target, Machines):
@@ -190,7 +193,8 @@ def _write(
     if restore is not None and (fewer := fewer_members(count, restore.members())):
         warn(fewer)
     if count < 3 or count % 2 == 0:
-        spare, better = (count - 1) // 2, max(3, count + 1)
+        spare = (count - 1) // 2
+        better = max(3, count + 1)
         warn(f"a cluster of {count} survives the loss of {spare or 'no node'}; {better} would survive one more")
     nodes = ", ".join(f"{node_id} on {host}" for node_id, host in cluster.hosts.items())
     typer.echo(f"Wrote {cluster.folder}: {nodes}.")

@@ -82,7 +82,8 @@ def merge_options(
     before = {each: draft.options(record_of(each)) or first_options(generated[each], present[each]) for each in texts}
     edits = {node_id: differing(before[node_id], present[node_id]) for node_id in texts}
     _share_common(draft, {node_id: own for node_id, own in edits.items() if node_id not in new})
-    shared, merged = _shared_options(draft, plugins_at), {}
+    shared = _shared_options(draft, plugins_at)
+    merged = {}
     for node_id, text in texts.items():
         wanted = generated[node_id] | shared
         options = wanted | edits[node_id]
@@ -100,7 +101,8 @@ def merge_options(
             if value and holds_secret(key, value)
         ]
         merged[node_id] = reorder(edit(text, differing(present[node_id], options)), shared)
-        draft.changes[record_of(node_id)], draft.nodes[node_id] = dump(wanted), options
+        draft.changes[record_of(node_id)] = dump(wanted)
+        draft.nodes[node_id] = options
     return merged
 
 
@@ -129,7 +131,8 @@ def merge_files(draft: Draft, node_id: str, wanted: Files) -> None:
 
 
 def _shared_options(draft: Draft, plugins_at: str) -> Options:
-    shared, file = draft.options(CONFIGURATION), draft.cluster.folder / CONFIGURATION
+    shared = draft.options(CONFIGURATION)
+    file = draft.cluster.folder / CONFIGURATION
     for key, value in shared.items():
         if key in (_SERVICES, PLUGIN_FILES) and not isinstance(value, list):
             raise ConfigError(f"{file}: {'.'.join(key)} must be a list")
@@ -148,7 +151,8 @@ def _shared_options(draft: Draft, plugins_at: str) -> Options:
 
 def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
     """Move manual option edits that all nodes share into the shared raftkv.toml, so that later nodes get them."""
-    shared, common = draft.options(CONFIGURATION), {}
+    shared = draft.options(CONFIGURATION)
+    common = {}
     for key, value in next(iter(edits.values()), {}).items():
         is_own = is_local(key) or key == ZONE  # a later node may be in another zone
         if value is None or key in shared or is_own or any(own.get(key) != value for own in edits.values()):

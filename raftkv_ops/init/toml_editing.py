@@ -94,7 +94,8 @@ def reorder(content: bytes, model: Options) -> bytes:
     """
     options = parse(content, "")
     for table in reordered_tables(options, model):
-        common, keys = iter(_entries(model, table, options)), _entries(options, table, options)
+        common = iter(_entries(model, table, options))
+        keys = _entries(options, table, options)
         wanted = [next(common) if key in model else key for key in keys]
         content = edit(edit(content, dict.fromkeys(keys)), {key: options[key] for key in wanted})
     return content

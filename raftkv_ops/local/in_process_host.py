@@ -39,7 +39,8 @@ class Host:
         """
         self._folder = folder
         self._is_wanted_elsewhere = is_wanted_elsewhere
-        self._closing, self._closed = Latch(), Latch()
+        self._closing = Latch()
+        self._closed = Latch()
         folder.check_may_open()
         self._lock = DirectoryLock.acquire(folder.host)
         node = None

@@ -49,7 +49,8 @@ def is_closed_to_owner(python: str, folder: StoreFolder) -> bool:
     """
     if not (account := _account(folder)):
         return False
-    own, groups = {account["user"], folder.path.stat().st_uid} - {0}, {account["group"], *account["extra_groups"]}
+    own = {account["user"], folder.path.stat().st_uid} - {0}
+    groups = {account["group"], *account["extra_groups"]}
     paths = (Path(python), Path(__file__), folder.node)
     parents = {parent for path in paths for parent in (*path.absolute().parents, *path.resolve().parents)}
     return any(

@@ -85,7 +85,8 @@ class StoreFolder:
         Whoever may write the folder can replace `node1`, for example by a link to something of root's or of a third
         user's.
         """
-        owner, maker = self._find_data_owner(), self._find_link_maker()
+        owner = self._find_data_owner()
+        maker = self._find_link_maker()
         return maker if maker and not (owner and owner.uid == maker.uid) else owner
 
     def _find_data_owner(self) -> Owner | None:

@@ -103,7 +103,9 @@ class FileStore:
         return None if host is None or self.is_removed() else host.node.direct_reads.get(key)
 
     def release(self) -> None:
-        self._folder_id, self._launch, self._is_shared = None, None, False
+        self._folder_id = None
+        self._launch = None
+        self._is_shared = False
         self._close()
 
     def leave_to_parent(self) -> None:
@@ -148,12 +150,15 @@ class FileStore:
             )
         if sock := dial(folder, Purpose.SESSION, _left_s(until)):
             is_newcomer = not self._is_shared
-            self._session, self._launch, self._is_shared = Session(sock), None, True
+            self._session = Session(sock)
+            self._launch = None
+            self._is_shared = True
             if is_newcomer:
                 self._replace_outdated_server(until)
             return
         folder.create()
-        python, owner = find_python(), folder.other_owner()
+        python = find_python()
+        owner = folder.other_owner()
         if owner and (python is None or is_closed_to_owner(python, folder)) and not folder.has_links():
             owner = None  # as in a container whose Python lies below /root
         if owner and python is None:
@@ -286,7 +291,8 @@ class MemoryStore:
         """Do nothing: a memory store lives as long as the process."""
 
     def leave_to_parent(self) -> None:
-        self._is_parents, self._folder = self._is_parents or bool(self._folder), ""
+        self._is_parents = self._is_parents or bool(self._folder)
+        self._folder = ""
         self._lock.leave_to_parent()
         if self._node is not None:
             self._node.data.leave_to_parent()

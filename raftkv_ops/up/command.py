@@ -335,7 +335,8 @@ def _run(members: Sequence[LocalMember], introduction: Sequence[str], *, has_con
 def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals, *, has_console: bool) -> int:
     hints: list[str] = []
     while True:
-        now, stops = time.monotonic(), signals.stops
+        now = time.monotonic()
+        stops = signals.stops
         for member in members:
             if stops == 1:
                 member.stop()
@@ -374,7 +375,8 @@ def example_commands(rows: Sequence[Row], *, has_console: bool = False) -> list[
         for what, variable, usual in _CLIENT_LISTENERS
         if nodes[0].get(what, usual) != usual
     ]
-    write, read = nodes[0]["http"], nodes[:2][-1]["http"]
+    write = nodes[0]["http"]
+    read = nodes[:2][-1]["http"]
     lines = ["Try it:", *elsewhere, f"  curl -X PUT -d world {write}/v1/kv/hello", f"  curl {read}/v1/kv/hello"]
     if endpoints := ",".join(node["etcd"] for node in nodes if "etcd" in node):
         lines.append(f"  etcdctl --endpoints {endpoints} get hello")

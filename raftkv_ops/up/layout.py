@@ -257,9 +257,11 @@ def _text(directory: Path, count: int, values: Mapping[str, Any], registry: Regi
 def _conflict(directories: list[Path], wanted: ClusterOptions) -> str:
     """Return an error message if the options ask for a different cluster than the existing one, or ""."""
     first = _values(directories[-1])  # after a restore, the first node's file lists only that node
-    root, members = directories[0].parent, list(first.get("cluster.members", ())) or [first.get("node.id")]
+    root = directories[0].parent
+    members = list(first.get("cluster.members", ())) or [first.get("node.id")]
     observing = [each.name for each in directories if _values(each).get(_OBSERVER)]
-    members, observers = [each for each in members if each not in observing], len(observing)
+    members = [each for each in members if each not in observing]
+    observers = len(observing)
     if wanted.restored:
         return f"--restore starts a new cluster, but {root} holds one; choose another --data-dir, or pass --fresh"
     for asked, what, there in (
@@ -377,7 +379,8 @@ def _added_addresses(directories: list[Path], registry: Registry, environ: Mappi
     """
     if len(directories) == 1 or variable(("transport", "use")) not in environ:
         return {}
-    first, files = _load(directories[0], registry, environ).config, [*map(_values, directories)]
+    first = _load(directories[0], registry, environ).config
+    files = [*map(_values, directories)]
     binds = [(key, value) for values in files for key, value in values.items() if _is_bind(key) and value]
     names = [each.name for each in first.transports if each.name not in files[0].get("transport.use", ())]
     taken = {str(address).rpartition(":")[2] for _key, address in binds}

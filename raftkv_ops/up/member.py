@@ -163,7 +163,8 @@ class LocalMember:
             self._ask_at = next_round(now) if ready else now + STARTING_S
         if (answer := self._probe.step()) is not None:
             self._warn_of_low_space(answer["space"])
-            self._status, self._answered_at = answer, now
+            self._status = answer
+            self._answered_at = now
             self.samples.take(answer, now)
 
     def _warn_of_low_space(self, space: dict[str, Any]) -> None:

@@ -48,7 +48,8 @@ class StatusProbe:
         self._loop.run_until_complete(_iterate())
         if self._asking is None or not self._asking.done():
             return None
-        asked, self._asking = self._asking, None
+        asked = self._asking
+        self._asking = None
         try:
             return asked.result()
         except RequestError:  # the next poll retries

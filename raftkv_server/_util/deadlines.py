@@ -66,7 +66,8 @@ class Deadlines:
     def close(self) -> None:
         """Forget all watched futures. New ones can be added afterwards."""
         self._watched.clear()
-        self.watch, self._due = self._add, inf
+        self.watch = self._add
+        self._due = inf
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -74,4 +75,5 @@ class Deadlines:
     def _arm(self, due: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._due = self._loop.call_at(due, self._sweep), due
+        self._timer = self._loop.call_at(due, self._sweep)
+        self._due = due

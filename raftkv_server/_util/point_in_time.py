@@ -59,7 +59,8 @@ def find_point_in_time(records: Iterable[_Record], time_ms: float, now_ms: float
     """
     outliers: list[_Record] = []
     plausible = _drop_outliers(_level_skew(each for each in records if each[1] <= now_ms), outliers)
-    chosen, is_ambiguous = None, False
+    chosen = None
+    is_ambiguous = False
     for stretch in _find_stretches(plausible, time_ms):
         is_continuation = chosen is None or stretch.first_ms >= chosen.latest[1]
         spans_time = not stretch.ends_with_correction
@@ -102,7 +103,8 @@ def _drop_outliers(records: Iterable[_Record], outliers: list[_Record]) -> Itera
 
 
 def _find_stretches(records: Iterable[_Record], time_ms: float) -> Iterator[_Stretch]:
-    stretch, previous_ms = None, -inf
+    stretch = None
+    previous_ms = -inf
     for record in records:
         dated_ms = record[1]
         if dated_ms <= time_ms:

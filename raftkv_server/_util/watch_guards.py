@@ -53,8 +53,10 @@ class Guard:
         self, kind: type[BaseException] | None, _error: BaseException | None, _traceback: TracebackType | None
     ) -> None:
         self._entered.discard(self)
-        error, self._error = self._error, None
-        task, self._task = self._task, None
+        error = self._error
+        self._error = None
+        task = self._task
+        self._task = None
         if error is not None:
             assert task is not None
             is_cancelled_by_others = sys.version_info >= (3, 11) and task.uncancel() > 0

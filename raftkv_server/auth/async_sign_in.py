@@ -56,7 +56,8 @@ class WaitingSignIn:
 
         Raises SignInPending until the plugin has delivered a result.
         """
-        digest, now = digest_of(credential), boottime()
+        digest = digest_of(credential)
+        now = boottime()
         result = self._accepted.get(digest) or self._others.get(digest) or _CachedResult()
         has_capacity = len(self.asking) < PENDING_QUERIES_MAX * (2 if result.identity else 1)
         if now >= result.ask_at and digest not in self.asking and has_capacity:

@@ -84,7 +84,8 @@ class Access:
 
     async def close(self) -> None:
         """Stop the background tasks. Call this before the store is closed."""
-        tasks, self._tasks = [*self._tasks, *self._sign_ins.questions(), *self._new_tokens.asking.values()], []
+        tasks = [*self._tasks, *self._sign_ins.questions(), *self._new_tokens.asking.values()]
+        self._tasks = []
         for task in tasks:
             task.cancel()
         for task in tasks:

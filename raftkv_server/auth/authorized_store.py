@@ -154,7 +154,8 @@ class LimitedStore:
         if not self._by_address:
             self._addresses_until = boottime() + ADDRESSES_KEEP_S
         store = type(self)(self._store, self._users, self._claims, self._find, meter=self._meter, address=address)
-        store.common, self._by_address[address] = self, store
+        store.common = self
+        self._by_address[address] = store
         return store
 
     def _current_caller(self) -> Caller:
@@ -291,7 +292,8 @@ class LimitedStore:
             return found
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        caller, decoded = self._current_caller(), Command(command)
+        caller = self._current_caller()
+        decoded = Command(command)
         self._check_query(caller, decoded)
         try:
             outcome = await self._metered.query(decoded, timeout_s)
@@ -419,7 +421,8 @@ class LimitedStore:
         while True:
             if boottime() > self.trust.until:
                 await self._await_caller()
-            caller, tally = self._caller, self._metered.tally
+            caller = self._caller
+            tally = self._metered.tally
             if not caller.writable.bounds:  # it may only read, so it never reaches the log
                 return await self._propose_as_reader(caller, command, timeout_s)
             began = self._failures.now()

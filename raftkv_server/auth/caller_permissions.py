@@ -183,7 +183,9 @@ class Caller:
 
     def lacks(self, right: str, message: str = "", rule: str = "") -> Forbidden:
         error = Forbidden(message or f"{self.name} lacks the permission {right}")
-        error.name, error.right, error.rule = self.name, right, rule
+        error.name = self.name
+        error.right = right
+        error.rule = rule
         return error
 
     def lacks_keys(self, right: Right, start: bytes, end: bytes | None, place: str = "") -> Forbidden:

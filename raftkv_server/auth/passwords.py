@@ -42,7 +42,8 @@ class Passwords:
     """Verifies and hashes passwords, and throttles guessing. Each process has one instance."""
 
     def __init__(self, store: Store, users: UserCache) -> None:
-        self._store, self._users = store, users
+        self._store = store
+        self._users = users
         self._key = secrets.token_bytes(32)
         self._thread = ThreadPoolExecutor(1, "passwords")
         self._hashing_thread = ThreadPoolExecutor(1, "new passwords")
@@ -95,7 +96,8 @@ class Passwords:
 
     async def _check(self, caller: Caller, password: bytes, address: str) -> bytes | None:
         """Verify a password with throttling; return the secret derived from it, or None if it is wrong."""
-        loop, stored = asyncio.get_running_loop(), caller.password_hash.encode()
+        loop = asyncio.get_running_loop()
+        stored = caller.password_hash.encode()
         fingerprint = hmac.digest(self._key, stored + password, "sha256")
 
         def recall() -> bytes | None:

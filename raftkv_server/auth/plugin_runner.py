@@ -85,7 +85,8 @@ class SignIns:
                 if identity is None:
                     continue
                 person = str(identity.person)[:PERSON_CHARACTERS_MAX].encode(errors="replace").decode()
-                expires_s, exchange_s = min(identity.expires_s, EXPIRES_MAX_S), max(0, identity.exchange_s)
+                expires_s = min(identity.expires_s, EXPIRES_MAX_S)
+                exchange_s = max(0, identity.exchange_s)
                 issuer = identity.issuer if identity.issuer in self._issuers[name] else name
                 return SignedIn(str(identity.name), expires_s, person=person, exchange_s=exchange_s, issuer=issuer)
             except Unavailable:

@@ -56,7 +56,8 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
     has_expired = identity.expires_s <= time()
     if not (identity.exchange_s or has_expired):
         return None
-    caller, salt = users.signed_in(identity), users.number % SALTS
+    caller = users.signed_in(identity)
+    salt = users.number % SALTS
     for stored in sorted(caller.tokens, key=lambda each: each.expires_s != expires_s):
         # An expired credential gets no new token, so look for one from before a change of exchange_s too.
         if stored.expires_s > time() and (stored.expires_s == expires_s or has_expired):
@@ -69,7 +70,8 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
             f"{caller.name} has {TOKENS_MAX} tokens already; ask an admin to shorten their lifetime (exchange_s)",
             code="too_many_tokens",
         )
-    now_s, status = int(time()), await store.status()
+    now_s = int(time())
+    status = await store.status()
     is_mixed = status["format"] < _FORMAT and bool(status.get("members_to_upgrade"))
     if is_mixed:  # the job may log in again at a member of 0.1.5
         token = derive_token(credential, expires_s, identity.person)

@@ -39,7 +39,8 @@ class TokenFile:
         except ConfigError:
             if is_required and path not in self.checked:
                 raise
-            self._tokens, self._seen = [], None
+            self._tokens = []
+            self._seen = None
 
     def allows(self, token: bytes) -> bool:
         now = monotonic()
@@ -58,12 +59,14 @@ class TokenFile:
         if stamp is not None and stamp == self._seen:
             return
         try:
-            self._tokens, self._seen = self._read(), stamp
+            self._tokens = self._read()
+            self._seen = stamp
             _logger.info("token file %s was reloaded: %d tokens", self._path, len(self._tokens))
         except ConfigError as error:
             if self._tokens:
                 _logger.error("token file: %s; rejecting all tokens until it is restored", error)
-            self._tokens, self._seen = [], None
+            self._tokens = []
+            self._seen = None
 
     def _stamp(self) -> tuple[int, int, int] | None:
         """Return a value that changes with the file's content; None if there is no file."""

@@ -258,7 +258,8 @@ class UserCache:
                 if self._on_issuers and self.number and reported_issuers != self._issuers:
                     await self._on_issuers(reported_issuers := self._issuers)
             except RequestError:  # the node is down; its last response expires by itself
-                known, reported_issuers = -1, None
+                known = -1
+                reported_issuers = None
                 self.has_asked.set()
                 await asyncio.sleep(RETRY_INTERVAL_S)
             else:

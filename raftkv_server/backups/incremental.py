@@ -108,7 +108,8 @@ class Follower:
                 now = await self._read(PageRequest(position.epoch, None))
                 if now.end is not None and (now.epoch, now.contents) == (position.epoch, contents_of(meta)):
                     position = msgspec.structs.replace(position, rows_digest=now.end.position.rows_digest)
-                self._full, self._known = position, set()
+                self._full = position
+                self._known = set()
                 self.position = self.position or position
             yield _without_history(FullBackup(position, stream.length_bytes, first, rest), rows)
 
@@ -135,7 +136,8 @@ class Follower:
         assert after is not None, "call open_backup first: there is no full backup to continue from"
         loop = asyncio.get_running_loop()
         due_at = loop.time() + interval_s
-        cursor, end = change_key(after.revision + 1, 0), None
+        cursor = change_key(after.revision + 1, 0)
+        end = None
         has_begun = has_waited = self.has_reset = False
         while end is None:
             request = PageRequest(after.epoch, cursor)
@@ -150,7 +152,8 @@ class Follower:
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
             _raise_for_gap(request, page)
-            cursor, end = page.cursor, page.end
+            cursor = page.cursor
+            end = page.end
             if page.frame:
                 if not has_begun:
                     yield begin_increment(after)
@@ -171,7 +174,8 @@ class Follower:
         If the returned page has `end` set but no rows, nothing has changed.
         """
         async with self._cutting:
-            after, full = self.position, self._full
+            after = self.position
+            full = self._full
             assert after is not None
             # A change that was undone since the last cut may be in the full backup.
             is_like_full = full is None or (full.revision, full.rows_digest) == (after.revision, after.rows_digest)
@@ -201,7 +205,8 @@ class Follower:
 
 async def _read_meta(chunks: AsyncIterator[bytes]) -> tuple[list[bytes], dict[bytes, bytes]]:
     """Read a snapshot up to its state row. Returns the chunks consumed, and the rows of `meta` so far."""
-    reader, taken = SnapshotReader(), []
+    reader = SnapshotReader()
+    taken = []
     found: dict[bytes, bytes] = {}
     while STATE_KEY not in found:
         taken.append(await anext(chunks))
@@ -223,7 +228,8 @@ def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBa
     header = encode_header(meta, length_bytes)
 
     async def rest() -> AsyncIterator[bytes]:
-        reader, checksum = SnapshotReader(), xxhash.xxh3_64(header)
+        reader = SnapshotReader()
+        checksum = xxhash.xxh3_64(header)
         async for chunk in whole.chunks():
             for table, rows in reader.rows(chunk):
                 if table != "changes":

@@ -79,7 +79,9 @@ def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], t
             except StreamInvalid as error:
                 raise StreamInvalid(f"increment {number}: {error}") from error
         head, full = _peek(full)
-        header, first, end = read_header(head), increments_chain.first, increments_chain.end
+        header = read_header(head)
+        first = increments_chain.first
+        end = increments_chain.end
         if first is not None and first.epoch != header.history_id.hex():
             raise StreamInvalid("the full and incremental backups are from different clusters or restores")
         if first is None or end is None or end.position.index <= header.position.index:
@@ -104,7 +106,9 @@ class _Chain:
 
     def add(self, chunks: Iterable[bytes]) -> None:
         frames = read_frames(chunks)
-        begin, is_reset, last = next(frames), False, self.end.position if self.end else None
+        begin = next(frames)
+        is_reset = False
+        last = self.end.position if self.end else None
         assert isinstance(begin, Begin)
         after = begin.after
         self.first = self.first or after
@@ -158,7 +162,8 @@ class _Merge:
 
         Returns the file offset of the state row, whose counters are filled in at the end.
         """
-        scratch, meta = self._scratch, self._meta
+        scratch = self._scratch
+        meta = self._meta
         scratch.keep(("meta", key, row) for key, row in old if _is_time("meta", key))
         if names := dict(scratch.kept("meta", USERS_KEY, USERS_KEY + b"\0")).get(USERS_KEY):
             scratch.keep([("meta", USERS_KEY, join_names(names, [row for _name, row in scratch.kept(NAMES)]))])
@@ -179,7 +184,8 @@ class _Merge:
 
     def _leases(self, old: Iterable[Row]) -> Iterator[Row]:
         """Yield the lease rows of the merged backup, with each expiry set as if the lease had just been renewed."""
-        scratch, meta = self._scratch, self._meta
+        scratch = self._scratch
+        meta = self._meta
         scratch.keep_own_leases()
         scratch.keep_used_leases((key, row) for key, row in old if is_own(row))
         for key, row in scratch.kept("lease"):
@@ -187,15 +193,21 @@ class _Merge:
             yield key, with_expiry(row, expiry_ms(meta.state, ttl_ms, meta.settings["tick_ms"]))
 
     def _write(self, table: str, rows: Iterable[Row]) -> None:
-        rows, number, pack = iter(rows), TABLES.index(table), ROW.pack
+        rows = iter(rows)
+        number = TABLES.index(table)
+        pack = ROW.pack
         while some := [*islice(rows, ROWS_AT_ONCE)]:
             self._recount.add(table, some)
             self._file.write(b"".join([pack(number, len(key), len(row)) + key + row for key, row in some]))
 
     def _finish(self, state_at: int) -> None:
-        file, meta, counted = self._file, self._meta, self._recount.counted
+        file = self._file
+        meta = self._meta
+        counted = self._recount.counted
         state = meta.state
-        state.compacted, state.dedupe_keys, state.dedupe_bytes = state.revision, 0, 0
+        state.compacted = state.revision
+        state.dedupe_keys = 0
+        state.dedupe_bytes = 0
         state.aux_rows, state.aux_bytes = counted.aux_rows, counted.aux_bytes
         state.local_digest = counted.local_digest & DIGEST_MASK
         _check(self._recount, meta)
@@ -240,7 +252,8 @@ def _copy(full: Iterable[bytes], file: BinaryIO, complete_s: float) -> BackupPos
             file.write(chunk)
             yield chunk
 
-    recount, ids_sum = Recount(), 0
+    recount = Recount()
+    ids_sum = 0
     found: dict[bytes, bytes] = {}
     for table, rows in _read_full(written()):
         if table != "changes":
@@ -280,7 +293,8 @@ def _check(recount: Recount, meta: Meta) -> None:
 
 def _peek(chunks: Iterable[bytes]) -> tuple[bytes, Iterator[bytes]]:
     """Return a backup's first bytes (header and timestamps), and an iterator that still yields the whole backup."""
-    chunks, head = iter(chunks), b""
+    chunks = iter(chunks)
+    head = b""
     while len(head) < LABEL_BYTES_MAX and (chunk := next(chunks, None)) is not None:
         head += chunk
     return head, chain([head], chunks)

@@ -33,7 +33,8 @@ def build_backup(filling: Iterable[bytes], to: Path) -> None:
     The call blocks. Memory use is constant; the directory of `to` needs space for that store too. Raises Refused for
     a command that fails, StorageError or OSError.
     """
-    registry, history_id = Registry.discover(), os.urandom(16)
+    registry = Registry.discover()
+    history_id = os.urandom(16)
     plugin = registry.storage(STORAGE)
     with (
         scratch_folder(to.parent) as folder,

@@ -139,7 +139,8 @@ class LazyCommand(TyperCommand):
         else:
             atexit.unregister(gc.freeze)  # see `main`: only those collections flush a file that a plugin leaves open
         if not isinstance(command, TyperCommand.__mro__[1] | TyperGroup):  # from another copy of click
-            info_name, parent = f"{parent.command_path} {info_name}" if parent else info_name, None
+            info_name = f"{parent.command_path} {info_name}" if parent else info_name
+            parent = None
         return command.make_context(info_name, args, parent=parent, **extra)
 
 

@@ -50,7 +50,8 @@ def write_project(kind: str, name: str, parent: Path) -> Path:
             f"there is no project for the kind {kind!r}; choose one of {', '.join(EXAMPLES)}."
             + did_you_mean(kind, EXAMPLES)
         )
-    example, files = EXAMPLES[kind], example_files(kind)
+    example = EXAMPLES[kind]
+    files = example_files(kind)
     old = example.rpartition("-")[2]
     folder = parent / _rename(example, old, name)
     if fault := _name_error(kind, name, folder.name) or _clash_in(files, old, name):

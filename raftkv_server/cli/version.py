@@ -18,7 +18,8 @@ __all__ = ["version"]
 def version(*, as_json: Annotated[bool, typer.Option("--json", help="JSON, for programs.")] = False) -> None:
     """Show the versions of raftkv, its plugin API and Python; after an installation from a git URL, also the
     commit."""
-    commit, python = installed_commit(), this_python()
+    commit = installed_commit()
+    python = this_python()
     if as_json:
         summary = {
             "version": __version__,

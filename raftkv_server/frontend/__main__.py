@@ -37,7 +37,8 @@ from raftkv_server.process.structured_logging import configure_logging, keep_log
 def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
     """Run the transport's workers until SIGTERM. `make` creates an `InProcessTransport`."""
     follow_supervisor()
-    config, name = resolved_config(), schema.transport
+    config = resolved_config()
+    name = schema.transport
     keep_logging()
     configure_logging(config.logging, node=config.node.id, process=name)
     table = next(selected.settings for selected in config.transports if selected.name == name)
@@ -56,7 +57,8 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
         store = await connect()
         transport = make(store, settings)
-        transport.listener, transport.figures = sockets[number], metrics
+        transport.listener = sockets[number]
+        transport.figures = metrics
         await transport.start()
         if not number and not getattr(transport, "enforces_security", False):
             _reporting = asyncio.create_task(_report_unverified(store, settings, transport))  # noqa: RUF006

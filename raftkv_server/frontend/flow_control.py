@@ -39,7 +39,9 @@ class Input:
         self._is_paused = False
 
     def feed(self, data: bytes) -> None:
-        data, self._rest, at = self._rest + data, b"", 0
+        data = self._rest + data
+        self._rest = b""
+        at = 0
         while at < len(data) and self._parse is not None:
             if self._is_paused or self._spent_s > TIME_SLICE_S:
                 self._rest = data[at:]
@@ -57,7 +59,8 @@ class Input:
             self._transport.pause_reading()
 
     def resume(self) -> None:
-        was_paused, self._is_paused = self._is_paused, False
+        was_paused = self._is_paused
+        self._is_paused = False
         if was_paused and self._rest:
             asyncio.get_running_loop().call_soon(self._parse_step)
         elif was_paused and not self._transport.is_closing():
@@ -65,7 +68,8 @@ class Input:
 
     def discard(self) -> None:
         """Drop the unparsed input and stop parsing, because the connection is lost."""
-        self._parse, self._rest = None, b""
+        self._parse = None
+        self._rest = b""
 
     def _parse_step(self) -> None:
         if self._is_paused or self._transport.is_closing():
@@ -102,7 +106,8 @@ class Output(Account):
 
         The asyncio transport cannot share memory between clients, and under TLS it hides its buffer.
         """
-        transport, at = self._transport, 0
+        transport = self._transport
+        at = 0
         while at < len(data) and not transport.is_closing():
             if self.is_full:
                 self.backlog.add(data[at:])
@@ -116,7 +121,8 @@ class Output(Account):
 
     def resume(self) -> None:
         """Send the queued response data, now that the socket is writable. The socket may be full again afterwards."""
-        self.is_full, self._stalled_since = False, None
+        self.is_full = False
+        self._stalled_since = None
         self._count_buffered(0)
         while self.backlog.size and not self.is_full and not self._transport.is_closing():
             self._transport.write(self.backlog.take(STEP_BYTES))
@@ -143,7 +149,8 @@ class Output(Account):
         buffer shrinks. Under TLS the total of both buffers can also grow, when data moves from a hidden buffer to the
         kernel's.
         """
-        buffered, before = self._transport.get_write_buffer_size(), self._undelivered_bytes
+        buffered = self._transport.get_write_buffer_size()
+        before = self._undelivered_bytes
         self._undelivered_bytes = buffered + queued_bytes(self._transport)
         if self._stalled_since is None:
             self._stalled_since = now
@@ -152,5 +159,6 @@ class Output(Account):
         return now - self._stalled_since
 
     def _count_buffered(self, size: int) -> None:
-        more, self._buffered_bytes = size - self._buffered_bytes, size
+        more = size - self._buffered_bytes
+        self._buffered_bytes = size
         self.count(more, more)

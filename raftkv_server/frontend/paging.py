@@ -87,7 +87,8 @@ async def read_page(
     page = await read(start, end, limit=limit, bytes_max=piece_bytes, reverse=reverse, count=count, **options)
     options.setdefault("revision", page.info.revision)
     options.update(level="stale", min_revision=page.info.revision)  # the first batch was fresh enough
-    piece, rows = page, [*page.rows]
+    piece = page
+    rows = [*page.rows]
     while piece.more and len(rows) < limit and (bytes_max := bytes_max - _size(piece.rows)) > 0:
         rest = continued(start, end, rows[-1][0], reverse=reverse)
         assert rest is not None, "there are more rows"
@@ -158,7 +159,8 @@ class Pages:
         Iterating over this object afterwards continues with the following page.
         """
         if self._limit == 0:
-            self.count, self.is_over = await self._count_rest(), True
+            self.count = await self._count_rest()
+            self.is_over = True
             return []
         in_thread = self._revision is not None  # then a count costs no second trip to a thread
         size = ROWS_MAX if in_thread else QUICK_ROWS  # most ranges fit, and need no thread

@@ -77,7 +77,8 @@ class _Connection:
     activity = Activity.READING  # only the library knows better
 
     def __init__(self, owner: ProtocolTransport, protocol: asyncio.BaseProtocol, is_stale: bool) -> None:
-        self._owner, self._protocol = owner, protocol
+        self._owner = owner
+        self._protocol = protocol
         now = asyncio.get_running_loop().time()
         self.stale_until = now + DISTRUST_S if is_stale else -inf
         self.deadline = now + owner.settings.keepalive_s

@@ -124,11 +124,14 @@ class _Rows:
 async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
     """Diff the two revisions into `part`, stopping before the first key that does not fit one transaction."""
     examined = examined_bytes = written_bytes = replaced_bytes = 0
-    gap_start, is_in_gap = part.start, False
+    gap_start = part.start
+    is_in_gap = False
     while keys := [key for key in (await current.next_key(), await older.next_key()) if key is not None]:
         key = min(keys)
-        now, old = current.take(key), older.take(key)
-        differs, is_leased = _content(now) != _content(old), any(record and record.lease for record in (now, old))
+        now = current.take(key)
+        old = older.take(key)
+        differs = _content(now) != _content(old)
+        is_leased = any(record and record.lease for record in (now, old))
         is_changed = differs and not is_leased
         examined += 1
         examined_bytes += _size(now) + _size(old)
@@ -142,7 +145,8 @@ async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
             or examined > _EXAMINED_KEYS_MAX
             or examined_bytes > _EXAMINED_BYTES_MAX
         ):
-            part.end, part.more = key, True
+            part.end = key
+            part.more = True
             break
         if is_leased:
             part.leased += [key] * differs

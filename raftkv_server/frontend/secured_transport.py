@@ -44,7 +44,8 @@ class SecuredTransport(InProcessTransport):
         self._tasks: list[asyncio.Task[None]] = []
 
     async def _start_accepting(self, connect: Callable[[bool], Any], *, protocol_refuses: bool) -> None:
-        settings, loop = self.settings, asyncio.get_running_loop()
+        settings = self.settings
+        loop = asyncio.get_running_loop()
         self._acceptor = Acceptor(
             settings,
             connect,
@@ -81,7 +82,8 @@ class SecuredTransport(InProcessTransport):
 
     async def _check_deadlines(self) -> None:
         """Close connections at their deadlines, with one timer for all: one each would cost more than a request."""
-        settings, loop = self.settings, asyncio.get_running_loop()
+        settings = self.settings
+        loop = asyncio.get_running_loop()
         shortest = min(settings.keepalive_s, settings.request_timeout_s, settings.write_timeout_s)
         while True:
             await asyncio.sleep(min(CHECK_INTERVAL_S, shortest / 4))

@@ -107,7 +107,9 @@ class Backlog:
 
     def add(self, data: bytes) -> None:
         """Queue `data`. If that exceeds the worker's budget, any connection may be closed, including this one."""
-        pieces, unread, length = self._pieces, self._account.unread, len(data)
+        pieces = self._pieces
+        unread = self._account.unread
+        length = len(data)
         own = length
         if length >= PIECE_BYTES and unread.held_bytes + length > unread.bytes_max * SHARED_ABOVE:
             own %= PIECE_BYTES  # split from the end: responses to different clients begin differently
@@ -122,7 +124,8 @@ class Backlog:
 
     def take(self, bytes_max: int) -> bytearray:
         """Dequeue and return between 1 and `bytes_max` bytes of response data. The queue must not be empty."""
-        first, unshared = self._pieces.popleft(), 0
+        first = self._pieces.popleft()
+        unshared = 0
         if isinstance(first, bytes):
             self._account.unread.release(first)
             first, unshared = bytearray(first), len(first)

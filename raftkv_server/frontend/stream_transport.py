@@ -76,7 +76,8 @@ class Client(asyncio.StreamReader):
 
     def wait(self) -> None:
         """Mark the connection as idle, until the next request."""
-        self.busy, self._idle = False, True
+        self.busy = False
+        self._idle = True
         self.deadline = self._time() + self._settings.keepalive_s
 
     def feed_data(self, data: Any) -> None:
@@ -148,7 +149,8 @@ class StreamTransport(SecuredTransport):
     # ---------------------------------------------------------------- called by the node or a worker
 
     async def start(self) -> None:
-        settings, loop = self.settings, asyncio.get_running_loop()
+        settings = self.settings
+        loop = asyncio.get_running_loop()
 
         def connection(is_stale: bool) -> asyncio.StreamReaderProtocol:
             client = Client(settings, self.request_bytes_max, loop)
@@ -227,7 +229,8 @@ class StreamTransport(SecuredTransport):
         return InvalidRequest(f"malformed request, or more than {self.request_bytes_max} bytes", code="malformed")
 
     async def _respond(self, client: Client, request: Any) -> None:
-        client.busy, client.deadline = True, None
+        client.busy = True
+        client.deadline = None
         self.figures["requests_total"] += 1
         try:
             if (shown := self.token(request)) is not None:
@@ -240,7 +243,8 @@ class StreamTransport(SecuredTransport):
                 return
             if client.has_left:
                 return
-            client.busy, client.watches = False, True
+            client.busy = False
+            client.watches = True
             async for part in answer:
                 await self._admit(client)
                 await client.send(part)

@@ -43,7 +43,8 @@ class ReportingContext:
                 except (ssl.SSLWantReadError, ssl.SSLSyscallError):
                     raise
                 except ssl.SSLError as error:
-                    report, self._report = self._report, None
+                    report = self._report
+                    self._report = None
                     report(error, outgoing.read())
                 else:
                     return

@@ -135,7 +135,8 @@ async def administration(config: Config) -> AsyncIterator[Administration]:
 
 
 def _open(config: Config, registry: Registry) -> SharedStore | SocketStore:
-    layout, make_checks = Layout(config.node.data_dir), selected_checks(config, registry)
+    layout = Layout(config.node.data_dir)
+    make_checks = selected_checks(config, registry)
     plugin = registry.storage(config.storage.name)
     settings = registry.settings(plugin, config.storage.settings)
     if "shared_readers" not in plugin.capabilities(settings):
@@ -184,7 +185,8 @@ class SharedReader:
 
     def close(self) -> None:
         """Close the reader until the next read. If a thread still uses it, that thread closes it."""
-        retired, self._open = self._open, None
+        retired = self._open
+        self._open = None
         if retired is not None and not retired.users:
             retired.reader.close()
 

@@ -138,7 +138,8 @@ class CheckRules:
     async def _rows(self, prefix: bytes, *, keys_only: bool) -> list[tuple[bytes, Record]]:
         end = prefix[:-1] + b"0"  # the byte after the slash
         page = await self._store.range(prefix, end, limit=QUICK_ROWS, keys_only=keys_only)  # needs no thread
-        rows, revision = [*page.rows], page.info.revision
+        rows = [*page.rows]
+        revision = page.info.revision
         while page.more:
             start = rows[-1][0] + b"\x00"
             page = await self._store.range(start, end, limit=_PAGE_KEYS, keys_only=keys_only, revision=revision)

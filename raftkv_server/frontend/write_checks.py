@@ -106,15 +106,19 @@ class WriteChecks:
 
     async def submit(self, command: Command, timeout_s: float | None) -> Outcome:
         """Run the validation plugins on a command, and propose it if they accept it."""
-        began, timeout_s = boottime(), self._timeout_s if timeout_s is None else timeout_s
-        user, sent = user_of(split_user(command.head)[0]), command.head + command.data
+        began = boottime()
+        timeout_s = self._timeout_s if timeout_s is None else timeout_s
+        user = user_of(split_user(command.head)[0])
+        sent = command.head + command.data
         writes, rule_writes = self._writes_of(command)
-        refusal, changes_rules = None, False
+        refusal = None
+        changes_rules = False
         for name, its_writes in rule_writes.items():
             if user and refusal is None:
                 refusal = await self._refuse_user(name, user)
             if refusal is None and await self._changes_rules(name, its_writes):
-                refusal, changes_rules = await self._refuse_rules(name, its_writes), True
+                refusal = await self._refuse_rules(name, its_writes)
+                changes_rules = True
         if writes and refusal is None:
             refusal = await self._refuse_writes(user, writes, began, timeout_s)
         if refusal is not None and not (is_put_then_delete(command.operation) and await self._is_empty()):
@@ -130,7 +134,8 @@ class WriteChecks:
 
         Raises RequestError if a plugin rejects the command.
         """
-        user, writes = user_of(split_user(command.head)[0]), self._writes_of(command)[0]
+        user = user_of(split_user(command.head)[0])
+        writes = self._writes_of(command)[0]
         if refusal := await self._refuse_writes(user, writes, boottime(), timeout_s or self._timeout_s):
             raise refusal
         return [*self._checks]
@@ -141,7 +146,8 @@ class WriteChecks:
         The second item maps each plugin's name to the writes that may change that plugin's rules.
         """
         command.check()
-        writes, rule_writes = [each for each in command.operation.key_operations() if each.writes], {}
+        writes = [each for each in command.operation.key_operations() if each.writes]
+        rule_writes = {}
         for name, prefix in self._rule_prefixes.items():
             if found := [each for each in writes if _writes_below(prefix, each)]:
                 rule_writes[name] = found
@@ -188,7 +194,8 @@ class WriteChecks:
             f"only an admin may change the keys under {_quoted(self._rule_prefixes[name])}, which hold the rules of "
             f"the check {name!r}; leave them out"
         )
-        error.name, error.right = user, "admin"
+        error.name = user
+        error.right = "admin"
         return error
 
     async def _changes_rules(self, name: str, writes: Sequence[KeyOperation]) -> bool:
@@ -232,7 +239,8 @@ class WriteChecks:
             await self._rules.renew(began, timeout_s)
         except asyncio.TimeoutError:
             raise Unavailable("the rules of the write checks could not be read in time; retry") from None
-        prefixes, deadline = self._rules.prefixes, began + timeout_s
+        prefixes = self._rules.prefixes
+        deadline = began + timeout_s
         validations = [
             partial(self._check_put, user, each, deadline)
             if isinstance(each, KeyWrite)
@@ -249,7 +257,9 @@ class WriteChecks:
         return None
 
     async def _check_put(self, user: str, put: KeyWrite, deadline: float) -> RequestError | None:
-        key, value, lease = put.key, put.new_value(), put.named_lease()
+        key = put.key
+        value = put.new_value()
+        lease = put.named_lease()
         if value is not None and is_bare_claim(key, value, lease):
             record, _info = await self._store.get(key, timeout_s=max(0.001, deadline - boottime()))
             if record is None or record.lease == lease:  # any other key would be emptied, and expire with the lease

@@ -163,7 +163,9 @@ class Applier(ApplyContext):
 
         Advances the store's revision and data format version if necessary, and records the result for retries.
         """
-        state, op, format_version = self.state, command.operation.op, command.format_version
+        state = self.state
+        op = command.operation.op
+        format_version = command.format_version
         if self.keys.changes:
             state.revision = self.keys.revision
         self.non_key_commands += not self.keys.changes

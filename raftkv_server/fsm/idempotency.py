@@ -62,9 +62,11 @@ class IdempotencyTable:
     def _put(self, key: bytes, row: bytes | None) -> None:
         """Store an idempotency record, or delete it if `row` is None, and update the usage counters."""
         state = self._state
-        rows, size = state.aux_rows, state.aux_bytes
+        rows = state.aux_rows
+        size = state.aux_bytes
         self._aux.put("dedupe", key, row)
-        rows, size = state.aux_rows - rows, state.aux_bytes - size
+        rows = state.aux_rows - rows
+        size = state.aux_bytes - size
         state.dedupe_keys += rows
         state.dedupe_bytes += size
         if not key[0]:
@@ -79,8 +81,10 @@ class IdempotencyTable:
 
     def _why_full(self, settings: Mapping[str, int], principal: Principal | None, *, is_format_1: bool) -> str:
         """Return an error message if the table or the user's share of it is full; otherwise ""."""
-        keys, size = self._state.dedupe_keys, self._state.dedupe_bytes
-        free_keys, free_bytes = settings["dedupe_keys"] - keys, settings["dedupe_bytes"] - size
+        keys = self._state.dedupe_keys
+        size = self._state.dedupe_bytes
+        free_keys = settings["dedupe_keys"] - keys
+        free_bytes = settings["dedupe_bytes"] - size
         if free_keys <= 0 or (free_bytes <= 0 and not is_format_1):
             what = f"{keys} idempotency keys are stored, in {size} bytes"
         elif principal is not None and (
@@ -185,7 +189,8 @@ class IdempotencyTable:
         """
         if not self.sequences:
             return
-        sequences, self.sequences = self.sequences, {}
+        sequences = self.sequences
+        self.sequences = {}
         for client_id, (number, revision, data, expiry) in sequences.items():
             answer = _SEQUENCE_HEAD + number.to_bytes(8, "big") + _pack(revision) + _NIL
             self._put(client_id, _HEAD + _request_hash(data[INNER_OFFSET:]) + expiry + answer)

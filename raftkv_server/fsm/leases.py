@@ -182,7 +182,8 @@ class Leases:
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return 0
-        user, owner = self.principal, row.principal_id
+        user = self.principal
+        owner = row.principal_id
         if user is not None and owner != user.encoded and user_of(owner) == user.name and not is_label(owner):
             row = row._replace(principal_id=user.encoded)
         self._set_expiry(lease, row, expiry_ms(self._state, effective_ttl_ms(row.ttl_ms), tick_ms))
@@ -238,7 +239,8 @@ class Leases:
         return user.leases_max is not None and self.counts[user.name] >= user.leases_max
 
     def _take_over(self, lease: int) -> None:
-        user, row = self.principal, self._row(lease)
+        user = self.principal
+        row = self._row(lease)
         assert user is not None
         assert row is not None
         self._count(row.principal_id, -1)

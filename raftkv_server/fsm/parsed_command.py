@@ -22,7 +22,8 @@ class Command:
 
         `head` is the prefix that identifies the caller when it is proposed. Raises InvalidRequest.
         """
-        self.data, self.head = data, head
+        self.data = data
+        self.head = head
         self.operation, self.idempotency_key = parse_command(data)
 
     def check(self) -> None:

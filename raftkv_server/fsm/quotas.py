@@ -114,9 +114,11 @@ class Quotas:
         exceed a quota. This runs for each plain put, so it inlines the logic of `note` and `commit_usage`.
         """
         if old is None:
-            keys, size = 1, len(key) + value_bytes
+            keys = 1
+            size = len(key) + value_bytes
         else:
-            keys, size = 0, value_bytes - len(old) + (value_start(old) if old[1] else _RECORD_HEAD_BYTES)
+            keys = 0
+            size = value_bytes - len(old) + (value_start(old) if old[1] else _RECORD_HEAD_BYTES)
             if not size:
                 return True
         slots: Sequence[int] | None
@@ -150,7 +152,8 @@ class Quotas:
 
         A new quota that is still counting its existing keys is included only once that count has passed `key`.
         """
-        slots, uncounted = self._slots[bisect_right(self._bounds, key)], self.uncounted
+        slots = self._slots[bisect_right(self._bounds, key)]
+        uncounted = self.uncounted
         return [slot for slot in slots if slot not in uncounted or key < uncounted[slot]] if uncounted else slots
 
     def commit_usage(self) -> None:
@@ -195,7 +198,8 @@ class Quotas:
         if old is None:
             if len(self.prefixes) >= QUOTAS_MAX:
                 raise CommandRefused(Status.TOO_LARGE, f"a store may have at most {QUOTAS_MAX} quotas; remove some")
-            old, first = _Definition(uncounted=prefix), self._first_slot(prefix)
+            old = _Definition(uncounted=prefix)
+            first = self._first_slot(prefix)
             self._used[first:first] = array("q", (0, 0))
         keys = old.keys_max if keys_max is None else keys_max
         self._define(prefix, _Definition(keys, old.bytes_max if bytes_max is None else bytes_max, old.uncounted))
@@ -223,7 +227,9 @@ class Quotas:
         definition = self._definitions.get(prefix)
         if definition is None or definition.uncounted is None:
             return 0
-        keys, size, uncounted = 0, 0, None
+        keys = 0
+        size = 0
+        uncounted = None
         for tkey, row in self._buffer.scan("kv", KEY_PREFIX + definition.uncounted, range_of(prefix)[1]):
             if keys == STEP_KEYS or size >= STEP_BYTES:
                 uncounted = user_key(tkey)

@@ -516,7 +516,8 @@ class StateMachine(Applier):
         No commit may be running. Pending changes belonged to the old store and are dropped.
         """
         assert not self.buffer.committing
-        old, had_data = self.state.format_version, bool(self.history_id)
+        old = self.state.format_version
+        had_data = bool(self.history_id)
         self.buffer.reload()
         self._engine_pending.clear()
         self._load()

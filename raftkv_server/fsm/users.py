@@ -116,7 +116,8 @@ class Users:
 
         A certificate subject replaces the previous one. Returns the new version of the user list.
         """
-        name, subject = change.name, change.subject
+        name = change.name
+        subject = change.subject
         old = self.by_name.get(name) or User(self.number + 1)
         for other, known in self.by_name.items():
             if subject and known.subject == subject and other != name:
@@ -144,7 +145,11 @@ class Users:
         Removing something that the user does not have is refused, so that a typing error cannot pass for a revoked
         permission.
         """
-        name, read, write, subject, token_id = change.name, change.read, change.write, change.subject, change.token_id
+        name = change.name
+        read = change.read
+        write = change.write
+        subject = change.subject
+        token_id = change.token_id
         old = self.existing(name)
         if not (read or write or change.admin or change.metrics or change.backup or subject or token_id):
             return self.save({name: None})

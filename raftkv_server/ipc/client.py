@@ -257,16 +257,20 @@ class NodeClient:
         self._generation = 0  # after a repair, another store may have the same number
         self.index_reader.end()
         self.leader_monitor.update(LeaderState.PRESENT)  # requests now fail with `node_away`
-        gathered, self._gathered = self._gathered, []
+        gathered = self._gathered
+        self._gathered = []
         for *_request, future in gathered:
             _fail(future, self.unavailable())
-        commands, self._commands = self._commands, {}
+        commands = self._commands
+        self._commands = {}
         for future in commands.values():
             _fail(future, _disconnected())
-        requests, self._requests = self._requests, {}
+        requests = self._requests
+        self._requests = {}
         for request_id, (request, changes) in requests.items():
             _fail(request, _disconnected() if changes and request_id not in unsent else self.unavailable())
-        streams, self._streams = self._streams, {}
+        streams = self._streams
+        self._streams = {}
         for stream in streams.values():
             stream.put(self.unavailable())
         self._fail_waiters()
@@ -351,7 +355,8 @@ class NodeClient:
             return
         if protocol.has_ended():  # `lost` follows, and fails them as not applied; once written, they would be unknown
             return
-        gathered, self._gathered = self._gathered, []
+        gathered = self._gathered
+        self._gathered = []
         now = self._pause_detector.check()
         if now < self._pause_detector.distrusted_until:
             for *_request, future in gathered:
@@ -374,7 +379,9 @@ class NodeClient:
                 wanted_ms = max(1, allowed_ms - int((self._loop.time() - began) * 1_000))
             if batch and (wanted_ms != timeout_ms or size + len(command) > FRAME_BYTES_TARGET):
                 messages.append(Propose(first_id, timeout_ms, batch, now))
-                batch, size, first_id = [], 0, self._next_id
+                batch = []
+                size = 0
+                first_id = self._next_id
             timeout_ms = wanted_ms
             batch.append(command)
             size += len(command)

@@ -92,7 +92,8 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
 
     def flush(self, *last: MessageT) -> None:
         """Send the queued messages now, followed by `last`."""
-        messages, self._outbox = [*self._outbox, *last], []
+        messages = [*self._outbox, *last]
+        self._outbox = []
         if not messages or self._transport is None:
             return
         frame = bytearray(_HEAD)

@@ -79,7 +79,9 @@ class Claims:
         `update_rights` runs after a shared read, so that `guard` checks permissions that are as recent as the data.
         """
         limited = copy.copy(self)
-        limited._store, limited._guard, limited._refresh_permissions = store, guard, update_rights
+        limited._store = store
+        limited._guard = guard
+        limited._refresh_permissions = update_rights
         return limited
 
     async def standing(self, name: str) -> list[Claim]:

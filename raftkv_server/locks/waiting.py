@@ -40,7 +40,8 @@ class Waiter:
 
     def remaining(self, claims: list[Claim]) -> list[Claim]:
         """Return `claims` without the lock keys that were deleted since the last call."""
-        ended, self._changed_keys = self._changed_keys, {}
+        ended = self._changed_keys
+        self._changed_keys = {}
         return [claim for claim in claims if ended.get(claim.key, 0) <= claim.token]
 
     def changes(self, after: int, count: int = 1) -> asyncio.Future[None]:

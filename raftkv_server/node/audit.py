@@ -162,7 +162,8 @@ class AuditLog:
         Implements `StateMachine.on_executed`.
         """
         history = entry.history_id.hex()
-        logged, self._logged = self._logged, _Logged(history, index)
+        logged = self._logged
+        self._logged = _Logged(history, index)
         raises = (each for each in self._machine.format_raises if each.at.index == index)
         events: Iterator[Event] = chain(map(self._describe, raises), self._events(entry, outcomes, revision))
         if history == logged.history and index <= logged.index:
@@ -217,7 +218,8 @@ class AuditLog:
             if outcome.status or outcome.replayed:
                 continue
             principal_id, command = split_principal(data)
-            op, sender = operation_of(command), {"name": user_of(principal_id), **label}
+            op = operation_of(command)
+            sender = {"name": user_of(principal_id), **label}
             if person := person_of(data):
                 sender["person"] = person
             if outcome.revision > revision and self._keys.bounds:

@@ -77,7 +77,9 @@ class _Trend:
         steps = self._steps
         if not steps or steps[-1].at < max(steps[0].at + TREND_S, now - GAP_S):
             return None
-        first, middle, last = steps[0], steps[len(steps) // 2], steps[-1]
+        first = steps[0]
+        middle = steps[len(steps) // 2]
+        last = steps[-1]
         if not first.written - first.taken < middle.written - middle.taken < last.written - last.taken:
             return None
         share = (last.taken - first.taken) / (last.written - first.written)

@@ -161,7 +161,9 @@ class NodeMachine:
     def _apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
         if self._dead:
             return
-        machine, committer, watched = self._machine, self._committer, self._watched
+        machine = self._machine
+        committer = self._committer
+        watched = self._watched
         revision = machine.state.revision
         try:
             results = machine.apply(prev_index, entries, may_pause=True)
@@ -216,7 +218,8 @@ class NodeMachine:
     # ---------------------------------------------------------------- entries that take long
 
     def _pause(self, prev_index: int, entries: Sequence[Entry], revision: int) -> None:
-        self._paused_at_revision, self._listed_changes = revision, []
+        self._paused_at_revision = revision
+        self._listed_changes = []
         self._backlog.appendleft(partial(self._apply, prev_index, entries))
         self.applied = max(self.applied, Position(entries[-1].index, entries[-1].term))
         if self._working is None:
@@ -242,7 +245,8 @@ class NodeMachine:
         machine = self._machine
         if (applied := machine.resume(self._list_changes)) is None:
             return
-        listed, self._listed_changes = self._listed_changes, []
+        listed = self._listed_changes
+        self._listed_changes = []
         if self.is_alone:
             self.on_acknowledged(machine.applied.index)
         self._proposer.applied((applied,), machine.applied)
@@ -361,7 +365,8 @@ class NodeMachine:
         return meta
 
     def _check_snapshot(self, meta: Meta) -> None:
-        mine, theirs = self._machine.identity, meta.identity
+        mine = self._machine.identity
+        theirs = meta.identity
         for what, here, there in (
             ("cluster", mine.cluster_id, theirs.cluster_id),
             ("epoch", mine.history_id, theirs.history_id),
@@ -427,7 +432,8 @@ class NodeMachine:
             self._redo.append(partial(self._machine.set_engine_state, state, at))
 
     def on_role(self, role: Role, term: int, leader: str | None) -> None:
-        before, self.role = self.role, (role, term, leader)
+        before = self.role
+        self.role = (role, term, leader)
         if before == self.role:
             return
         self.leader_changes += leader not in (None, before[2])

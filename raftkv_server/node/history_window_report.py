@@ -66,11 +66,13 @@ class HistoryReach:
         All members retain the same revisions, so only the leader reports this.
         """
         machine = self._machine
-        revisions_max, bytes_max = machine.settings["history_revisions"], machine.settings["history_bytes"]
+        revisions_max = machine.settings["history_revisions"]
+        bytes_max = machine.settings["history_bytes"]
         kept = machine.revision - machine.compacted
         if not (kept and self._leads()):
             return
-        revisions_part, bytes_part = kept / max(1, revisions_max), machine.history_bytes / max(1, bytes_max)
+        revisions_part = kept / max(1, revisions_max)
+        bytes_part = machine.history_bytes / max(1, bytes_max)
         if max(revisions_part, bytes_part) < FULL_PART or (reach_s := self.status()["reach_s"]) is None:
             return
         if reach_s >= WANTED_S or not (used := self._sample(by_bytes=bytes_part > revisions_part)):
@@ -101,7 +103,8 @@ class HistoryReach:
         now_s = self._now_s()
         if abs(now_s - self._sampled_s) >= KEEP_S or not self._writers:
             with suppress(StorageError), self._storage.read() as txn:  # a copy may be replacing the store
-                self._writers, self._sampled_s = _sample_writers(txn, by_bytes=by_bytes), now_s
+                self._writers = _sample_writers(txn, by_bytes=by_bytes)
+                self._sampled_s = now_s
         return self._writers
 
 

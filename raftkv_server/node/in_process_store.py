@@ -122,7 +122,9 @@ class LocalStore(ReadingStore):
         self.applied_user_changes = users.applied_changes
         self.names_unconfirmed = users.unconfirmed
         ledger = status.ledger
-        self.tell_use, self.draw, self.count_watches = ledger.tell_use, ledger.draw, ledger.count_watches
+        self.tell_use = ledger.tell_use
+        self.draw = ledger.draw
+        self.count_watches = ledger.count_watches
         self.waive = waivers.waive
         self._audit = audit
         self._pause_detector = pause_detector
@@ -226,7 +228,8 @@ class LocalStore(ReadingStore):
         if found or not node.auto_join:
             return found
         # An empty list would let another node begin a cluster, and an engine may know no members while it starts.
-        layout, address = Layout(node.data_dir), node.raft_advertise or node.raft_bind
+        layout = Layout(node.data_dir)
+        address = node.raft_advertise or node.raft_bind
         if layout.bootstrap_request_file.exists():
             return [MemberStatus(node.id, address, "learner", reachable=True, match_index=None, lag=None)]
         if layout.has_joined():

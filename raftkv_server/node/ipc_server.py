@@ -215,7 +215,8 @@ class NodeServer:
         If the store was replaced (`generation` has changed), all workers are notified at once, because they must
         reopen the store.
         """
-        before, self.visible = self.visible, (index, term, generation)
+        before = self.visible
+        self.visible = (index, term, generation)
         if generation == before[2]:
             return False
         for connection in self.connections:
@@ -460,7 +461,8 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self.send(Watching(revision, applied))
 
     def _send_held_changes(self) -> None:
-        revision, self._held_revision = self._held_revision, None
+        revision = self._held_revision
+        self._held_revision = None
         if revision is not None:
             self._send_changes(revision, self._held_spans.take(revision))
 

@@ -164,7 +164,8 @@ class Leadership:
 
     async def transfer_for_operator(self, node_id: str | None, timeout_s: float) -> None:
         """Transfer leadership. Unless the transfer is refused, the operator's choice stays in force for `HOLD_S`."""
-        previous, self._held_until = self._held_until, self._clock.monotonic() + HOLD_S
+        previous = self._held_until
+        self._held_until = self._clock.monotonic() + HOLD_S
         try:
             await self._engine.transfer_leadership(node_id, timeout_s)
         except RequestError as error:
@@ -198,8 +199,11 @@ class Leadership:
 
         `is_sending_snapshot` includes backups. `note` records a finding for `raftkv doctor`.
         """
-        backoff_s, impaired_at, next_move_at = BACKOFF_S, -inf, -inf
-        sending_at, recent = -inf, _RecentReports()
+        backoff_s = BACKOFF_S
+        impaired_at = -inf
+        next_move_at = -inf
+        sending_at = -inf
+        recent = _RecentReports()
         while self._is_enabled:
             await self._clock.sleep(IMPAIRED_POLL_INTERVAL_S)
             now = self._clock.monotonic()
@@ -208,8 +212,10 @@ class Leadership:
             if not health.reason:
                 continue
             if now - impaired_at >= RECOVERED_S:
-                backoff_s, next_move_at = BACKOFF_S, -inf
-            impaired_at, term = now, self._led_term()
+                backoff_s = BACKOFF_S
+                next_move_at = -inf
+            impaired_at = now
+            term = self._led_term()
             if term is None or now < next_move_at:
                 continue
             reports = await ask_reports()
@@ -221,7 +227,8 @@ class Leadership:
             move = choose_move(health.reason, health.collector.facts, reports, tolerates_slowness=tolerates_slowness)
             if move is not None:
                 await self._leave(move, health.impairment, note)
-                next_move_at, backoff_s = self._clock.monotonic() + backoff_s, min(2 * backoff_s, BACKOFF_S_MAX)
+                next_move_at = self._clock.monotonic() + backoff_s
+                backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
 
     def _led_term(self) -> int | None:
         status = self._engine.status()
@@ -255,7 +262,8 @@ class Leadership:
                 await self._check_priority(own())
 
     async def _check_priority(self, own: NodeFacts) -> None:
-        me, members = own["node_id"], [member.node_id for member in self._engine.members()]
+        me = own["node_id"]
+        members = [member.node_id for member in self._engine.members()]
         statuses: dict[str, Mapping[str, Any]] = {
             **await query_peer_statuses(self._engine, [each for each in members if each != me]),
             me: own,

@@ -85,10 +85,12 @@ class OfflineLeaseClock:
         return _Reading(self._machine.state.clock_ms, self._env.clock.boottime(), self._env.now_s(), self._boot_id)
 
     def note(self) -> None:
-        machine, path = self._machine, self._env.data.clock_file
+        machine = self._machine
+        path = self._env.data.clock_file
         if not self._has_replayed:
             self._has_replayed, self._closing = True, self._read_checkpoint()
-        had_leases, self._has_leases = self._has_leases, bool(machine.state.leases)
+        had_leases = self._has_leases
+        self._has_leases = bool(machine.state.leases)
         if self._has_failed or not (had_leases or self._has_leases):
             return
         # the lease clock does not advance without leases, so a record would count that time as downtime
@@ -116,7 +118,8 @@ class OfflineLeaseClock:
             history_id, index, term, *clocks = _NOTE.unpack(self._env.data.clock_file.read_bytes())
         except (OSError, StructError):
             return None
-        reading, applied = _Reading(*clocks), self._machine.applied
+        reading = _Reading(*clocks)
+        applied = self._machine.applied
         is_same_boot = reading.boot_id and reading.boot_id == self._boot_id
         is_current = index == applied.index or (is_same_boot and index < applied.index)
         return reading if is_current and (history_id, term) == (self._machine.history_id, applied.term) else None
@@ -142,7 +145,8 @@ class OfflineLeaseClock:
         To cover a long interval, the entry raises the setting `tick_ms` and restores it. The batch has the maximum
         cost, which keeps other commands out of its entry, so it is never split.
         """
-        usual_ms, before_ms = self._machine.settings["tick_ms"], self._machine.state.clock_ms
+        usual_ms = self._machine.settings["tick_ms"]
+        before_ms = self._machine.state.clock_ms
         step_ms = usual_ms if left_ms <= TICKS_MAX * usual_ms else _TICK_MS.maximum
         intervals = [min(step_ms, left) for left in range(left_ms, _TICK_MS.minimum - 1, -step_ms)[:TICKS_MAX]]
         if not (ticks := [commands.tick(term, each) for each in intervals]):
@@ -161,11 +165,14 @@ class OfflineLeaseClock:
 
         `LeaseExpirer` skips corrupt leases, so the wait also ends if no entry is applied for `TIMEOUT_S`.
         """
-        clock, machine = self._env.clock, self._machine
-        deadline, index = 0.0, -1
+        clock = self._env.clock
+        machine = self._machine
+        deadline = 0.0
+        index = -1
         while (due := machine.leases.due(1)) and machine.leases.is_readable(due[0][0]):
             if machine.applied.index != index:
-                deadline, index = clock.monotonic() + TIMEOUT_S, machine.applied.index
+                deadline = clock.monotonic() + TIMEOUT_S
+                index = machine.applied.index
             elif clock.monotonic() > deadline:
                 return
             await clock.sleep(POLL_INTERVAL_S)

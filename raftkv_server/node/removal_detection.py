@@ -46,7 +46,8 @@ class RemovalCheck:
 
     async def check(self) -> None:
         if self._engine.status().leader is not None:
-            self._newer_members, self._serving_members = [], []
+            self._newer_members = []
+            self._serving_members = []
             return
         others = [each for each in member_ids(self._engine) if each != self._node.id]
         statuses = [each for each in (await query_peer_statuses(self._engine, others)).values() if each]

@@ -186,8 +186,10 @@ class RestartCheck:
     async def _check(self) -> None:
         if self._have_changed() or time.monotonic() >= self._files_valid_until:
             await self._check_files()
-        is_waiting, self._gap = self._is_waiting(), None
-        refusal, unreached = self._files_refusal, None
+        is_waiting = self._is_waiting()
+        self._gap = None
+        refusal = self._files_refusal
+        unreached = None
         if not refusal:
             try:
                 await asyncio.to_thread(
@@ -196,7 +198,8 @@ class RestartCheck:
                 unreached = await self._try_connections()
             except RaftkvError as error:
                 refusal = str(error)
-        self._refusal, self._was_waiting = refusal, is_waiting
+        self._refusal = refusal
+        self._was_waiting = is_waiting
         self._unreached = {member: "; ".join(why.splitlines()) for member, why in (unreached or {}).items()}
 
     async def _check_files(self) -> None:

@@ -274,7 +274,8 @@ class NodeRuntime:
 
         A learner that already has the data requests again, because a new leader does not know about it.
         """
-        config, data = self._env.config, self._env.data
+        config = self._env.config
+        data = self._env.data
         named_by: float = inf
 
         def is_member() -> bool:

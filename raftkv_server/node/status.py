@@ -63,9 +63,12 @@ def exposed_listeners(config: Config, registry: Registry) -> list[dict[str, Any]
     for transport, listener in listeners(config, registry):
         if Address.parse(listener.bind).is_loopback:
             continue
-        name, asks, is_encrypted = f"{transport}.{listener.name}", listener.asks_for_credential, listener.is_encrypted
+        name = f"{transport}.{listener.name}"
+        asks = listener.asks_for_credential
+        is_encrypted = listener.is_encrypted
         found.append({"name": name, "bind": listener.bind, "asks_for_credential": asks, "is_encrypted": is_encrypted})
-    bind, engine = config.node.raft_bind, config.consensus.settings
+    bind = config.node.raft_bind
+    engine = config.consensus.settings
     if "replicated" in capabilities(config, registry) and not Address.parse(bind).is_loopback:
         asks = f"raft ({bind})" not in insecure_listeners(config, registry)
         is_encrypted = bool(engine["tls_certificate_file"]) if "tls_certificate_file" in engine else None
@@ -166,7 +169,8 @@ class NodeStatus:
         status = self.engine.status()
         self.elections.poll(status)
         self._failing_requests.poll()
-        consensus, commits = status.figures, self.commit_metrics()
+        consensus = status.figures
+        commits = self.commit_metrics()
         self.recent_syncs.poll(consensus)
         self._commit_durations.note(commits["commits"], commits["commit_s_total"])
         self._round_trips.note(consensus.get("peer_round_trips", 0), consensus.get("peer_round_trip_seconds", 0.0))
@@ -180,7 +184,8 @@ class NodeStatus:
         if awaited := self.restart_check.waiting_for():
             reasons.append(f"waiting for {' and '.join(awaited)} to respond before bootstrapping the cluster")
         elif self.replaying():
-            applied, last = self.machine.applied.index, status.last_index
+            applied = self.machine.applied.index
+            last = status.last_index
             reasons.append(f"replaying the log: {applied} of {last}" if applied < last else "starting")
         elif status.leader is None:
             why = self._why_no_leader(status)
@@ -239,7 +244,8 @@ class NodeStatus:
 
     def _held_sizes(self) -> list[dict[str, Any]]:
         """Return the longest key and the largest value that each member reports that its storage supports."""
-        reports, members = self.machine.members, member_ids(self.engine)
+        reports = self.machine.members
+        members = member_ids(self.engine)
         return [{"node_id": each, **largest(reported(reports[each].formats))} for each in members if each in reports]
 
     def _write_findings(self) -> Iterator[Finding]:
@@ -249,10 +255,8 @@ class NodeStatus:
         if self.machine.is_sealed:
             yield Finding("alarm", "warning", SEALED, "Finish the engine migration", listed_in="alarms")
         elif why := self.space.growth_refused():
-            summary, remedy = (
-                f"only deletes and locks are accepted: {why}",
-                "Give that node more space, or delete keys",
-            )
+            summary = f"only deletes and locks are accepted: {why}"
+            remedy = "Give that node more space, or delete keys"
             yield Finding("disk_space", "critical", summary, remedy, listed_in="alarms")
         elif fills := self.space.history_alarm():
             yield Finding("alarm", "warning", fills, "Compact the history", "raftkv compact", listed_in="alarms")
@@ -315,8 +319,11 @@ class NodeStatus:
         return {**self(), "limited_names": self.ledger.limited_names()}
 
     def __call__(self) -> NodeFacts:
-        machine, status, config = self.machine, self.engine.status(), self.config
-        reasons, impairment = self.reasons(), self.health.impairment
+        machine = self.machine
+        status = self.engine.status()
+        config = self.config
+        reasons = self.reasons()
+        impairment = self.health.impairment
         findings = [*self._engine_findings(status), *self.findings(), *self._failing_requests.findings()]
         return {
             "node_id": config.node.id,

@@ -46,14 +46,16 @@ def report_start(config: Config, registry: Registry) -> None:
 async def _report(config: Config, listeners: Sequence[Address]) -> None:
     client = NodeClient(Layout(config.node.data_dir).node_socket, config.node.id, pending_max=1)
     await client.start(wait_s=0.0)
-    last, advanced_at = None, time.monotonic()
+    last = None
+    advanced_at = time.monotonic()
     while True:
         status: dict[str, Any] = {}
         with suppress(RequestError):  # it does not listen yet
             status = await client.call(StatusCall(), _PEERS_S)
         usage = resource.getrusage(resource.RUSAGE_SELF)
         if (progress := status.get("applied_index", (usage.ru_inblock, int(usage.ru_utime)))) != last:
-            last, advanced_at = progress, time.monotonic()
+            last = progress
+            advanced_at = time.monotonic()
             notify(f"EXTEND_TIMEOUT_USEC={_PATIENCE_S * 1_000_000}")
         if status and (status["ready"] or time.monotonic() - advanced_at > _PEERS_S) and all(map(_serves, listeners)):
             break

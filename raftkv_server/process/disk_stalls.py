@@ -24,7 +24,8 @@ class StallDetector:
         """Return how long the process has been in its current uninterruptible wait; 0.0 if it is not blocked."""
         wait = _wait_of(pid)
         if wait != self._wait:
-            self._wait, self._since = wait, now
+            self._wait = wait
+            self._since = now
         return now - self._since if wait else 0.0
 
 

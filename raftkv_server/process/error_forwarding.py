@@ -72,11 +72,13 @@ class IncidentPipe:
 
     def report(self, check: str, summary: str) -> None:
         """Report an incident to the node process. `check` is its kind, a key of `REMEDIES`."""
-        now, times = self._now(), self._times.setdefault(check, deque(maxlen=REPEATS))
+        now = self._now()
+        times = self._times.setdefault(check, deque(maxlen=REPEATS))
         if check not in LASTING and times and now - times[-1] < BURST_S:
             return
         times.append(now)
-        summary, remedy = summary[:SUMMARY_LETTERS_MAX].encode(errors="replace").decode(), REMEDIES[check]
+        summary = summary[:SUMMARY_LETTERS_MAX].encode(errors="replace").decode()
+        remedy = REMEDIES[check]
         if check in LASTING:
             finding = Finding(check, "warning", summary, remedy)
         elif len(times) == REPEATS and now - times[0] < WINDOW_S:

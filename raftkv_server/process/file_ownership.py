@@ -56,7 +56,8 @@ def other_owner(path: Path) -> Owner | None:
         return None
     top = existing = path.resolve()
     while not existing.exists():
-        top, existing = existing, existing.parent
+        top = existing
+        existing = existing.parent
     found = existing.stat()
     if not found.st_uid or (top != existing and found.st_mode & stat.S_IWOTH):
         return None

@@ -220,7 +220,8 @@ def _set_proc_strings(command: Sequence[str] = (), environ: Mapping[str, str] | 
     arguments = b"".join(os.fsencode(each) + b"\0" for each in command)
     variables = b"".join(os.fsencode(f"{name}={value}") + b"\0" for name, value in (environ or {}).items())
     strings = ctypes.create_string_buffer(arguments + variables)
-    start, middle = ctypes.addressof(strings), ctypes.addressof(strings) + len(arguments)
+    start = ctypes.addressof(strings)
+    middle = ctypes.addressof(strings) + len(arguments)
     bounds = (start, middle, middle, middle + len(variables)) if command else stat[48:52]
     heap_end = None
     while heap_end != (heap_end := _libc.sbrk(0)):  # the call sets this too, so it must be current

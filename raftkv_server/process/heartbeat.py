@@ -95,7 +95,8 @@ def _join_while_loop_runs(table: HeartbeatTable, ended: threading.Event) -> None
     signals it for a stack dump. Only the main thread can install the signal handler, so a loop in any other thread is
     polled instead, until `ended` is set.
     """
-    loop, is_main = asyncio.get_running_loop(), threading.current_thread() is threading.main_thread()
+    loop = asyncio.get_running_loop()
+    is_main = threading.current_thread() is threading.main_thread()
 
     def leave_if_idle(*_arguments: object) -> None:
         if not loop.is_running():

@@ -141,13 +141,16 @@ class HeartbeatTable:
         self._beats += 1
         self._write_row()
         now = self._now()
-        step_s, self._polled_at = min(now - self._polled_at, STEP_S_MAX), now
+        step_s = min(now - self._polled_at, STEP_S_MAX)
+        self._polled_at = now
         count = min(len(self._seen) + NEW_ROWS_MAX, ROWS_MAX)
         rows = _ROW.iter_unpack(os.pread(self.descriptor, count * _ROW.size, 0))
         before, self._seen = self._seen, [*takewhile(itemgetter(1), rows)]  # a row that was never used has no kind
-        silent, stuck = {}, {}
+        silent = {}
+        stuck = {}
         for row, (old, (beats, kind, name)) in enumerate(zip(before, self._seen, strict=False)):
-            is_silent, is_stuck = beats == old[0], kind & _STUCK
+            is_silent = beats == old[0]
+            is_stuck = kind & _STUCK
             if (is_silent or is_stuck) and (pid := self._owner(row)):
                 seconds = step_s + (known.seconds if (known := self.silent.get(pid)) else 0.0)
                 found = Silence(pid, kind & ~_STUCK, name.rstrip(b"\0").decode(errors="replace"), beats, row, seconds)
@@ -155,7 +158,8 @@ class HeartbeatTable:
                     silent[pid] = found
                 if is_stuck:
                     stuck[pid] = found
-        self.silent, self.stuck = silent, stuck
+        self.silent = silent
+        self.stuck = stuck
 
     def silence_s(self, kind: Kind) -> float:
         """Return the longest time for which a process of this kind has sent no heartbeat."""

@@ -43,7 +43,8 @@ def join_tls(node: NodeSettings) -> SSLContext | None:
         return None
     from raftkv_core.authorities import client_context  # noqa: PLC0415  (slow to import, and rarely needed)
 
-    key, path = "join_ca_file", node.join_ca_file
+    key = "join_ca_file"
+    path = node.join_ca_file
     try:
         context = client_context(path)
         if node.join_cert_file:

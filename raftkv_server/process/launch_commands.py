@@ -137,7 +137,8 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
     lock = DirectoryLock.acquire(layout)
     layout.run.mkdir(mode=0o700, exist_ok=True)
     layout.write_running(layout.resolved_file, config.to_json())
-    incidents, heartbeats = IncidentPipe(), HeartbeatTable.create(config.node.hang_timeout_s)
+    incidents = IncidentPipe()
+    heartbeats = HeartbeatTable.create(config.node.hang_timeout_s)
     return Launch(
         node=without_current_folder(
             (sys.executable, "-m", "raftkv_server.node", str(layout.resolved_file), NODE_LABEL)

@@ -102,7 +102,8 @@ class NonblockingWriter(io.TextIOBase):
                 text = _with_priority(piece) if self._is_journal else piece
                 self._write_out(text.encode(errors="backslashreplace"))
             if self._dropped > self._reported and (isinstance(piece, Event) or self._waiting.empty()):
-                lines, self._reported = self._dropped - self._reported, self._dropped
+                lines = self._dropped - self._reported
+                self._reported = self._dropped
                 self._log("log lines were dropped, as stderr was not being read", lines=lines)
                 if isinstance(piece, Event):
                     self._waiting.put(piece)  # after that line

@@ -88,7 +88,8 @@ class Signals:
 @contextmanager
 def surviving_sighup() -> Iterator[None]:
     """Ignore SIGHUP while no `Signals` is in use, unless this process's terminal was closed. Main thread only."""
-    terminals, old = _terminals(), signal.getsignal(signal.SIGHUP)
+    terminals = _terminals()
+    old = signal.getsignal(signal.SIGHUP)
 
     def on_hangup(number: int, _frame: FrameType | None) -> None:
         if not _terminals() >= terminals:

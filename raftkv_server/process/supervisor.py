@@ -166,7 +166,9 @@ class NodeSupervisor:
 
     def start(self) -> None:
         """Start the node and its transports. May be called again after all of them have exited."""
-        self.state, self.exit_code, self._start_crashes = Phase.STARTING, 0, 0
+        self.state = Phase.STARTING
+        self.exit_code = 0
+        self._start_crashes = 0
         if self._stop_if_upgraded():
             self._continue_stop()
             return

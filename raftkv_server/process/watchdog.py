@@ -98,14 +98,16 @@ class Watchdog:
         if suspect.stack_requested:
             self._kill(process, suspect, now)
             return True
-        computed_s, suspect.last = activity.processor_s - suspect.last.processor_s, activity
+        computed_s = activity.processor_s - suspect.last.processor_s
+        suspect.last = activity
         if suspect.at_progress.resident_bytes - activity.resident_bytes >= FREED_BYTES:
             suspect.at_progress = suspect.at_progress._replace(resident_bytes=activity.resident_bytes)
         has_progressed = activity.bytes_since(suspect.at_progress) >= PROGRESS_BYTES
         if process.pid in self._table.stuck:  # the work of its other threads is no progress
             suspect.hung_s += INTERVAL_S
         elif has_progressed or (is_starting and activity.is_runnable and computed_s):
-            suspect.hung_s, suspect.at_progress = 0.0, activity
+            suspect.hung_s = 0.0
+            suspect.at_progress = activity
         else:
             suspect.hung_s += min(computed_s, INTERVAL_S) if activity.is_runnable else INTERVAL_S
         if process.kind == Kind.WORKER and not is_starting:  # it has no long work, and an endless loop may log

@@ -66,7 +66,8 @@ def cost_of(command: Command) -> Cost:
 
 def _cost_of_keys(command: Command, compares: Sequence[TypedCompare], operations: Sequence[KeyOperation]) -> Cost:
     compared = [each.bounds() for each in compares if each.end is not None] if compares else []
-    ranges, reads = [], 0
+    ranges = []
+    reads = 0
     for each in () if isinstance(operations, PlainPuts) else operations:
         reads += not each.writes
         if each.is_range():

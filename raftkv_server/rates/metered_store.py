@@ -98,7 +98,8 @@ class MeteredStore:
         if (allowance := self.allowance) is None:
             self.tally.add(cost.key, cost.writes, size_bytes, cost.reads)
             return None
-        admitted, sent = _admitted.get(), command.head + command.data
+        admitted = _admitted.get()
+        sent = command.head + command.data
         charged = (await self._accountant.waive(sent)).charged if _may_be_free(cost) else None
         if charged is None and not (admitted and "writes" in admitted):
             # The debt of the request's own reads must not refuse it: each retry would make that debt again.
@@ -183,7 +184,8 @@ class MeteredStore:
         return self._store.get(key, **options)
 
     async def get_many(self, keys: Sequence[bytes], **options: Any) -> tuple[list[Record | None], ReadInfo]:
-        first, count = keys[0] if keys else b"", len(keys) or 1
+        first = keys[0] if keys else b""
+        count = len(keys) or 1
         if self.allowance is not None:
             return await self.read_keys(first, count, partial(self._store.get_many, keys, **options))
         self.tally.count_gets(first, count)
@@ -197,7 +199,8 @@ class MeteredStore:
         return await self.scan(start, partial(self._store.range, start, end, **options), reads_of_page)
 
     async def query(self, command: Command, timeout_s: float | None) -> Outcome:
-        cost, query = cost_of(command), partial(self._store.query, command.data, timeout_s=timeout_s)
+        cost = cost_of(command)
+        query = partial(self._store.query, command.data, timeout_s=timeout_s)
         if not cost.has_ranges:
             outcome = await self.read_keys(cost.key, cost.reads or 1, query)
             if (
@@ -286,7 +289,8 @@ class MeteredStore:
         return watch
 
     async def watch(self, after: int, **options: Any) -> AsyncIterator[ChangesPage]:
-        close, is_poll = await self.open_watch(), not options.get("is_patient", True)
+        close = await self.open_watch()
+        is_poll = not options.get("is_patient", True)
         guard = close.guard() if self.tally.name else nullcontext()
         try:
             async with aclosing(

@@ -89,7 +89,8 @@ class Tally:
 
     def add(self, key: bytes, *counts: int) -> None:
         """Add (writes, write bytes, reads) to the counters of the key's prefix."""
-        prefixes, folders = self._prefixes, _FOLDERS.match(key)
+        prefixes = self._prefixes
+        folders = _FOLDERS.match(key)
         assert folders is not None
         if not prefixes:
             self._on_use(self, False)
@@ -115,5 +116,8 @@ class Tally:
         if self.gets:
             self._sample_gets(self._get_key)
         use = Use(self.name, self.address, self._prefixes, self._refusals, self.watches)
-        self._prefixes, self._refusals, self._samples, self.gap = {}, 0, 0, 1
+        self._prefixes = {}
+        self._refusals = 0
+        self._samples = 0
+        self.gap = 1
         return use

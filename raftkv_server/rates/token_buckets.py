@@ -59,7 +59,8 @@ class Ledger:
         return others
 
     async def tell_use(self, worker: int, uses: list[Use]) -> None:
-        now, limits = self._prune(), self._machine.users.limits
+        now = self._prune()
+        limits = self._machine.users.limits
         self._watches[worker] = now, {(use.name, use.address): use.watches for use in uses if use.watches}
         for use in uses:
             use.watches = 0
@@ -88,7 +89,8 @@ class Ledger:
 
     def usage(self, *, with_prefixes: bool = True) -> Any:
         """Return this node's recent per-caller usage for `raftkv top`, ready for JSON."""
-        limits, leases = self._machine.users.limits, self._machine.leases.counts
+        limits = self._machine.users.limits
+        leases = self._machine.leases.counts
         rows = self._watching() + [use for _reported_at, uses in self._reports for use in uses]
         rows += [Use(name, "", leases=leases[name], limits=limits.get(name, {})) for name in {*limits, *leases}]
         rows += [

@@ -35,7 +35,8 @@ def shortened(uses: Sequence[Use]) -> list[Use]:
 
     The remaining callers and prefixes are summed into catch-all entries.
     """
-    kept, others = [], Use("", "")
+    kept = []
+    others = Use("", "")
     free_rows = {True: NAMES_MAX, False: ADDRESSES_MAX}
     for use in sorted(
         uses, key=lambda use: (-_weight(use.totals) - use.refusals, -use.watches, use.name, use.address)
@@ -46,7 +47,8 @@ def shortened(uses: Sequence[Use]) -> list[Use]:
         else:
             leases = others.leases + use.leases
             others.add(use)
-            others.leases, others.limits = leases, {}
+            others.leases = leases
+            others.limits = {}
     kept += [others] * (others != Use("", ""))
     for use in kept:
         prefixes = _busiest(use.prefixes)

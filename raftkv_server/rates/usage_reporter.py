@@ -77,7 +77,8 @@ class Meter:
         if (due := loop.time() + delay_s) < self._due:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer, self._due = loop.call_at(due, self._begin_report), due
+            self._timer = loop.call_at(due, self._begin_report)
+            self._due = due
 
     def _begin_report(self) -> None:
         task = asyncio.ensure_future(self._report())

@@ -71,7 +71,8 @@ class WatchCount:
                 break
             if pause_s:
                 await asyncio.sleep(pause_s)
-            watch, is_open = self._add(), False
+            watch = self._add()
+            is_open = False
             try:
                 is_within_limit = len(self._open) + await self._count_elsewhere(len(self._open)) <= most
                 if (

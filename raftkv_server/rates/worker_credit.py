@@ -150,7 +150,8 @@ class Allowance:
         return self._refills[kind]
 
     async def _refill(self, kind: str) -> None:
-        credit, now = self._credit, asyncio.get_running_loop().time
+        credit = self._credit
+        now = asyncio.get_running_loop().time
         try:
             while True:
                 owed = max(0, -credit[kind])

@@ -99,7 +99,8 @@ async def _confirm(barrier: _Barrier, status: _Status, *, stale: bool) -> Label:
 
 
 async def _with_label(snapshot: Snapshot, label: Label) -> AsyncGenerator[bytes, None]:
-    writer, done = LabelWriter(label), 0
+    writer = LabelWriter(label)
+    done = 0
     async for chunk in snapshot.chunks():
         done += len(chunk)
         if labelled := writer.feed(chunk):

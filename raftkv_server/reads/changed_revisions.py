@@ -64,7 +64,8 @@ class RevisionSpans:
     def take(self, revision: int) -> list[RevisionSpan]:
         """Remove and return the revision intervals up to `revision`, splitting an interval that extends beyond it."""
         taken: list[RevisionSpan] = []
-        by_range, self._by_range = self._by_range, {}
+        by_range = self._by_range
+        self._by_range = {}
         for wanted, known in by_range.items():
             if known[-1].last <= revision:
                 taken += known

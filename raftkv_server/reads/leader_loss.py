@@ -100,7 +100,8 @@ class LeaderTimer:
         if leader is not None:
             if self._timer is not None:
                 self._timer.cancel()
-            self._had_leader, self._timer = True, None
+            self._had_leader = True
+            self._timer = None
             self._publish(LeaderState.PRESENT)
         elif self._timer is None and (self._had_leader or role != "starting"):
             self._timer = asyncio.get_running_loop().call_later(CUT_OFF_S, self._publish, LeaderState.CUT_OFF)

@@ -46,7 +46,8 @@ class Pacer:
 
 def is_small(data: object, bytes_max: int | None = None) -> bool:
     """Return whether rows, changes or other nested lists and tuples are few enough to encode on the event loop."""
-    left, found = bytes_max or _SMALL_BYTES, [data]
+    left = bytes_max or _SMALL_BYTES
+    found = [data]
     for each in found:
         if isinstance(each, bytes):
             left -= len(each)

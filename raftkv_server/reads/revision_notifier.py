@@ -114,7 +114,8 @@ class RevisionNotifier:
 
     def fail(self, error: Exception) -> None:
         """Fail all waiters with `error`."""
-        waiters, self._waiters = self._waiters, {}
+        waiters = self._waiters
+        self._waiters = {}
         self._eager.difference_update(waiters)
         for waiter in waiters:
             if not waiter.done():

@@ -103,7 +103,8 @@ class SlowReads:
             work.rows_left = TRIAL_ROWS_MAX
             with suppress(_TooLong):
                 return await in_threads(self._pages)
-            work.rows_left, work.has_begun = inf, False
+            work.rows_left = inf
+            work.has_begun = False
         self._range_reads += 1
         try:
             return await in_threads(self._ranges)

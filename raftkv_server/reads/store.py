@@ -170,7 +170,8 @@ class ReadingStore:
         return Range(rows, more, total, info)
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        query, loop = Query(command), asyncio.get_running_loop()
+        query = Query(command)
+        loop = asyncio.get_running_loop()
         wait_s = self._resolve_timeout(timeout_s)
         deadline = loop.time() + wait_s
         read = self._reading.run(

@@ -187,7 +187,8 @@ class Feed:
         connection count when the watch started.
         """
         now = asyncio.get_running_loop().time
-        until, pause_s = now() + wait_s, RETRY_INTERVAL_S
+        until = now() + wait_s
+        pause_s = RETRY_INTERVAL_S
         while True:
             try:
                 return await self.changes(watch.after, start=wanted[0], end=wanted[1], limit=PAGE_CHANGES)
@@ -301,9 +302,12 @@ class Feed:
             asyncio.get_running_loop().call_soon(self._send_subscriptions)
 
     def _send_subscriptions(self) -> None:
-        begin, self._begin = self._begin, []
-        end, self._end = self._end, []
-        progress_requests, self._progress_requests = self._progress_requests, []
+        begin = self._begin
+        self._begin = []
+        end = self._end
+        self._end = []
+        progress_requests = self._progress_requests
+        self._progress_requests = []
         self._unconfirmed.append((begin, progress_requests))
         self._subscribe(begin, end, bool(progress_requests))
 
@@ -423,7 +427,8 @@ class Feed:
 
         Raises Unavailable.
         """
-        pacer, needed = Pacer(), []
+        pacer = Pacer()
+        needed = []
         for span in spans:
             if any(watch.needs(span.last) for watch in self._watches_of(span.wanted)):
                 needed.append(span)
@@ -433,9 +438,11 @@ class Feed:
                 await asyncio.sleep(0)
         if not needed:
             return
-        after, last = min([each.after for each in needed]), max([each.last for each in needed])
+        after = min([each.after for each in needed])
+        last = max([each.last for each in needed])
         ranges = {each.wanted for each in needed}
-        start, ends = min([each[0] for each in ranges]), [each[1] for each in ranges]
+        start = min([each[0] for each in ranges])
+        ends = [each[1] for each in ranges]
         end = None if None in ends else max([each for each in ends if each is not None])
         while after < last:
             try:
@@ -474,7 +481,8 @@ class Feed:
                 await asyncio.sleep(0)
         self._delivered_bytes += size
         for wanted, some in found.items():
-            page, last = ChangesPage(some, revision), some[-1].revision
+            page = ChangesPage(some, revision)
+            last = some[-1].revision
             self._record_change(wanted, last)
             for watch in (watches := self._watches_of(wanted)):
                 if watch.needs(last):
@@ -494,7 +502,8 @@ class Feed:
         storage themselves; other watches are unaffected.
         """
         for wanted, before, last in spans:
-            low, high = max(before, after), min(last, revision)
+            low = max(before, after)
+            high = min(last, revision)
             if low < high:
                 self._record_change(wanted, high)
                 for watch in self._watches_of(wanted):

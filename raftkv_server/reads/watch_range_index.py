@@ -39,7 +39,9 @@ class _Node:
 
     def update(self) -> _Node:
         """Recompute `end_max` after a child has changed."""
-        end, left, right = self.end, self.left, self.right
+        end = self.end
+        left = self.left
+        right = self.right
         if left is not None and left.end_max > end:
             end = left.end_max
         self.end_max = right.end_max if right is not None and right.end_max > end else end
@@ -95,12 +97,14 @@ def _insert(node: _Node | None, new: _Node) -> _Node:
         child = node.left = _insert(node.left, new)
         if child.priority > node.priority:
             node.left = child.right
-            child.right, node = node.update(), child
+            child.right = node.update()
+            node = child
     else:
         child = node.right = _insert(node.right, new)
         if child.priority > node.priority:
             node.right = child.left
-            child.left, node = node.update(), child
+            child.left = node.update()
+            node = child
     return node.update()
 
 

@@ -25,7 +25,8 @@ _limit_exit: Final = partial(signal.alarm, SERVICE_STOP_S)
 
 
 async def main(name: str, ended: str = "") -> int:
-    stop, loop = asyncio.Event(), asyncio.get_running_loop()
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
 
     def on_sigterm(*_arguments: object) -> None:
         _limit_exit()

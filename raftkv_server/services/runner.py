@@ -48,12 +48,11 @@ class ServiceRunner:
         await self._report_findings(self._plugin.name, [])
         with suppress(RequestError):
             await self._store.tell_figures(self._plugin.name, {})
-        recovery, stopping = asyncio.ensure_future(self._recover()), asyncio.ensure_future(stop.wait())
+        recovery = asyncio.ensure_future(self._recover())
+        stopping = asyncio.ensure_future(stop.wait())
         started = asyncio.Event()
-        work, leading = (
-            asyncio.ensure_future(self._work(started)),
-            asyncio.ensure_future(self._wait_for_leadership_loss(started)),
-        )
+        work = asyncio.ensure_future(self._work(started))
+        leading = asyncio.ensure_future(self._wait_for_leadership_loss(started))
         await asyncio.wait([work, leading, stopping], return_when=asyncio.FIRST_COMPLETED)
         ending()
         has_failed = work.done() and not stop.is_set()

@@ -48,7 +48,8 @@ class TlsMonitor:
         """The transports whose clients have certificates that the members trust too."""
         self._engine = f"consensus.{config.consensus.name}"
         self._logged_at: dict[str, float] = {}
-        node, engine = config.node, config.consensus.settings
+        node = config.node
+        engine = config.consensus.settings
         own = _hosts([config.cluster.members.get(node.id) or node.raft_advertise or node.raft_bind])
         self._members = "none"
         if "replicated" in capabilities(config, registry):
@@ -78,7 +79,8 @@ class TlsMonitor:
             self._errors[table] = found
             return False
         self._errors.pop(table, None)
-        before, self._found[table] = self._found.get(table), found
+        before = self._found.get(table)
+        self._found[table] = found
         if found is not before and (members := self._found.get(self._engine)):
             self._shares_authority = [
                 name for name, each in self._found.items() if each is not members and members.trusts_peers_of(each)

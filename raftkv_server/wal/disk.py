@@ -117,9 +117,11 @@ class _RealFile:
             if self._aligned is None:
                 self._aligned = mmap.mmap(-1, _DIRECT_BYTES_MAX)
             self._aligned[:size] = data
-            descriptor, view = self._direct, memoryview(self._aligned)[:size]
+            descriptor = self._direct
+            view = memoryview(self._aligned)[:size]
         else:
-            descriptor, view = self._descriptor, memoryview(data)
+            descriptor = self._descriptor
+            view = memoryview(data)
         done = 0
         while done < size:
             try:

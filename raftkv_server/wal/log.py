@@ -142,7 +142,8 @@ class DurableLog(Contents):
             raise ValueError(f"the term cannot decrease from {self.term} to {term}")
         if vote is not None and len(vote.encode()) > VOTE_BYTES_MAX:
             raise ValueError(f"a node id must have at most {VOTE_BYTES_MAX} bytes")
-        self.term, self.vote = term, vote
+        self.term = term
+        self.vote = vote
         self._start_stall_timer()
         self._writer.hand_over(state=Ballot(term, vote))
 
@@ -356,7 +357,8 @@ class DurableLog(Contents):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        waiters, self._waiters = self._waiters, deque()
+        waiters = self._waiters
+        self._waiters = deque()
         for _, _, future in waiters:
             if future is not None and not future.done():
                 future.set_exception(DataDirectoryError(reason))

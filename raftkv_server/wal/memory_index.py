@@ -116,7 +116,8 @@ class Terms:
     def append(self, index: int, term: int) -> None:
         if term != self.last:
             self._older.append((self.since, self.last))
-            self.since, self.last = index, term
+            self.since = index
+            self.last = term
 
     def cut(self, index: int) -> None:
         """Forget the terms from `index` on, which must be above the base."""
@@ -220,7 +221,8 @@ class Contents:
 
     def _extend(self, entries: Sequence[Entry]) -> None:
         """Append entries. Raises ValueError, and changes nothing, if they do not continue the log."""
-        index, term = self.last_index, self._terms.last
+        index = self.last_index
+        term = self._terms.last
         for entry in entries:
             index += 1
             if entry.index != index or entry.term < term:

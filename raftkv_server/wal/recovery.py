@@ -231,11 +231,13 @@ def _find_strays(reader: _Reader, beyond: list[Segment]) -> list[_Stray]:
         # The frame after the last valid one may have been spoiled by a crash. Any later frame proves that its
         # predecessor was synced.
         if stray.header.sequence > sequence + 1 and stray.header.prior_synced:
-            path, offset = end.path, reader.offset
+            path = end.path
+            offset = reader.offset
             opens_after = stray.segment.number - (stray.offset == 0) > end.number
             if opens_after and stray.header.sequence == sequence + 2:
                 # Only one frame is missing: the first one of the next segment.
-                path, offset = end.path.with_name(segment_name(end.number + 1)), 0
+                path = end.path.with_name(segment_name(end.number + 1))
+                offset = 0
             raise LogDamaged(
                 f"{path} at offset {offset}: the frame that was synced here is damaged "
                 f"(a later one is in {stray.segment.path.name} at offset {stray.offset}); {REPLACE}"

@@ -141,7 +141,8 @@ class Writer:
                 del self._entries[index - self._first :]
             else:
                 self._entries.clear()
-                self._first, self._prior_term = index, prior_term
+                self._first = index
+                self._prior_term = prior_term
             self.hand_over()
 
     def trim(self, first: Segment) -> None:
@@ -155,7 +156,9 @@ class Writer:
             self.ticket += 1
             self.reset_count += 1
             self._first, self._prior_term = base.index + 1, base.term
-            self._entries, self._state, self._changed = [], None, False
+            self._entries = []
+            self._state = None
+            self._changed = False
             self._trims_and_resets.append(
                 partial(self._reset, self.reset_count, self.ticket, base, state, history_id)
             )
@@ -220,22 +223,31 @@ class Writer:
         with self._lock:
             if self._trims_and_resets or not self._changed:
                 return False
-            reset_count, ticket, first, prior_term = self.reset_count, self.ticket, self._first, self._prior_term
-            entries, state = self._entries, self._state
+            reset_count = self.reset_count
+            ticket = self.ticket
+            first = self._first
+            prior_term = self._prior_term
+            entries = self._entries
+            state = self._state
             self._entries = _beyond_group(entries) if len(entries) > 1 else []
             self._state = None
             self._changed = split = bool(self._entries)
             if entries:
                 self._first += len(entries)
                 self._prior_term = entries[-1].term
-        at, began = self._at, self._executor.time()
+        at = self._at
+        began = self._executor.time()
         at.state = state or at.state
-        base, sync, segment = None, self._sync, at.segments[-1]
-        sequence, room = at.sequence + 1, segment.size - at.offset
+        base = None
+        sync = self._sync
+        segment = at.segments[-1]
+        sequence = at.sequence + 1
+        room = segment.size - at.offset
         frame = encode_frame(segment.seed, sequence, first, entries, state=state, prior_synced=sync, room_bytes=room)
         if len(frame) > room:
             segment = self._open_next(self._pointer.value.log_id)
-            base, room = Position(first - 1, prior_term), segment.size
+            base = Position(first - 1, prior_term)
+            room = segment.size
             frame = encode_frame(
                 segment.seed, sequence, first, entries, base=base, state=at.state, prior_synced=sync, room_bytes=room
             )
@@ -302,7 +314,8 @@ class Writer:
 
     def _retire_before(self, first: Segment) -> None:
         place = self._at.segments.index(first)
-        retired, self._at.segments = self._at.segments[:place], self._at.segments[place:]
+        retired = self._at.segments[:place]
+        self._at.segments = self._at.segments[place:]
         for segment in retired:
             self._files.retire(segment)
 

@@ -49,7 +49,8 @@ class BasicsContract(ConsensusKit):
     async def test_a_damaged_entry_is_refused(self, cluster: ClusterUnderTest) -> None:
         """A corrupt entry is NotApplied and reaches no node, because it would be replayed forever."""
         for member in cluster.members.values():
-            small, large = cluster.new_entry(member), cluster.new_entry(member, 300_000)
+            small = cluster.new_entry(member)
+            large = cluster.new_entry(member, 300_000)
             for damaged in (_flip_last_bit(small), _flip_last_bit(large), small[:-1], b""):
                 assert member.engine.place(damaged) is None, "`place` must return None for a corrupt entry"
                 submission = await member.submit(damaged)
@@ -188,7 +189,8 @@ class BasicsContract(ConsensusKit):
         for _ in range(4):
             leader = await cluster.leader()
             await leader.write()
-            before, term = term, leader.engine.status().term
+            before = term
+            term = leader.engine.status().term
             assert term > before, f"{leader} leads in term {term} again after a restart: a term is never used twice"
             for member in cluster.members.values():
                 await member.stop()
@@ -229,7 +231,8 @@ class BasicsContract(ConsensusKit):
         """An entry has the term of the leader that accepted it, so no position is given to two entries."""
         for _ in range(2):
             leader = await cluster.leader()
-            position, term = (await leader.write()).applied, leader.engine.status().term
+            position = (await leader.write()).applied
+            term = leader.engine.status().term
             assert position is not None
             assert position.term == term, f"the entry at {position} must have its leader's term {term}"
             await leader.stop()

@@ -148,7 +148,8 @@ class ClusterMember:
 
     async def start(self, *, bootstrap: Sequence[Member] | None = None, room: int | None = None) -> None:
         """Create and start the member; `bootstrap` lists the members of a new cluster."""
-        has_run, self._has_run = self._has_run, True
+        has_run = self._has_run
+        self._has_run = True
         try:
             await self._begin(bootstrap, room)
         except SimulatedCrash:

@@ -195,7 +195,8 @@ async def _lose_power_during_writes(cluster: ClusterUnderTest) -> None:
 
 
 def _assert_log_reaches_storage(member: ClusterMember) -> None:
-    log, durable = member.life.log, member.machine.durable.index
+    log = member.life.log
+    durable = member.machine.durable.index
     assert log is None or log.base.index <= durable, (
         f"the log of {member} begins after {log.base.index}, but its machine is durable up to {durable} only"
         ": a log is never trimmed beyond `durable`"

@@ -56,7 +56,8 @@ class LifecycleContract(ConsensusKit):
         """While replay waits, a read fails or covers all acknowledged entries, and a write has a true outcome."""
         await (await cluster.leader()).write()
         await cluster.settle()
-        members, acknowledged = cluster.running, cluster.referee.acknowledged
+        members = cluster.running
+        acknowledged = cluster.referee.acknowledged
         for member in members:
             await member.stop()
         starting = asyncio.gather(*(member.start(room=0) for member in members))

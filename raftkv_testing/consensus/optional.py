@@ -63,7 +63,8 @@ class OptionalContract(ConsensusKit):
     async def test_peer_requests_reach_the_named_member(self, cluster: ClusterUnderTest) -> None:
         """`ask_description` and `ask_member` return the response of the member that they name."""
         for sender, target in permutations(cluster.running, 2):
-            engine, name = sender.engine, target.node_id.encode()
+            engine = sender.engine
+            name = target.node_id.encode()
             description = await engine.ask_description(target.node_id, LIMIT_S)
             assert description in (b"", name), f"`ask_description` of {target} returned {description!r}"
             if type(engine).ask_member is not Consensus.ask_member:

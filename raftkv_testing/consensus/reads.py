@@ -62,7 +62,8 @@ class ReadsContract(ConsensusKit):
         """Whenever the deadline passes, a lagging member raises Unavailable instead of returning its own index."""
         leader = await cluster.leader()
         lagging = cluster.others(leader)[0]
-        room, lagging.machine.room = lagging.machine.room, 0
+        room = lagging.machine.room
+        lagging.machine.room = 0
         await leader.write()
         acknowledged = cluster.referee.acknowledged
         for timeout_s in SHORT_TIMEOUTS_S:

@@ -133,7 +133,8 @@ class Referee:
             self.complain(f"one entry was applied at {at}: `submit` must propose an entry at most once")
         if not submission.returned:
             return
-        error, position = submission.error, submission.position
+        error = submission.error
+        position = submission.position
         if error is not None and at and isinstance(error, NotApplied):
             self.complain(
                 f"submit raised {error!r}, but the entry was applied at {tuple(at[0])}: NotApplied promises that it "
@@ -272,7 +273,8 @@ class RecordingMachine:
             asyncio.get_running_loop().call_later(0.001, self.limit_to_one_batch)
 
     def _may_apply(self, prev_index: int, entries: Sequence[Entry]) -> bool:
-        name, complain = self.name, self.referee.complain
+        name = self.name
+        complain = self.referee.complain
         if not self._room:
             complain(f"apply was called on {name} while `room` is 0: wait with `wait_for_room`")
         if prev_index > self.applied.index:

@@ -97,6 +97,7 @@ class SimulatedClock:
         if suspended:
             self._missed_s += self.boottime() - self._frozen_at
         self._frozen_at = None
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         for callback in held:  # not at once: a new request may arrive before them
             self._loop.call_later(WAKE_S, self.when_running, callback)

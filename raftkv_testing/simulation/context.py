@@ -162,7 +162,8 @@ class SimulatedNode:
 
     def _end(self, *, silently: bool) -> None:
         self.clock.thaw()
-        life, self.life = self.life, None
+        life = self.life
+        self.life = None
         if life is not None:
             life.end(silently=silently)
 

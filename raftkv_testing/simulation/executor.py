@@ -211,9 +211,11 @@ class SimulatedThread(_SimulatedWorker, Executor):
             return
         future, job = self._jobs.popleft()
         try:
-            result, error = job(), None
+            result = job()
+            error = None
         except Exception as raised:  # noqa: BLE001 - passed on to the future
-            result, error = None, raised
+            result = None
+            error = raised
         self._clock.call_later(self._latency_s() / 2, lambda: self._resolve(future, result, error))
 
     def _resolve(self, future: asyncio.Future[Any], result: Any, error: Exception | None) -> None:

@@ -43,7 +43,8 @@ class SimulatedLog:
     def open(self) -> None:
         """Open the log as a new process would."""
         self.executor = SteppedExecutor()
-        self.synced, self.failures = [], []
+        self.synced = []
+        self.failures = []
         self.log = DurableLog(
             self.directory,
             disk=self.disk,

@@ -173,8 +173,10 @@ class SimulatedNetwork:
         if address not in self._listening or target in self._refusing or source.dead:
             raise ConnectionRefusedError(errno.ECONNREFUSED, f"{os.strerror(errno.ECONNREFUSED)}: {address}")
         listener, accept = self._listening[address]
-        ours, theirs = _Transport(self, source), _Transport(self, listener)
-        ours.peer, theirs.peer = theirs, ours
+        ours = _Transport(self, source)
+        theirs = _Transport(self, listener)
+        ours.peer = theirs
+        theirs.peer = ours
         self._connections += (ours, theirs)
         listener.accepted(accept, *theirs.streams())
         return ours.streams()

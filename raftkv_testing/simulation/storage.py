@@ -66,7 +66,8 @@ class StoreMedium:
 
     def replace(self, rows: dict[str, dict[bytes, bytes]]) -> None:
         """Replace all data on the disk with `rows`, which count as synced, and increment the store's generation."""
-        self._synced, self._unsynced = rows, []
+        self._synced = rows
+        self._unsynced = []
         self.generation += 1
 
     def rows(self) -> dict[str, dict[bytes, bytes]]:

@@ -232,7 +232,8 @@ class BasicsContract(StorageKit):
     def test_closing_twice_is_allowed(self, directory: Path) -> None:
         """`close` may be called twice, on transactions and on the storage."""
         storage = self.make(directory)
-        read, write = storage.read(), storage.write()
+        read = storage.read()
+        write = storage.write()
         for _twice in range(2):
             read.close()
             write.close()

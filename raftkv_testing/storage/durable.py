@@ -113,7 +113,8 @@ class DurableContract(StorageKit):
         """A reader in another process keeps all old rows until it reopens; then it sees the same as the next
         writer."""
         for report in self._activations("activation_beside_a_reader"):
-            witness, then = report["witness"], report["witness_then"]
+            witness = report["witness"]
+            then = report["witness_then"]
             for what in ("pinned", "newest"):
                 _assert_rows(
                     witness, what, OLD, f"a reader stays with the old store until it reopens, also {_when(report)}"
@@ -170,7 +171,8 @@ class DurableContract(StorageKit):
                 self.unchecked = f"Power losses, because {report['unchecked']}."
                 return
             assert "error" not in report, f"the engine fails without any fault: {report}"
-            when, found = f"a power loss after {report['after']}", report["found"]
+            when = f"a power loss after {report['after']}"
+            found = report["found"]
             assert "rows" in found, f"{when} leaves a store that cannot be read: {found}"
             is_allowed = found["rows"] in report["allowed"]
             assert is_allowed, f"{when} loses durable commits: sync every file that they are in"
@@ -211,7 +213,8 @@ class DurableContract(StorageKit):
         With `shared_readers`, also check that a reader opened before that writer found the same rows.
         """
         assert not isinstance(report["where"], dict), f"the engine fails without a crash: {report['where']}"
-        storage, reader = report["storage"], report["reader"]
+        storage = report["storage"]
+        reader = report["reader"]
         if report["where"] is None:
             assert "error" not in storage, f"the engine fails without a crash, on reopening: {storage}"
         assert "error" not in storage, f"a crash must leave a store that can be used, but {_when(report)}: {storage}"

@@ -58,7 +58,8 @@ class LongKeysContract(StorageKit):
 
     def test_keys_that_begin_alike_are_in_order(self, storage: Storage) -> None:
         """Thousands of keys with the same first 500 bytes stay sorted through random puts and deletes."""
-        choice, longest = seeded(0), longest_key_bytes(storage)
+        choice = seeded(0)
+        longest = longest_key_bytes(storage)
         stems = [b"s" * length for length in (SHARED_BYTES, *range(SHARED_BYTES + 6, longest - 4, 241), longest - 4)]
         keys = [b"r", b"t", b"s" * (SHARED_BYTES - 1)]
         for _ in range(SHARING_KEYS):
@@ -96,7 +97,8 @@ def _check_in(txn: ReadTransaction, rows: dict[bytes, bytes], asked: list[bytes]
     assert not wrong, f"get must return each key's own row, or None; it does not for keys of {wrong[:5]} bytes"
     is_right = txn.get_many("kv", asked) == rows
     assert is_right, "get_many must return the same as get for each long key"
-    ordered, choice = sorted(rows.items()), seeded(1)
+    ordered = sorted(rows.items())
+    choice = seeded(1)
     is_right = [*txn.scan("kv")] == ordered
     assert is_right, "a scan must return whole keys in byte order, however many first bytes they share"
     keys = [key for key, _row in ordered]

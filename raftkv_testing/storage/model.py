@@ -245,7 +245,8 @@ class StorageMachine(RuleBasedStateMachine):
             with raises(StorageError, "when the storage was closed, its open transactions are invalid"):
                 txn.get("kv", b"k")
             txn.close()
-        self.snapshots, self.restore = [], None
+        self.snapshots = []
+        self.restore = None
 
     # ---------------------------------------------------------------- invariants
 

@@ -36,7 +36,8 @@ class SpaceContract(StorageKit):
         """`used_bytes` grows with new rows, also if they reuse the pages of deleted ones."""
         growths = []
         for seed in range(5):  # an engine may compact its files in some of the rounds
-            rows, before = _random_rows(seed), storage.space().used_bytes
+            rows = _random_rows(seed)
+            before = storage.space().used_bytes
             fill(storage, rows)
             growths.append(storage.space().used_bytes - before)
             with storage.write() as txn:

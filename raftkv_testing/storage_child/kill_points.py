@@ -180,7 +180,8 @@ def kill_at(step: int, writer: Process, directory: Path) -> Death:
         state = _state(directory)
         if states < 0 or state != before:
             appended = _appended(directory, before, state) if states >= 0 else None
-            states, before = states + 1, state
+            states = states + 1
+            before = state
             if states == step:
                 writer.end()
                 return Death(reported[0], reported[1], done_before, appended)

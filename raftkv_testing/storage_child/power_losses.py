@@ -51,7 +51,8 @@ def inherited(spec: Spec) -> None:
 
 def _run(spec: Spec, *processes: Callable[[Spec, Path, Parent], None]) -> None:
     spec.engine()  # import it once, not in each fork
-    directory, copy = Path(spec.directory) / "live", Path(spec.directory) / "copy"
+    directory = Path(spec.directory) / "live"
+    copy = Path(spec.directory) / "copy"
     with closing(SyncedFiles(directory)) as files:
         for work in processes:
             for report in files.run(partial(work, spec, directory)):

@@ -111,7 +111,8 @@ class LifecycleContract(TransportKit):
     def test_a_stop_does_not_wait_for_those_who_want_nothing(self, tmp_path: Path) -> None:
         """Idle clients, incomplete requests and watches do not delay the shutdown."""
         with self.serving(tmp_path) as served, served.connect() as silent:
-            idle, watcher = served.client(), served.client()
+            idle = served.client()
+            watcher = served.client()
             idle.put(b"idle", b"v")
             silent.sendall(b"\x00")
             if "watch" in self.claims:

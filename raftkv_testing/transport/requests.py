@@ -82,7 +82,8 @@ class BytesContract(TransportKit):
     @pytest.mark.parametrize("name", VALUES)
     def test_every_value_goes_through_unchanged(self, served: Served, name: str) -> None:
         """Values of all sizes reach the store, and later reads, unchanged."""
-        client, value = served.client(), VALUES[name]
+        client = served.client()
+        value = VALUES[name]
         client.put(b"value", value)
         assert served.call(lambda: served.store.value(b"value")) == value, (
             "the store must get the value as it was put"
@@ -109,7 +110,9 @@ class BytesContract(TransportKit):
         ]
         for key in keys:
             client.put(key, b"of " + key)
-        first, middle, above = keys[0], keys[4], b"\xfes"
+        first = keys[0]
+        middle = keys[4]
+        above = b"\xfes"
         for start, end, limit in ((first, above, 100), (keys[2], middle, 100), (first, above, 3), (middle, None, 4)):
             wanted = [(key, b"of " + key) for key in keys if key >= start and (end is None or key < end)][:limit]
             rows = client.range(start, end, limit)

@@ -209,7 +209,8 @@ class InProcessHost(Host):
             raise Refused(str(error), error=error) from error
 
     def stop(self, deadline_s: float) -> None:
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         if transport is not None:
             self.loop.run(transport.stop(deadline_s))
             self.loop.run(_turns())

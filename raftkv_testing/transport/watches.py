@@ -110,7 +110,8 @@ class WatchesContract(TransportKit):
         try:
             event = next(events, None)
         except (RequestError, OSError) as error:
-            event, end = None, error
+            event = None
+            end = error
         assert event is None, f"a watch {what} must fail, not continue with {event}"
         assert type(end) is kind, f"a watch {what} must fail with {kind.__name__}, not {end or 'a normal close'!r}"
 

@@ -78,7 +78,8 @@ class _Issuer:
         self._matches = [*settings.match, *short]
 
     def identify(self, token: bytes, header: dict[str, Any]) -> SignedIn:
-        settings, claims = self._settings, self._verify(token, header)
+        settings = self._settings
+        claims = self._verify(token, header)
         is_unverified = claims.get("email_verified") in (False, "false") and claims.pop("email", None)
         for match in self._matches:
             if all(_values(_find_claim(claims, claim)) & _values(wanted) for claim, wanted in match.claims.items()):
@@ -98,7 +99,8 @@ class _Issuer:
         raise InvalidRequest(f"the token's {shown} maps to no user; an admin lists it in sign_in.jwt.{where}")
 
     def _verify(self, token: bytes, header: dict[str, Any]) -> dict[str, Any]:
-        settings, algorithm = self._settings, header.get("alg")
+        settings = self._settings
+        algorithm = header.get("alg")
         if algorithm not in settings.algorithms:
             raise InvalidRequest(f"the token must be signed with {' or '.join(settings.algorithms)}")
         for key in self.keys.find(header.get("kid")):

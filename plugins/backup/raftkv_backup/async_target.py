@@ -28,7 +28,8 @@ class Backoff:
         self._max_s = max_s
 
     def next_s(self) -> float:
-        pause_s, self._next_s = self._next_s, min(2 * self._next_s, self._max_s)
+        pause_s = self._next_s
+        self._next_s = min(2 * self._next_s, self._max_s)
         return pause_s
 
     def reset(self) -> None:

@@ -56,8 +56,11 @@ class Leader:
 
         `unsaved_since_s` is the assumed time of the last backup, until the existing backups have been read.
         """
-        self._store, self._settings, self._connection = store, settings, connection
-        self._cluster, self._epoch = cluster, epoch
+        self._store = store
+        self._settings = settings
+        self._connection = connection
+        self._cluster = cluster
+        self._epoch = epoch
         self._recipients = parse_recipients(settings.recipients)
         self._fingerprints = frozenset(map(fingerprint, settings.recipients))
         self._chain = epoch
@@ -127,11 +130,13 @@ class Leader:
             return
         self.full, self.saved, self._inspect_at = full.position, last.position, 0.0
         self._has_new_key = any(each.recipients != self._fingerprints for each in found)
-        self._follower, self._needs_full = Follower(self._store, self.saved), False
+        self._follower = Follower(self._store, self.saved)
+        self._needs_full = False
         self._has_begun.set()
 
     def _start_next_chain(self, last_position: str) -> None:
-        left, self._chain = self._chain, chain_id(self._chain, 1)
+        left = self._chain
+        self._chain = chain_id(self._chain, 1)
         self.divergence = (
             f"the store lacks changes that epoch {left[:8]} of the backups has up to {last_position}, so backups "
             f"continue as epoch {self._chain[:8]}"
@@ -177,8 +182,10 @@ class Leader:
         while True:
             began = time.monotonic()
             await race(self._follow(), self._schedule())
-            self._follower, self._uploaded = Follower(self._store), None
-            self._needs_full, self._has_gap = True, False
+            self._follower = Follower(self._store)
+            self._uploaded = None
+            self._needs_full = True
+            self._has_gap = False
             self._has_begun.clear()
             if time.monotonic() - began > BACKOFF_MAX_S:
                 backoff.reset()
@@ -202,7 +209,8 @@ class Leader:
         self.gaps_total += 1
 
     async def _queue_increment(self, interval_s: float) -> None:
-        after, upload = self._follower.position, new_upload()
+        after = self._follower.position
+        upload = new_upload()
 
         async def put(number: int, data: bytes) -> None:
             await self._queue.put(part_name(self._chain, upload, number), data)
@@ -271,7 +279,8 @@ class Leader:
         return self._requested_revision > before
 
     def _is_full_due(self) -> bool:
-        full, now = self.full, self._follower.position
+        full = self.full
+        now = self._follower.position
         if self._needs_full or self._has_new_key or full is None or now is None:
             return True
         has_changed = now.revision > full.revision or full.rows_digest not in ("", now.rows_digest)
@@ -283,7 +292,10 @@ class Leader:
 
         Uploads are not retried: the node holds a snapshot open.
         """
-        upload, gap, gaps_before, names = new_upload(), self.gap, self.gaps_total, []
+        upload = new_upload()
+        gap = self.gap
+        gaps_before = self.gaps_total
+        names = []
 
         async def put(number: int, data: bytes) -> None:
             names.append(part_name(self._chain, upload, number))
@@ -314,7 +326,9 @@ class Leader:
             self.is_making_full = False
         _logger.info("a full backup at revision %d is uploaded", backup.position.revision)
         self._connection.failures.pop(FULL, None)
-        self.full, self._needs_full, self._has_new_key = backup.position, False, False
+        self.full = backup.position
+        self._needs_full = False
+        self._has_new_key = False
         self._note_saved(self.full)
         self._note_saved(self._uploaded)
         if self.gaps_total == gaps_before:
@@ -346,7 +360,9 @@ class Leader:
 
     async def _inspect(self) -> None:
         """Check that the backup target still holds the uploaded backups, and delete the expired ones."""
-        saved, full, status = self.saved, self.full, await self._store.status()
+        saved = self.saved
+        full = self.full
+        status = await self._store.status()
         voters = [each for each in status["members"] if each.get("role") != "observer"]  # an observer never leads
         others = [each["node_id"] for each in voters if each["node_id"] != status["node_id"]]
         waiting_since_s = self._uploaded.complete_s if self._uploaded else self._began_s  # no queued upload is older

@@ -149,7 +149,8 @@ def fetch(
         raise ConfigError(str(error)) from None
     if isinstance(file, Path) and not file.parent.is_dir():
         raise ConfigError(f"the folder {file.parent} does not exist")
-    identities, target = read_identities(key_file), Target(address, credentials_file)
+    identities = read_identities(key_file)
+    target = Target(address, credentials_file)
     chosen = choose_epoch(read_epochs(target, epoch or ""), choose)
     with progress_bar("fetch") as progress:
         if isinstance(file, Path):

@@ -214,7 +214,8 @@ def fetch(
 
 
 def _fetch(file: Path, target: str | None, key_file: Path | None, credentials: Path | None, **moment: Any) -> Any:
-    address, key = _required(target, "--target"), Path(_required(key_file, "--key-file"))
+    address = _required(target, "--target")
+    key = Path(_required(key_file, "--key-file"))
     return cli_operations.fetch(address, file, key_file=key, credentials_file=credentials, **moment)
 
 
@@ -235,7 +236,8 @@ def now(connect: Connect, as_json: Json = False) -> None:
     """Have the leader make a full backup, and wait until it is uploaded. Needs an admin."""
     with connect() as db:
         figures = _leader_metrics(ask_node(db, needs_right=True))
-        failures, revision = figures.get("failures_total", 0), db.put(REQUEST_KEY, b"")
+        failures = figures.get("failures_total", 0)
+        revision = db.put(REQUEST_KEY, b"")
         db.delete(REQUEST_KEY)
         deadline = time.monotonic() + PATIENCE_S
         while (figures := _leader_metrics(survey := ask_node(db))).get("full_revision", 0) <= revision:

@@ -139,7 +139,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     parts: list[Part]
 
     def encode(self, chain: str) -> tuple[Cut, bytes]:
-        data, position = msgspec.json.encode(self), self.position
+        data = msgspec.json.encode(self)
+        position = self.position
         start = (position.index, int(position.complete_s * 1_000), self.kind == "full")
         since = self.after.index if self.after else 0
         return Cut(*start, since, chain, self.upload, len(self.parts), _checksum(data), self.has_reset), data

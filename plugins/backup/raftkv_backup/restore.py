@@ -57,7 +57,8 @@ class Fetched:
 
 class _Unusable(Exception):
     def __init__(self, cut: Cut, error: Damaged) -> None:
-        self.cut, self.why = cut, str(error)
+        self.cut = cut
+        self.why = str(error)
 
 
 def fetch(
@@ -77,7 +78,9 @@ def fetch(
     cuts, is_ambiguous = epoch.cuts_until(at) if at else (catalog.cuts, False)
     if not cuts or (cuts[-1] < min(catalog.links(), default=cuts[0]) and not catalog.missing()):
         raise BackupError(f"the oldest backup is from {format_time(epoch.oldest)}; give a later time with --at")
-    faults, reached, position = catalog.missing(), None, None
+    faults = catalog.missing()
+    reached = None
+    position = None
     while position is None:
         twins = _find_identical_backups(target, cuts, faults)
         links = catalog.links(faults, twins)

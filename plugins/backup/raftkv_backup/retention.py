@@ -49,7 +49,8 @@ class Retention:
     """Applies the retention rules during one leadership term."""
 
     def __init__(self, connection: Connection, keep: str) -> None:
-        self._connection, self._rules = connection, parse_rules(keep)
+        self._connection = connection
+        self._rules = parse_rules(keep)
         self._trusted_s = self._monotonic_s = 0.0
         self.finding: Finding | None = None
 
@@ -107,7 +108,8 @@ def expired(catalog: Catalog, rules: Sequence[Rule], now_s: float, abandoned_s: 
     """
     kept = _kept(catalog, rules, now_s)
     cuts = [cut for cut in reversed(catalog.cuts) if cut not in kept]
-    known, before = {cut.upload for cut in catalog.cuts}, upload_prefix(abandoned_s)
+    known = {cut.upload for cut in catalog.cuts}
+    before = upload_prefix(abandoned_s)
     uploads = {name: name.rpartition("/")[2].partition("-")[0] for name in catalog.parts}
     return [
         *(cut.name for cut in cuts),

@@ -41,7 +41,8 @@ class Epoch:
 
     def cuts_until(self, at: datetime) -> tuple[list[Cut], bool]:
         """Return the backups taken up to the time `at`, and whether a wrong clock has made that time ambiguous."""
-        cuts, at_ms = self.catalog.cuts, round(at.timestamp() * 1_000, 3)
+        cuts = self.catalog.cuts
+        at_ms = round(at.timestamp() * 1_000, 3)
         found = find_point_in_time(enumerate(cut.time_ms for cut in cuts), at_ms, max(at_ms, time.time() * 1_000))
         return (cuts[: found.position + 1], found.is_ambiguous) if found else ([], False)
 
@@ -98,7 +99,8 @@ def choose_epoch(epochs: Sequence[Epoch], ask: Callable[[Sequence[Epoch]], Epoch
 
 def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], list[str]]:
     """Return a summary row per usable full backup and its increments, oldest first, and a list of problems."""
-    catalog, links = epoch.catalog, epoch.catalog.links()
+    catalog = epoch.catalog
+    links = epoch.catalog.links()
     fulls: dict[Cut, Cut] = {}
     for cut, before in links.items():
         fulls[cut] = fulls[before] if before else cut

@@ -43,7 +43,8 @@ async def run(store: Store, settings: BackupSettings) -> None:
 
 class _Member:
     def __init__(self, store: Store, settings: BackupSettings) -> None:
-        self._store, self._settings = store, settings
+        self._store = store
+        self._settings = settings
         self._connection = Connection(settings)
         self._poll_s = min(POLL_INTERVAL_S, settings.interval_s)
         self._status: dict[str, Any] = {}
@@ -94,7 +95,8 @@ class _Member:
 
     async def _compare_markers(self) -> None:
         """Periodically check that this member and the leader share a target; more often while they seem not to."""
-        interval_s, missing_since = self._settings.interval_s, None
+        interval_s = self._settings.interval_s
+        missing_since = None
         while True:
             if not (self._status.get("history_id") and (leader := self._status["leader"])):
                 await asyncio.sleep(self._poll_s)
@@ -104,7 +106,8 @@ class _Member:
             )
             exchange = partial(_exchange_markers, own, marker_of(self._settings.keep), leaders)
             if await self._connection.insist("checking the target", exchange):
-                self._leader_with_other_target, missing_since = "", None
+                self._leader_with_other_target = ""
+                missing_since = None
                 if own != leaders:
                     self._outage.note(None)
             elif missing_since is None:

@@ -87,7 +87,8 @@ def read_credentials(address: str, file: Path | None) -> dict[str, str]:
         text = read_secret(file).decode("utf-8-sig", "replace")
     except OSError as error:
         raise ConfigError(f"cannot read the credentials file {file}: {error.strerror}") from None
-    prefix, values = variable_prefix(address), {}
+    prefix = variable_prefix(address)
+    values = {}
     for name, value, (source, line), is_bad in parse_stream(StringIO(text, newline=None)):
         swallows_next = re.search(rf"\n\s*(export +)?{prefix}\w+ *=", value or "")  # two quotes are missing
         if is_bad or swallows_next or (name and (value is None or not re.fullmatch(f"{prefix}[A-Z0-9_]+", name))):

@@ -37,7 +37,8 @@ def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[st
 
     Only full backups are examined, because every key change starts with one. Raises RaftkvError.
     """
-    lacks_key, found = partial(_lacks_key, target, cluster, read_identities(key_file)), {}
+    lacks_key = partial(_lacks_key, target, cluster, read_identities(key_file))
+    found = {}
     with ThreadPoolExecutor(READERS) as pool:
         for epoch in epoch_ids(target):
             cuts = full_cuts(target, epoch)

@@ -47,7 +47,8 @@ def choose_own(epoch: str, at: str | None, epochs: Sequence[Epoch]) -> Epoch:
 
 def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
     """Raise BackupError unless `fetched` is a backup of this cluster with all changes made before the time `due`."""
-    revision, status = db.txn().revision, ask_node(db).own
+    revision = db.txn().revision
+    status = ask_node(db).own
     if fetched.position.epoch != status["history_id"] or fetched.revision > revision:
         raise BackupError(
             f"{fetched} is from another cluster or restore, or ahead of this cluster (epoch "

@@ -153,7 +153,8 @@ async def _require_usable(schema: bytes) -> None:
 async def _find_violations(schema: bytes, prefix: str, entries: Iterable[Entry]) -> list[dict[str, str]]:
     """Return the key and error of each entry that violates the schema. Schemas and lock keys are skipped."""
     checked = (each for each in entries if not (each.key.startswith(SCHEMAS) or _is_lock_key(each)))
-    validator, broken = Validator(), []
+    validator = Validator()
+    broken = []
     try:
         while batch := [*islice(checked, _BATCH_KEYS)]:
             asked = [(each.value, each.key.removeprefix(prefix).encode(errors="surrogateescape")) for each in batch]

@@ -116,7 +116,8 @@ def _unchecked_constraints(node: Any, path: str) -> Iterator[str]:
         for each in node:
             yield from _unchecked_constraints(each, path)
     elif isinstance(node, dict):
-        alias, where = node.get("validation_alias", ""), path or "the model"
+        alias = node.get("validation_alias", "")
+        where = path or "the model"
         if _needs_python(node):
             yield f"Python validators in {where}"
         if not isinstance(alias, str) or "/" in alias:

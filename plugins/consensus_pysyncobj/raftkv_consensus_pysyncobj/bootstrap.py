@@ -74,7 +74,9 @@ class BootstrapCheck:
     async def run(self, members: Sequence[Member]) -> bool:
         """Query all members, and return whether this node should bootstrap; see `Consensus.ask_before_bootstrap`."""
         engine = self._engine
-        log, clock, me = engine.context.logger, engine.context.clock, engine.me
+        log = engine.context.logger
+        clock = engine.context.clock
+        me = engine.me
         self._initial_members = {member.node_id: member.address for member in members}
         waiting = {member.node_id: "" for member in members if member.node_id != me}
         if not waiting:
@@ -126,7 +128,8 @@ class BootstrapCheck:
         IdentityMismatch if the peer's members conflict with this node's.
         """
         engine = self._engine
-        me, mine = engine.me, engine.context.identity.directory_id
+        me = engine.me
+        mine = engine.context.identity.directory_id
         if not status.begun:
             if status.members and status.members != self._initial_members:
                 raise IdentityMismatch(

@@ -88,7 +88,8 @@ class ConfChanger:
 
     async def serve(self, peer: str, change: Change) -> None:
         """Handle a membership or transfer request from a peer that believes this node is the leader."""
-        refused, code = "", ""
+        refused = ""
+        code = ""
         deadline = self._engine.deadline(change.timeout_ms / 1_000)
         try:
             if not self._engine.leads or await self._transfer_before_removal(change.what, change.node_id, deadline):
@@ -143,7 +144,8 @@ class ConfChanger:
             return
         if self._changing or node_id in engine.adding:
             raise _busy_error()
-        raft, term = engine.raft, engine.raft.term
+        raft = engine.raft
+        term = engine.raft.term
         link = engine.peers.link(node_id, address)
         engine.adding[node_id] = address
         raft.add_learner(node_id)
@@ -221,7 +223,8 @@ class ConfChanger:
         Until then, the next leader might have a different membership.
         """
         engine = self._engine
-        raft, term = engine.raft, engine.raft.term
+        raft = engine.raft
+        term = engine.raft.term
 
         def is_committed() -> bool:
             return raft.commit >= max(engine.membership.index, raft.term_start)
@@ -247,7 +250,8 @@ class ConfChanger:
     async def transfer(self, node_id: str | None, timeout_s: float) -> None:
         """Transfer leadership: wait until the target has the whole log, then tell it to campaign."""
         engine = self._engine
-        others, term = engine.others(), engine.raft.term
+        others = engine.others()
+        term = engine.raft.term
         if node_id == engine.me:
             return
         if node_id is not None and node_id not in others:
@@ -286,8 +290,11 @@ class ConfChanger:
 
     async def _wait_for_successor(self, node_id: str, deadline: float) -> None:
         """Raise Unavailable unless a member responds and has the current log. Writes continue meanwhile."""
-        engine, raft = self._engine, self._engine.raft
-        term, last_index, last_round = raft.term, engine.log.last_index, raft.round
+        engine = self._engine
+        raft = self._engine.raft
+        term = raft.term
+        last_index = engine.log.last_index
+        last_round = raft.round
 
         def is_ready() -> bool:
             return raft.match(node_id) >= last_index and raft.followers[node_id].acked_round > last_round

@@ -57,7 +57,8 @@ class DialAddresses:
         is never included: if this node is a clone, the original cluster runs at that address.
         """
         stored = self._membership.latest.get(node_id)
-        listed, unlisted = self.configured.get(node_id, stored), advertised
+        listed = self.configured.get(node_id, stored)
+        unlisted = advertised
         if stored is not None and (meeting := self.meetings.get(node_id)):
             unlisted = meeting.address if meeting.listed == listed else None
         known = listed, None if unlisted == stored else unlisted
@@ -75,7 +76,8 @@ class DialAddresses:
 
         Peers of release 0.1.6, and those that never reached the member, would trust the advertised address.
         """
-        listed, advertised = self.listed(self._me), self._context.advertise
+        listed = self.listed(self._me)
+        advertised = self._context.advertise
         if advertised != listed and self.meetings.get(self._me) != (listed, advertised) and is_dialable(advertised):
             self.unverified_address = listed
 

@@ -218,7 +218,8 @@ class Handshaker:
         """Run the handshake as the listening side. Raises PeerError."""
         me = self.context.identity
         challenge = self.context.random.randbytes(NONCE_BYTES)
-        marks, challenged_at = self._known_marks(), self.context.clock.monotonic()
+        marks = self._known_marks()
+        challenged_at = self.context.clock.monotonic()
         connection.send_bytes(_encode(challenge))
         hello = _HELLO.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         signed = hello.nonce, hello.node_id, hello.to, hello.kind, hello.directory_id, hello.history_id

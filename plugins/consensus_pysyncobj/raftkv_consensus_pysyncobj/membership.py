@@ -85,7 +85,8 @@ class Membership:
 
     def truncate(self, index: int) -> bool:
         """Forget entries from `index` on, which were truncated; return whether that undid a change."""
-        known, self._configs = self._configs, [config for config in self._configs if config.index < index]
+        known = self._configs
+        self._configs = [config for config in self._configs if config.index < index]
         return len(self._configs) < len(known)
 
     def applied(self, index: int) -> None:

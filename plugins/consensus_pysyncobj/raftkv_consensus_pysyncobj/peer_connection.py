@@ -116,7 +116,8 @@ class PeerConnection:
         self._unread += session.decrypt(b"")
 
     def _advance(self, session: TlsSession) -> bool:
-        received, self._unread = bytes(self._unread), bytearray()
+        received = bytes(self._unread)
+        self._unread = bytearray()
         try:
             return session.advance_handshake(received)
         finally:

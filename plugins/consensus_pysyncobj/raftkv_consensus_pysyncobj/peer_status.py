@@ -40,7 +40,8 @@ class PeerStatus:
 
     def _status(self, node_id: str, address: str) -> MemberStatus:
         engine = self._engine
-        raft, link = engine.raft, engine.peers.links.get(node_id)
+        raft = engine.raft
+        link = engine.peers.links.get(node_id)
         mine = node_id == engine.me
         role: Role | None = None
         if node_id not in engine.membership.committed:

@@ -164,7 +164,8 @@ class Link:
             )
 
     def _on_disconnected(self) -> None:
-        transport, self.transport = self.transport, None
+        transport = self.transport
+        self.transport = None
         if transport is not None:
             transport.close()
             self._peers.on_connected(self.node_id, False)

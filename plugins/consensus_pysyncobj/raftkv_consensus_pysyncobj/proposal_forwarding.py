@@ -34,7 +34,8 @@ async def forward(engine: RaftNode, leader: str, entry: bytes, deadline: float) 
 
 def handle_forward(engine: RaftNode, peer: str, message: Forward) -> None:
     """Handle an entry forwarded by a peer that believes this node is the leader."""
-    refused, position = "", Position(0, 0)
+    refused = ""
+    position = Position(0, 0)
     try:
         check_entry(message.data)
     except MachineFault as error:

@@ -329,8 +329,10 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     def _apply_batch(self) -> bool:
         """Apply one batch of entries that are committed and synced on this node; return whether more are left."""
-        raft, machine = self.raft, self.machine
-        before, end = machine.applied.index, min(raft.commit, self.log.synced_index)
+        raft = self.raft
+        machine = self.machine
+        before = machine.applied.index
+        end = min(raft.commit, self.log.synced_index)
         self._applied = before
         if before >= end or self.replicator.installing:
             return False
@@ -470,7 +472,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         has_warned = False
         while (listed := self.dial_addresses.unverified_address) and not await self.clones.is_own_address(listed):
             if self.dial_addresses.unverified_address and not has_warned:
-                finding, has_warned = self.dial_addresses.wrong_address(), True
+                finding = self.dial_addresses.wrong_address()
+                has_warned = True
                 self.context.logger.warning(finding.summary, remedy=finding.remedy)
             await self.context.clock.sleep(SELF_DIAL_INTERVAL_S)
         self._confirm_own_address()

@@ -61,7 +61,9 @@ async def _confirm_index(engine: RaftNode, level: Level, deadline: float, confir
 
     The peer `confirmed_by` was in this term after the read began.
     """
-    raft, rounds, term = engine.raft, engine.rounds, engine.raft.term
+    raft = engine.raft
+    rounds = engine.rounds
+    term = engine.raft.term
     if raft.commit < raft.term_start:
         await engine.until(lambda: not engine.leads_in(term) or raft.commit >= raft.term_start, deadline)
     if not engine.leads_in(term) or raft.commit < raft.term_start:
@@ -82,7 +84,8 @@ async def _confirm_index(engine: RaftNode, level: Level, deadline: float, confir
 
 async def handle_read(engine: RaftNode, peer: str, message: ReadIndex) -> None:
     """Handle a read from a peer that believes this node is the leader."""
-    index, refused = 0, ""
+    index = 0
+    refused = ""
     try:
         if not engine.leads:
             raise Unavailable(f"{engine.me} is no longer the leader")

@@ -146,7 +146,9 @@ class Replicator(Votes):
     def _on_append(self, peer: str, append: Append) -> None:
         if not self._follow(peer, append.term):
             return
-        log, raft, entries = self._log, self.raft, append.entries
+        log = self._log
+        raft = self.raft
+        entries = append.entries
         raft.synced[peer] = append.term, append.commit  # a leader commits only what it has synced
         if append.marks:
             self._rollback.merge(peer, append.marks)
@@ -165,7 +167,8 @@ class Replicator(Votes):
                 if entry.kind == EntryKind.CONFIG:
                     raft.on_config(entry)
         if self._matched_term != append.term:  # within its term a leader only appends, so matched entries stay
-            self._matched_term, self._matched_index = append.term, 0
+            self._matched_term = append.term
+            self._matched_index = 0
         self._matched_index = max(end, self._matched_index)
         raft.commit = max(raft.commit, min(append.commit, end))
         if log.waiting_s > self._election_max_s / 4:  # a sign of life that does not wait for the slow disk
@@ -178,7 +181,10 @@ class Replicator(Votes):
 
         Returns None if they cannot be appended.
         """
-        log, raft, prev, known = self._log, self.raft, append.prev_index, 0
+        log = self._log
+        raft = self.raft
+        prev = append.prev_index
+        known = 0
         committed = max(raft.commit, raft.earlier_commit)
         if prev > log.last_index or (prev >= log.base.index and log.term_at(prev) != append.prev_term):
             if prev <= committed:
@@ -209,7 +215,8 @@ class Replicator(Votes):
         log = self._log
         if prev > log.last_index:
             return log.last_index + 1
-        index, other = prev, log.term_at(prev)
+        index = prev
+        other = log.term_at(prev)
         while index - 1 > max(self.raft.commit, log.base.index) and log.term_at(index - 1) == other:
             index -= 1
         return index
@@ -237,7 +244,8 @@ class Replicator(Votes):
 
     def _follow(self, peer: str, term: int) -> bool:
         """Follow a peer that claims to lead in `term`; return whether the claim is valid."""
-        raft, clock = self.raft, self._context.clock
+        raft = self.raft
+        clock = self._context.clock
         if self._led_by != (peer, term, self._election.state):  # otherwise the election would learn nothing new
             if term < raft.term:
                 self._send(peer, Newer(raft.term))
@@ -271,7 +279,8 @@ class Replicator(Votes):
 
     def append(self, kind: EntryKind, data: bytes) -> Position:
         """Append an entry. The next event loop iteration sends it, along with all others appended until then."""
-        raft, log = self.raft, self._log
+        raft = self.raft
+        log = self._log
         assert raft.leads
         position = Position(log.last_index + 1, raft.term)
         entry = Entry(*position, kind, data)
@@ -287,12 +296,14 @@ class Replicator(Votes):
 
     def begin_round(self) -> None:
         """Send every follower the entries that it lacks, or a heartbeat if it lacks none or must wait."""
-        raft, clock = self.raft, self._context.clock
+        raft = self.raft
+        clock = self._context.clock
         self.unsent = False
         self.sent_commit = raft.commit  # the messages below carry it
         raft.sent_at = clock.monotonic()
         self._next_round()
-        append, size = None, 0
+        append = None
+        size = 0
         for peer, follower in raft.followers.items():
             if not follower.connected:
                 continue
@@ -333,7 +344,8 @@ class Replicator(Votes):
 
         Limited to one batch: the rest follows in the next step, so that other peers need not wait for all of it.
         """
-        raft, log = self.raft, self._log
+        raft = self.raft
+        log = self._log
         prev_term = log.term_at(first - 1)
         if prev_term is None:
             return None, 0
@@ -389,7 +401,8 @@ class Replicator(Votes):
         """Seconds until a peer may be sent more committed entries; 0.0 if the cluster needs it for a majority."""
         wait_s = self.throttle.wait_s(peer)
         if wait_s:
-            voters, commit = self.raft.voters, self.raft.commit
+            voters = self.raft.voters
+            commit = self.raft.commit
             cutoff = self._context.clock.monotonic() - self._election_max_s
             current = [
                 each
@@ -432,7 +445,8 @@ class Replicator(Votes):
 
         Only entries of the current term are counted; committing one also commits all earlier entries.
         """
-        raft, synced_index = self.raft, self._log.synced_index
+        raft = self.raft
+        synced_index = self._log.synced_index
         agreed = min(synced_index, quorum_value([each.acknowledged for each in raft.voters], synced_index))
         if agreed > raft.commit and agreed >= raft.term_start:
             raft.commit = agreed

@@ -107,7 +107,8 @@ class RollbackDetector:
             raise DataDirectoryError(f"{self._refusal.reason}. {_FORGET_ADVICE}")
         if (own := self._marks.get(self._me)) and own.is_synced:
             raft.earlier_commit = own.index
-        self._raft, self._stop_node = raft, stop_node
+        self._raft = raft
+        self._stop_node = stop_node
 
     def _load(self) -> None:
         try:
@@ -160,7 +161,8 @@ class RollbackDetector:
         """
         assert self._raft is not None
         self._raft.synced.pop(node_id, None)
-        self._processes[node_id], self._addresses[node_id] = process, address
+        self._processes[node_id] = process
+        self._addresses[node_id] = address
         if self._is_at_listed_address(node_id):
             self._verified.add(node_id)
 
@@ -218,7 +220,8 @@ class RollbackDetector:
                 self._context.logger.warning("cannot save the rollback detection state", reason=str(error))
             self._save_failed = True
         else:
-            self._saved, self._save_failed = data, False
+            self._saved = data
+            self._save_failed = False
 
     # ---------------------------------------------------------------- checking
 

@@ -225,7 +225,8 @@ class RaftNode(ABC):
         Also called before a new member catches up, because that member then starts to expose writes to its own
         clients.
         """
-        raft, applied = self.raft, self.machine.applied.index
+        raft = self.raft
+        applied = self.machine.applied.index
         alone = self.leads and not raft.followers and applied >= max(raft.term_start, self.membership.index)
         if alone != self._alone:
             self._alone = alone

@@ -146,7 +146,8 @@ class SnapshotTransfer:
     def trimmable(self, index: int) -> int:
         """Return how far the log may be trimmed, at most to `index`. A member that is receiving a snapshot needs the
         entries after it: without them it would need another one, and under load would never catch up."""
-        engine, trimmable = self._engine, index
+        engine = self._engine
+        trimmable = index
         for peer, label in list(self._sent_indexes.items()):
             if peer in self._sending or self._is_catching_up(peer):
                 trimmable = min(trimmable, max(label, engine.raft.match(peer)))
@@ -160,11 +161,15 @@ class SnapshotTransfer:
         Followers retain these entries too, because a follower may have become the leader by the time that member
         returns.
         """
-        engine, log, budget, lowest = self._engine, self._engine.log, self.budget, index
+        engine = self._engine
+        log = self._engine.log
+        budget = self.budget
+        lowest = index
         if not (engine.started and budget.away_entries and budget.away_bytes):
             return index
         for peer in engine.others():
-            link, match = engine.peers.links.get(peer), engine.raft.match(peer) if engine.leads else 0
+            link = engine.peers.links.get(peer)
+            match = engine.raft.match(peer) if engine.leads else 0
             if match >= max(1, log.base.index):
                 lowest = min(lowest, match)
             elif not match and (engine.leads or link is None or not link.connected):  # it may need any entry
@@ -202,7 +207,8 @@ class SnapshotTransfer:
         header = _header.decode(
             await engine.peers.with_timeout(connection.receive_bytes(HEADER_BYTES_MAX), PREPARE_TIMEOUT_S)
         )
-        replicator, machine = engine.replicator, engine.machine
+        replicator = engine.replicator
+        machine = engine.machine
         if replicator.installing or header.term < engine.raft.term or engine.raft.leads:
             return
         replicator.installing = True

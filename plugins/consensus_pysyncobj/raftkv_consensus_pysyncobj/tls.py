@@ -24,7 +24,8 @@ class TlsSession:
     def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
         """`host`: the name that the other end's certificate must have; None for the listening side. Raises
         TlsError."""
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         try:
             self._tls = context.wrap_bio(self._incoming, self._outgoing, host is None, host)
         except ValueError as error:

@@ -99,7 +99,8 @@ class Votes(ABC):
         if not self._may_campaign():
             return
         term = self.raft.term + 1
-        self._prevote_term, self._prevotes = term, set()
+        self._prevote_term = term
+        self._prevotes = set()
         for peer in self._voters():
             self._send(peer, PreVote(term, self._log.last_index, self._log.last.term))
         self._count_prevote(self._me)

@@ -113,7 +113,8 @@ class FrameSocket(asyncio.Protocol):
     # ---------------------------------------------------------------- receiving
 
     def data_received(self, data: bytes) -> None:
-        received, start = self._received, 0
+        received = self._received
+        start = 0
         received += data
         while len(received) - start >= _HEADER.size:
             length, kind, number = _HEADER.unpack_from(received, start)

@@ -27,7 +27,8 @@ class Sockets:
         self._record = directory / _RECORD
         self._node_socket: Path | None = None
         if settings.tcp:
-            self.node, self.sidecar = settings.node_bind, settings.sidecar_bind
+            self.node = settings.node_bind
+            self.sidecar = settings.sidecar_bind
             return
         recorded = socketdir.read_record(self._record)
         self._node_socket = socketdir.reuse(recorded) or socketdir.create(directory)

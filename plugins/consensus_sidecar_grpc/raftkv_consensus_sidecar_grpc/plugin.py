@@ -181,7 +181,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
             self._check_ports()
 
     def _check_ports(self) -> None:
-        node, sidecar = Address.parse(self.node_bind), Address.parse(self.sidecar_bind)
+        node = Address.parse(self.node_bind)
+        sidecar = Address.parse(self.sidecar_bind)
         for name, address in (("node_bind", node), ("sidecar_bind", sidecar)):
             if address.port <= 0 or not address.is_loopback:
                 raise ValueError(f"{name} must be host:port on loopback: the two processes share a machine")

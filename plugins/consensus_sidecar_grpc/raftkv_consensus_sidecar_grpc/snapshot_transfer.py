@@ -22,7 +22,8 @@ async def parts(machine: Machine) -> AsyncIterator[pb.SnapshotResponse]:
     """Yield a snapshot's header, then exactly as many bytes as it announces. Raises StorageError."""
     snapshot = await machine.snapshot()
     try:
-        label, left = position_to_proto(snapshot.label), snapshot.length_bytes
+        label = position_to_proto(snapshot.label)
+        left = snapshot.length_bytes
         yield pb.SnapshotResponse(header=pb.StreamHeader(label=label, length_bytes=left))
         async for chunk in snapshot.chunks():
             left -= len(chunk)

@@ -167,7 +167,8 @@ class Supervisor:
         await session.call(session.stub.RefuseToLead, request, REFUSE_TIMEOUT_S)
 
     async def _new_session(self) -> tuple[Session, pb.HelloResponse]:
-        context, machine = self._context, self._fsm_service.machine
+        context = self._context
+        machine = self._fsm_service.machine
         if self._sockets is None:
             self._sockets = Sockets(context.directory, self._settings)
             await self._fsm_service.listen(self._sockets.node)
@@ -325,7 +326,8 @@ class Supervisor:
 
         Called before each spawn, and at stop.
         """
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             if not session.has_exited:
                 session.child.kill()

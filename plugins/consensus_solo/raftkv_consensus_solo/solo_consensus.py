@@ -98,7 +98,8 @@ class SoloConsensus(Consensus):
             return None
         if self._role != "leader":
             return None
-        index, term = self._log.last_index + 1, self._log.term
+        index = self._log.last_index + 1
+        term = self._log.term
         appended = Entry(index, term, EntryKind.COMMAND, entry)
         self._log.append((appended,))
         self._unapplied.append(appended)

@@ -66,8 +66,10 @@ class LeafSizes:
         """Map the data file read-only. Raises OSError."""
         self.file_bytes = os.fstat(file).st_size // page_bytes * page_bytes
         view = memoryview(mmap.mmap(file, self.file_bytes, access=mmap.ACCESS_READ))
-        self._numbers, self._ends = view.cast("Q")[:: page_bytes // 8], view.cast("H")[6 :: page_bytes // 2]
-        self._flags, self._nodes_at = view.cast("H")[5 :: page_bytes // 2], view.cast("H")[7 :: page_bytes // 2]
+        self._numbers = view.cast("Q")[:: page_bytes // 8]
+        self._ends = view.cast("H")[6 :: page_bytes // 2]
+        self._flags = view.cast("H")[5 :: page_bytes // 2]
+        self._nodes_at = view.cast("H")[7 :: page_bytes // 2]
         self._page_bytes = page_bytes
 
     def sum_keys(self, numbers: list[int]) -> int:

@@ -122,7 +122,8 @@ class LmdbStorage(Storage):
         """
         with self._switch_lock:
             pages = self._database.pages()
-        free, limit = pages.free_bytes + self._growth_bytes(pages), self._database.limit_bytes or 0
+        free = pages.free_bytes + self._growth_bytes(pages)
+        limit = self._database.limit_bytes or 0
         held = self._reserve.size_bytes if self._reserve.held else 0
         if limit:
             free = min(free, max(0, limit - pages.used * pages.size_bytes - held))
@@ -214,7 +215,9 @@ class _LmdbRestore(Restore):
         storage._generations.switch()
         storage._retired.append(storage._database)
         with storage._switch_lock:
-            storage._database, storage._restore, self._database = live, None, None
+            storage._database = live
+            storage._restore = None
+            self._database = None
         storage._retired[-1].retire()
         storage._generations.tidy()
         storage._close_retired()

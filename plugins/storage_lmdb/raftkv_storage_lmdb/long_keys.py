@@ -43,7 +43,8 @@ def split(table: str, key: bytes) -> tuple[list[_Row], bytes]:
         branch = key[:BRANCH_BYTES]
         head = _TRIE_PREFIX + blake2b(above + branch, digest_size=POINTER_BYTES - len(_TRIE_PREFIX)).digest()
         branches.append((branch, head))
-        above, key = b"", head + key[BRANCH_BYTES:]
+        above = b""
+        key = head + key[BRANCH_BYTES:]
     return branches, key
 
 

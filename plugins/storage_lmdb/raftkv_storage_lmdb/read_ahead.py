@@ -42,7 +42,8 @@ class ReadAhead:
 
     def begin(self) -> None:
         """Enable read-ahead for the next `HOLD_S` seconds."""
-        was_on, self.until_s = self.until_s, time.monotonic() + HOLD_S
+        was_on = self.until_s
+        self.until_s = time.monotonic() + HOLD_S
         if not was_on:
             self._advise(_MADV_NORMAL)
 

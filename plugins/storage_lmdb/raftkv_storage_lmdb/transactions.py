@@ -373,7 +373,8 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         A transaction without references ends at once, so this method drops its reference, and calls `abort` only if a
         cursor or a traceback still holds another.
         """
-        txn, self._txn = weakref.ref(self._require_txn()), None
+        txn = weakref.ref(self._require_txn())
+        self._txn = None
         if (held := txn()) is not None:
             held.abort()
 
@@ -444,7 +445,8 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         """
         if not rows:
             return 0, []
-        key_sizes, value_sizes = [len(key) for key, _value in rows], [len(value) for _key, value in rows]
+        key_sizes = [len(key) for key, _value in rows]
+        value_sizes = [len(value) for _key, value in rows]
         if not 1 <= min(key_sizes) <= (longest_key := max(key_sizes)) <= LONG_TABLE_KEY_BYTES_MAX:
             raise self._mark_failed(
                 StorageError(

@@ -80,7 +80,8 @@ class MemoryStorage(Storage):
 
     def _switch(self, tables: MemoryTables) -> None:
         """Make restored `tables` the live data. The old tables stay in memory only while snapshots use them."""
-        self._tables, self._restore = tables, None
+        self._tables = tables
+        self._restore = None
         self._generation += 1
 
 
@@ -140,7 +141,8 @@ class _MemoryRead(ReadTransaction):
 
     def close(self) -> None:
         if self._pin is not None:
-            pin, self._pin = self._pin, None
+            pin = self._pin
+            self._pin = None
             self._tables.unpin(pin)
 
     def _pinned(self) -> Pin:

@@ -148,7 +148,8 @@ class MemoryTables:
             pin.open -= 1
             if pin.open:
                 return
-            older, newer = pin.older, pin.newer
+            older = pin.older
+            newer = pin.newer
             if newer is not None:
                 newer.older = older
             else:
@@ -209,7 +210,9 @@ class MemoryTables:
 
     def _replace(self, name: str, chunk: list[tuple[bytes, bytes | None]]) -> None:
         table = self._tables[name]
-        rows, index, tombstones = table.rows, table.index, table.tombstones
+        rows = table.rows
+        index = table.index
+        tombstones = table.tombstones
         assert self._newest_pin is not None  # `apply` holds a pin
         notes = self._newest_pin.notes.setdefault(name, {})
         grown = 0

@@ -21,7 +21,8 @@ def use_folder(report: dict[str, Any]) -> None:
     """Rewrite the remedies in `report` to use `raftkv init` and `deploy`, if the environment variables point to
     this cluster's deployment directory.
     """
-    folder, choices = Path(os.environ.get("RAFTKV_CA_FILE", "")).parent, ""
+    folder = Path(os.environ.get("RAFTKV_CA_FILE", "")).parent
+    choices = ""
     with suppress(OSError):  # there is no such folder
         hosts = {path.name: path.read_text("utf-8", "replace").strip() for path in folder.glob("hosts/node*[0-9]")}
         choices = (folder / "cluster.toml").read_text("utf-8", "replace")
@@ -34,9 +35,11 @@ def use_folder(report: dict[str, Any]) -> None:
     for finding in report["findings"]:
         for field in ("remedy", "command"):
             finding[field] = re.sub(r"(raftkv \w+) FOLDER", lambda found: f"{found[1]} {name}", finding[field])
-        command, then = finding["command"], deploy
+        command = finding["command"]
+        then = deploy
         if change := re.match(r"raftkv members (?:add|replace) (\S+)", command):
-            command, then = f"raftkv init {name} --add {shlex.quote(hosts.get(change[1]) or 'HOST')}", install
+            command = f"raftkv init {name} --add {shlex.quote(hosts.get(change[1]) or 'HOST')}"
+            then = install
         elif finding["check"] == "observer_away" and not is_trial:
             command = command.replace("raftkv members remove", f"raftkv init {name} --remove")
         if command.startswith("raftkv init ") and not is_trial:  # for a trial, `init` prints the next steps

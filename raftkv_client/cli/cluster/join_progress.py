@@ -40,7 +40,8 @@ class Newcomer:
         self._failure = ""
         """The leader's report of why snapshot transfers to the new member fail."""
         self._surveyed_at = -math.inf
-        self._done_bytes, self._lag = 0, math.inf
+        self._done_bytes = 0
+        self._lag = math.inf
         self.advanced_at = time.monotonic()
         """When the new member last made progress."""
 
@@ -103,7 +104,8 @@ class Newcomer:
     def _survey(self) -> None:
         """Fetch the snapshot transfer's progress from the cluster status, at most once per `_SURVEY_INTERVAL_S`."""
         if time.monotonic() >= self._surveyed_at + _SURVEY_INTERVAL_S:
-            self._surveyed_at, self._snapshot_progress = time.monotonic(), None
+            self._surveyed_at = time.monotonic()
+            self._snapshot_progress = None
             with suppress(ClientError), self._connect() as db:  # a join token lacks the permission for this request
                 survey = ask_node(db)
                 self._snapshot_progress = copy_to(survey, self._node_id)

@@ -187,7 +187,8 @@ def _url_finding(url: str, error: ClientError, reason: str = "") -> Finding:
 
 def _check_membership(url: str, status: dict[str, Any], survey: Survey) -> Finding | None:
     """Return a finding unless the node at `url` is a member of the surveyed cluster."""
-    node_id, history_id = status["node_id"], status.get("history_id")
+    node_id = status["node_id"]
+    history_id = status.get("history_id")
     if history_id and history_id == survey.own.get("succeeds"):
         state = "takes writes" if status["leader"] else "runs"
         summary = (

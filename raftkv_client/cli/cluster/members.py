@@ -199,7 +199,8 @@ def _add_member(connect: Connect, timeout_s: float | None, **parameters: str) ->
     """
     with connect():  # fails at once if the address is wrong
         pass
-    began, left_s = time.monotonic(), timeout_s or ADD_S
+    began = time.monotonic()
+    left_s = timeout_s or ADD_S
     with progress_bar(f"adding {parameters['node_id']}") as show:
         newcomer = Newcomer(parameters["node_id"], connect, show)
         with newcomer.watched():

@@ -51,7 +51,8 @@ def _claims_warning(rule: str, kind: str, rest: str) -> str:
     one = kind.removesuffix("s")
     name = rest.removesuffix("*").removesuffix("/")
     escaped = re.sub(r"%(?!25|2F)", "%25", name.replace("%2f", "%2F")).replace("/", "%2F")
-    exact, below = f"{kind}/{escaped}/*", f"{kind}/{escaped}%2F*"
+    exact = f"{kind}/{escaped}/*"
+    below = f"{kind}/{escaped}%2F*"
     name = name.replace("%2f", "/").replace("%2F", "/")
     folder = f"For the {kind} whose names begin with {name + '/'!r}, use {below!r}"
     if rule == exact:

@@ -64,7 +64,8 @@ def set_quota(
     prefixes = _prefixes(prefix, team)
     if bytes_max is None and keys_max is None:
         raise InvalidRequest("no limit given; pass one, such as --bytes 1GiB or --keys 100000")
-    keys, most_bytes = _limit(keys_max, _parse_keys), _limit(bytes_max, parse_size)
+    keys = _limit(keys_max, _parse_keys)
+    most_bytes = _limit(bytes_max, parse_size)
     if prefix and prefix.endswith("*"):
         warning = f"a prefix is not a pattern: only keys that begin with {prefix!r} count, with the star"
         typer.echo(f"warning: {printable(warning)}", err=True)

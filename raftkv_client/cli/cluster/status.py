@@ -95,7 +95,8 @@ def _describe_scrub(scrub: Mapping[str, Any]) -> str:
 def _backups(backups: Mapping[str, Any] | None) -> list[tuple[str, str]]:
     if backups is None:
         return []
-    unsaved_s, full_age_s = backups["unsaved_s"], backups["full_age_s"]
+    unsaved_s = backups["unsaved_s"]
+    full_age_s = backups["full_age_s"]
     changes = f"changes of the last {duration(max(1, unsaved_s))} are not uploaded" if unsaved_s else "up to date"
     full = "no full backup yet" if full_age_s is None else f"the last full backup is {duration(full_age_s)} old"
     return [("backups", f"{changes}; {full}")]

@@ -63,7 +63,8 @@ def _show_live(db: CliClient, found: Any) -> None:
         typer.echo(failure, nl=False)
         time.sleep(INTERVAL_S)
         try:
-            found, failure = _fetch_usage(db), ""
+            found = _fetch_usage(db)
+            failure = ""
         except Unavailable as error:
             failure = printable(f"these metrics are stale: {error}")
 

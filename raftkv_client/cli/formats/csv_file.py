@@ -43,7 +43,8 @@ def read(text: str, delimiter: str) -> Contents:
     csv.field_size_limit(max(csv.field_size_limit(), len(text)))
     delimiters = delimiter + _DELIMITERS
     if hint := re.match(r'"?sep=(.)"?(?=[\r\n])', text):  # Excel's way to name it
-        delimiters, text = hint[1], text[hint.end() :]
+        delimiters = hint[1]
+        text = text[hint.end() :]
     contents = Contents(Format.csv, [])
     layout = _find_header(text, delimiters) or _Layout(_find_delimiter(text, delimiters, contents.notes))
     for line, cells in _records(text, layout.delimiter, is_padded=layout.is_padded):

@@ -19,7 +19,8 @@ _ESCAPES: Final = str.maketrans({"\\": "\\\\", '"': '\\"', "\r": "\\r"})
 
 
 def read(text: str) -> Contents:
-    rows, reader = [], Reader(io.StringIO(unix_lines(text)))
+    rows = []
+    reader = Reader(io.StringIO(unix_lines(text)))
     while reader.has_next():
         reader.read_regex(_GAP)
         key, value, (_source, line), is_bad = parse_binding(reader)

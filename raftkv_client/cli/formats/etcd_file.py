@@ -27,7 +27,9 @@ def read_parts(parts: Iterable[bytes], take: Callable[[Row], None]) -> int:
 
     The input must match `START`. `read` validates the JSON envelope that remains without the rows. Raises BadFile.
     """
-    frame, rest, has_values = bytearray(), b"", False
+    frame = bytearray()
+    rest = b""
+    has_values = False
 
     def cut(found: re.Match[bytes]) -> bytes:
         nonlocal has_values

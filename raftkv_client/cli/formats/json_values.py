@@ -20,7 +20,9 @@ _SPACE: Final = re.compile(r"[\s\ufeff]*")
 def json_values(text: str, number: Callable[[str], Any] | None = None) -> Iterator[tuple[int, Any]]:
     """Yield each top-level value with its first line. `number` converts the text of numbers. Raises BadFile."""
     decoder = json.JSONDecoder(object_pairs_hook=_object, parse_int=number, parse_float=number, parse_constant=number)
-    line, counted, end = 1, 0, 0
+    line = 1
+    counted = 0
+    end = 0
     while (space := _SPACE.match(text, end)) and (start := space.end()) < len(text):
         line += text.count("\n", counted, start)
         counted = start
@@ -42,7 +44,8 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _cause(error: json.JSONDecodeError) -> str:
-    before, after = error.doc[: error.pos].rstrip(), error.doc[error.pos :].strip()
+    before = error.doc[: error.pos].rstrip()
+    after = error.doc[error.pos :].strip()
     if not after or error.msg.startswith("Unterminated"):
         return "the file ends too early, so it is truncated"
     if after.startswith(("//", "/*", "#")):

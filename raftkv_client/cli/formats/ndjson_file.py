@@ -20,12 +20,15 @@ _BY_HAND: Final = 'Export again; or, if you selected the lines yourself, make {"
 
 def read(text: str) -> Contents:
     contents = Contents(Format.ndjson, [])
-    ended_rows, last = 0, dict[str, Any]()
+    ended_rows = 0
+    last = dict[str, Any]()
     for line, value in json_values(text):
         if isinstance(value, dict) and "error" in value:
             raise BadFile("the export is truncated at this line; export again", line)
         if isinstance(value, dict) and "end" in value:
-            found, ended_rows, last = len(contents.rows) - ended_rows, len(contents.rows), value
+            found = len(contents.rows) - ended_rows
+            ended_rows = len(contents.rows)
+            last = value
             if value.get("rows", found) != found:
                 contents.maybe_cut = f"line {line} counts {value['rows']} keys, but it has {found}. {_BY_HAND}"
         else:
@@ -48,7 +51,8 @@ def _row(fields: dict[str, Any], line: int) -> Row:
 
 
 def _octets(fields: dict[str, Any], name: str, line: int) -> bytes:
-    text, encoded = fields.get(name), fields.get(f"{name}_base64")
+    text = fields.get(name)
+    encoded = fields.get(f"{name}_base64")
     if isinstance(text, str) and encoded is None:
         return text.encode()
     if text is None and encoded is not None:

@@ -39,7 +39,8 @@ def read(text: str) -> Contents:
 
 def _join_lines(text: str) -> Iterator[tuple[int, str]]:
     """Yield each entry with the number of its first line. An unpaired backslash at the end continues a line."""
-    entry, first_number = "", 0
+    entry = ""
+    first_number = 0
     for number, indented in enumerate([*unix_lines(text).split("\n"), ""], 1):
         line = indented.lstrip(_BLANKS)
         if not entry:

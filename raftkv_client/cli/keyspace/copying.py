@@ -79,7 +79,8 @@ def _names(source: str, destination: str, *, prefix: bool) -> _Names:
 
     Raises InvalidRequest.
     """
-    old, new = os.fsencode(source), os.fsencode(destination)
+    old = os.fsencode(source)
+    new = os.fsencode(destination)
     if not (old and new):
         raise InvalidRequest("neither the source nor the destination may be empty")
     is_prefix = prefix or old.endswith(b"/")
@@ -95,7 +96,8 @@ def _names(source: str, destination: str, *, prefix: bool) -> _Names:
 def _execute(db: CliClient, names: _Names, *, moves: bool, overwrite: bool, dry_run: bool, as_json: bool) -> None:
     with progress("comparing"):
         plan = _plan(db, names, moves=moves, overwrite=overwrite)
-    done, count = "moved" if moves else "copied", len(plan.writes)
+    done = "moved" if moves else "copied"
+    count = len(plan.writes)
     summary = f"{count:,} key{'s' * (count != 1)} {'would be ' * dry_run}{done}"
     summary += f", {plan.unchanged:,} already there" if plan.unchanged else ""
     result: dict[str, Any] = {done: count, "unchanged": plan.unchanged, "revision": plan.revision}

@@ -86,7 +86,8 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
     else:
         keys = db.range(os.fsencode(prefix), keys_only=True)
         entries, revision = _iterate_across_compaction(db, os.fsencode(prefix), keys), keys.revision
-    count, rows = 0, []
+    count = 0
+    rows = []
     for entry in entries:
         count += 1
         if as_json:
@@ -162,7 +163,8 @@ def _iterate_across_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]
 
     The rest then comes from a newer list, without the keys that were created since: a steady writer would otherwise
     keep the command running for ever."""
-    revision, last = keys.revision, None
+    revision = keys.revision
+    last = None
     stem = prefix.rstrip(b"\xff")
     end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None
     while True:
@@ -186,7 +188,8 @@ def _undo_advice(db: CliClient, prefix: str, before: int, count: int, *, leased:
         return "The history is too short to undo this; the keys are only in backups."
     except RequestError as error:  # the keys are removed all the same
         return f"To undo, if the history is long enough (the node did not say: {error.code}): {command}"
-    room, further_parts = first["history_room"], (count - 1) // (len(first["changes"]) or count)
+    room = first["history_room"]
+    further_parts = (count - 1) // (len(first["changes"]) or count)
     if "next" in first and (undo_bytes > room["bytes"] or further_parts > room["revisions"]):
         command += "\nThe history may be too short for that. Run it now: it then says which setting to raise."
     return f"To undo{f' (except for {leased:,} with a lease)' if leased else ''}: {command}"

@@ -51,7 +51,8 @@ def _in_parts(operations: Iterable[Operation]) -> Iterator[Sequence[str]]:
     for text in map(json.dumps, operations):
         if part and (len(part) >= _PART_OPERATIONS or size_bytes + len(text) > _PART_BYTES):
             yield part
-            part, size_bytes = [], 0
+            part = []
+            size_bytes = 0
         part.append(text)
         size_bytes += len(text)
     if part:

@@ -36,7 +36,8 @@ def du(
         quotas = [
             each for each in db.quotas() if octets(each.prefix)[: len(start)] == start[: len(octets(each.prefix))]
         ]
-    keys, used = sum(each.keys for each in folders), sum(each.bytes for each in folders)
+    keys = sum(each.keys for each in folders)
+    used = sum(each.bytes for each in folders)
     if as_json:
         found = {"keys": keys, "bytes": used, "folders": [*map(as_row, folders)], "quotas": [*map(as_row, quotas)]}
         typer.echo(json.dumps(found, indent=2))

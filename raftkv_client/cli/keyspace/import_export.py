@@ -147,7 +147,8 @@ def import_keys(
     if prune and not prefix:
         raise InvalidRequest("--prune needs --prefix, which says where keys may be removed")
     with ExitStack() as stack:
-        source, size = cast("BufferedReader", sys.stdin.buffer), 0
+        source = cast("BufferedReader", sys.stdin.buffer)
+        size = 0
         if file != "-":
             try:
                 source = stack.enter_context(Path(file).open("rb"))

@@ -89,7 +89,8 @@ def print_keys(
 def _line(row: dict[str, Any], *, values: bool, as_json: bool) -> bytes:
     if as_json:
         return json.dumps(row).encode() + b"\n"
-    key, value = field_of(row, "key"), field_of(row, "value")
+    key = field_of(row, "key")
+    value = field_of(row, "value")
     if sys.stdout.isatty():
         key = one_line(key, repr(key)).encode()
         value = one_line(value, f"({len(value)} bytes of binary data)").encode()

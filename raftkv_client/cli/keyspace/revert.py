@@ -76,7 +76,9 @@ def revert(
     """
     if epoch and not from_backups:
         raise InvalidRequest("--epoch needs --from-backups")
-    key, is_revision, revision = os.fsencode(prefix), to.isascii() and to.isdigit(), None
+    key = os.fsencode(prefix)
+    is_revision = to.isascii() and to.isdigit()
+    revision = None
     with connect(if_missing=IfMissing.READ_EMPTY) as db, ExitStack() as stack:
         if from_backups:
             if (backups := find_backups()) is None:
@@ -129,7 +131,8 @@ def _plan_on_node(db: CliClient, prefix: bytes, to: int, *, err: bool) -> _Previ
     check_room(plan)
     ask_checks(db, map(operation_of, differences))
     check_quotas(plan, db.known_quotas())
-    counts, transactions = count_differences(differences), f"{plan.transactions:,}" if plan.transactions > 1 else ""
+    counts = count_differences(differences)
+    transactions = f"{plan.transactions:,}" if plan.transactions > 1 else ""
     return _Preview(counts, len(plan.leased), transactions, plan.revision, lambda: db.revert(plan, in_parts=True))
 
 
@@ -153,7 +156,8 @@ def _compare(
     def write() -> int:
         return writes.write(db, is_guarded=True, report=lambda _text: None)[0]
 
-    counts, transactions = Counter(count_differences([])), "" if writes.fits_one_transaction() else "several"
+    counts = Counter(count_differences([]))
+    transactions = "" if writes.fits_one_transaction() else "several"
     for plan in writes:
         print_differences(plan.differences, err=err)
         counts.update(count_differences(plan.differences))

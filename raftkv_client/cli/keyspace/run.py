@@ -49,7 +49,8 @@ def run(
         if not prefix:
             raise InvalidRequest("--env is empty; pass a prefix, such as app/")
         check_prefix(os.fsencode(prefix))
-    variables, revision = dict[str, str](), None
+    variables = dict[str, str]()
+    revision = None
     with connect(if_missing=IfMissing.REFUSE) as db:
         for prefix in prefixes:
             entries = db.range(os.fsencode(prefix), revision=revision)

@@ -51,7 +51,8 @@ def batches(*spools: Spool[T]) -> Iterator[list[T]]:
             size += spool.file.tell() - start
             if len(batch) == TXN_OPERATIONS_MAX or size > 2 * COMMAND_BYTES_MAX:
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
     if batch:
         yield batch
 
@@ -82,7 +83,8 @@ class LongPlan:
         revision = transactions = done = 0
         for plan in self:
             revision, count = apply(db, plan, is_guarded=is_guarded, report=report, before=done)
-            transactions, done = transactions + count, done + len(plan.writes)
+            transactions = transactions + count
+            done = done + len(plan.writes)
         return revision, transactions
 
     def close(self) -> None:

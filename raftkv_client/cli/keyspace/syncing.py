@@ -133,7 +133,9 @@ def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | N
     The plan also deletes the unleased keys under `prune_prefix` that are not in `rows`.
     """
     stored, revision = _read(db, rows, prune_prefix)
-    writes, unchanged, leased = [], 0, 0
+    writes = []
+    unchanged = 0
+    leased = 0
     for key, row in sorted(rows.items()):
         entry = stored.pop(key, None)
         options = {"content_type": entry.content_type if entry else "", **row.options}
@@ -188,7 +190,8 @@ def prepare(db: CliClient, plan: Plan) -> Plan:
 
 
 def parts_of(plan: Plan) -> Iterator[list[Difference]]:
-    done, maximum = 0, TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
+    done = 0
+    maximum = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
     while count := _fitting(plan.writes, done, maximum):
         yield [each for write in plan.writes[done : done + count] for each in write.differences]
         done += count
@@ -204,7 +207,9 @@ def apply(
     """
     if not (plan.fits_one_transaction or before):
         plan = prepare(db, plan)
-    revision, count, done = plan.revision, 0, 0
+    revision = plan.revision
+    count = 0
+    done = 0
     maximum = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
     while done < len(plan.writes):
         part = plan.writes[done : done + _fitting(plan.writes, done, maximum)]
@@ -222,7 +227,9 @@ def apply(
             raise kind(f"{error}; {_stopped(before, done, plan)}") from error
         if not result.succeeded:
             raise ClientError(f"another client changed a key after it was compared; {_stopped(before, done, plan)}")
-        revision, count, done = result.revision, count + 1, done + len(part)
+        revision = result.revision
+        count = count + 1
+        done = done + len(part)
         report(f"{_written(before, done, plan)} changes written")
     return revision, count
 
@@ -238,7 +245,9 @@ def _stopped(before: int, done: int, plan: Plan) -> str:
 
 def _fitting(writes: Sequence[Write], start: int, maximum: int) -> int:
     """Return how many writes from `start` on go into one transaction of at most `maximum` operations."""
-    size, operations, candidates = 0, 0, writes[start : start + maximum]
+    size = 0
+    operations = 0
+    candidates = writes[start : start + maximum]
     for count, write in enumerate(candidates):
         size += sum(len(key) + len(value or b"") for key, _before, value in write.differences)
         operations += len(write.differences)

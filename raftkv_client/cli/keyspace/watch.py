@@ -74,7 +74,9 @@ def watch(
 def _follow_state(db: CliClient, prefix: bytes, command: list[str] | None, limit: int | None) -> None:
     """Deliver the newest state whenever it differs from the last one delivered."""
     has_changed = threading.Event()
-    delivered, count, backoff_s = b"", 0, 0.0
+    delivered = b""
+    count = 0
+    backoff_s = 0.0
     with db.view(prefix, decode=lambda value: value.decode("utf-8", "surrogateescape")) as view:
         view.on_change(lambda _names: has_changed.set())
         while True:

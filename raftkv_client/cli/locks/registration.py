@@ -45,7 +45,10 @@ class Registration:
     """Keeps a leased key in the store from a background thread."""
 
     def __init__(self, db: Client, key: bytes, value: bytes, ttl: float) -> None:
-        self._db, self._key, self._value, self._ttl = db, key, value, ttl
+        self._db = db
+        self._key = key
+        self._value = value
+        self._ttl = ttl
         self._leases: list[Lease] = []
         """The leases that the key may be attached to, oldest first."""
         self._state = _KeyState.UNWRITTEN
@@ -53,7 +56,8 @@ class Registration:
         """The revision of the last registration."""
         self._checked_at = 0.0
         self._may_read = True
-        self._has_begun, self._is_over = threading.Event(), threading.Event()
+        self._has_begun = threading.Event()
+        self._is_over = threading.Event()
         self._error: ClientError | None = None
         self._thread = threading.Thread(target=self._keep_registered, daemon=True)
 

@@ -158,7 +158,8 @@ def _configured(config: Config, registry: Registry, data: DataDirectory, opened:
     members = configured_members(opened.parts.env.config)
     if "replicated" in capabilities(config, registry):
         return members
-    me, directory_id = config.node.id, data.identity.directory_id
+    me = config.node.id
+    directory_id = data.identity.directory_id
     return [replace(member, directory_id=directory_id) for member in members if member.node_id == me]
 
 

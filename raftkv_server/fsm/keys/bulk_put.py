@@ -69,14 +69,16 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
             quotas.note(key, old, value)
         quotas.commit_usage()  # now, because the rows below cannot be undone
     layer = buffer.layer_for(tkeys)
-    revision, sub_revisions = state.revision + 1, _SUB_REVISIONS[:count]
+    revision = state.revision + 1
+    sub_revisions = _SUB_REVISIONS[:count]
     at = CHANGE_KEY.pack(revision, 0)[:-4]
     mark = HAS_ATTRIBUTES if tag else 0
     if tag:
         values = [tag + value for value in values]
     head = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0)[:-4]
     heads = [head + sub_revision for sub_revision in sub_revisions]
-    flags, changed = [0] * count, [*keys]
+    flags = [0] * count
+    changed = [*keys]
     mods, subs = ([each] * count for each in NO_CHANGE)
     if replaced or not buffer.is_empty("tombstones"):
         for number, tkey in enumerate(tkeys):
@@ -90,7 +92,8 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
                 state.kv_digest -= row_hash(keys[number], old)
                 if lease:
                     leases.detach(lease, keys[number])
-            mods[number], subs[number] = mod, sub
+            mods[number] = mod
+            subs[number] = sub
             if mod > state.compacted:
                 layer.tables["next"][CHANGE_KEY.pack(mod, sub)] = POINTER.pack(FORMAT, 0, revision, number)
                 layer.pending_bytes += POINTER_BYTES
@@ -105,7 +108,8 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     layer.tables["changes"].update(
         zip(map(add, repeat(at), sub_revisions), map(add, change_heads, changed), strict=True)
     )
-    tkeys_bytes, rows_bytes = sum(map(len, tkeys)), sum(map(len, rows))
+    tkeys_bytes = sum(map(len, tkeys))
+    rows_bytes = sum(map(len, rows))
     layer.pending_bytes += (
         tkeys_bytes + rows_bytes + totals[-1] - totals[0] + (2 * ROW_COST_BYTES - ROW_OVERHEAD) * count
     )

@@ -111,7 +111,8 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
             inner = PRINCIPAL_OFFSET + data[3]
             sender = data[PRINCIPAL_OFFSET:inner]
             if principal := principals.get(sender) or principals.get(split_principal(data[:inner])[0]):
-                scope, tag = principal.scope, principal.tag
+                scope = principal.scope
+                tag = principal.tag
             elif not (state.format_version >= LABELS_FORMAT and is_label(sender)):
                 return
             data = data[inner:]
@@ -147,8 +148,11 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
 ) -> None:
     """Put each key in its own revision, and update the compacted revision. Stops at a put that a quota refuses."""
     layer = buffer.layer_for(())
-    kv, changes, following = layer.tables["kv"], layer.tables["changes"], layer.tables["next"]
-    history_revisions, history_bytes = settings["history_revisions"], settings["history_bytes"]
+    kv = layer.tables["kv"]
+    changes = layer.tables["changes"]
+    following = layer.tables["next"]
+    history_revisions = settings["history_revisions"]
+    history_bytes = settings["history_bytes"]
     admit = quotas.admit_put if quotas.prefixes else None
     created = []
     pending_bytes = 0
@@ -160,14 +164,16 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
             break
         mark, tail = (HAS_ATTRIBUTES, tag + value) if tag else (0, value)
         if old is None:
-            flags, changed = 0, key
+            flags = 0
+            changed = key
             row = _pack_record(FORMAT, mark, revision, revision, 1, 0, 0) + tail
             created.append(tkey)
             mod, sub = remove_tombstone(buffer, tkey, state.compacted)
             state.keys += 1
             state.live_bytes += len(tkey) + len(row)
         else:
-            flags, changed = HAS_PREIMAGE, key + old
+            flags = HAS_PREIMAGE
+            changed = key + old
             _form, _flags, create, mod, version, lease, sub = _unpack_record(old)
             row = _pack_record(FORMAT, mark, create, revision, version + 1, 0, 0) + tail
             state.kv_digest -= _hash(hashed + old)

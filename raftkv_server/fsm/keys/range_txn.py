@@ -176,7 +176,9 @@ class WideExecutor:
         Some members have already removed the tombstones at or below the compacted revision. So the compare is
         evaluated against the compacted revision in place of those tombstones.
         """
-        fits, operand, compacted = _OPERATORS[compare.operator], compare.operand, self._state.compacted
+        fits = _OPERATORS[compare.operator]
+        operand = compare.operand
+        compacted = self._state.compacted
         if not fits(compacted, operand):
             return False
         at, stop = _bounds(compare.key, compare.end)
@@ -230,7 +232,9 @@ class WideExecutor:
         return [len(rows), previous if delete.want_previous else None]
 
     def _range(self, keys: Keys, read: GetRange) -> Steps[Any]:
-        state, revision, limit = self._state, read.revision, read.limit
+        state = self._state
+        revision = read.revision
+        limit = read.limit
         if revision > state.revision:
             raise CommandRefused(Status.FUTURE_REVISION, f"future revision: the store is at {state.revision}")
         if 0 < revision < state.compacted:
@@ -288,7 +292,8 @@ class WideExecutor:
         row: bytes | None = None
         if is_live:
             head = RECORD_HEAD.unpack_from(newest)
-            row, at = newest, (head[3], head[6])
+            row = newest
+            at = (head[3], head[6])
         else:
             at = decode_pointer(newest)
             if at[0] > self._state.compacted:  # older tombstones are gone on some members, so they must not count
@@ -299,7 +304,8 @@ class WideExecutor:
             assert encoded is not None, "changes above the compacted revision are kept"
             self._examine(encoded)
             change = decode_change(encoded)
-            row, at = change.preimage, change.prev
+            row = change.preimage
+            at = change.prev
             if self._should_yield(len(encoded)):
                 paused = True
                 yield

@@ -61,11 +61,13 @@ class KeyWriter:
         """The number of key changes that the command has made so far."""
         self.touched = self.touched_bytes = self.compared_bytes = 0
         """The keys and bytes that count against the command's limits."""
-        self._touched_max, self._touched_bytes_max = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
+        self._touched_max = COMMAND_KEYS_MAX
+        self._touched_bytes_max = COMMAND_REPLACED_BYTES_MAX
 
     def use_wide_limits(self) -> None:
         """Let the current command touch more keys and bytes, as a nested or large-range transaction may."""
-        self._touched_max, self._touched_bytes_max = WIDE_KEYS_MAX, WIDE_BYTES_MAX
+        self._touched_max = WIDE_KEYS_MAX
+        self._touched_bytes_max = WIDE_BYTES_MAX
 
     def get(self, key: bytes) -> bytes | None:
         """Return the key's encoded record; None if it has none."""
@@ -84,7 +86,8 @@ class KeyWriter:
         The key is attached to `lease`, which the sender must be allowed to use. 0 means no lease, and None keeps the
         key's present one. A `lifetime` (time to live and tick, in ms) creates that lease for this key alone.
         """
-        buffer, state = self._buffer, self._state
+        buffer = self._buffer
+        state = self._state
         if lease and lifetime:
             self._leases.own(lease, key, *lifetime)
         elif lease:
@@ -93,7 +96,8 @@ class KeyWriter:
             raise CommandRefused(Status.TOO_LARGE, f"the value would have {len(value)} bytes; the limit is {most}")
         tkey = KEY_PREFIX + key
         old = buffer.get("kv", tkey)
-        revision, sub = self.revision, self.changes
+        revision = self.revision
+        sub = self.changes
         if self.principal is not None:
             attributes = {**(attributes or {}), WRITER: self.principal.name}
         elif attributes and self._users.number:
@@ -123,7 +127,8 @@ class KeyWriter:
 
     def remove(self, tkey: bytes, old: bytes) -> None:
         """Delete the key with table key `tkey` and current record `old`. Call `touch` first."""
-        buffer, state = self._buffer, self._state
+        buffer = self._buffer
+        state = self._state
         key = user_key(tkey)
         _form, _flags, _create, mod, _version, lease, old_sub = RECORD_HEAD.unpack_from(old)
         if lease:
@@ -141,7 +146,8 @@ class KeyWriter:
     def _record_change(
         self, op: int, key: bytes, prev: tuple[int, int], preimage: bytes | None, writer: str = ""
     ) -> None:
-        buffer, state = self._buffer, self._state
+        buffer = self._buffer
+        state = self._state
         row = encode_change(op, key, prev, state.history_total, preimage, writer)
         buffer.put("changes", CHANGE_KEY.pack(self.revision, self.changes), row)
         if prev[0] > state.compacted:

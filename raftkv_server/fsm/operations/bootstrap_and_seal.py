@@ -61,7 +61,8 @@ def _check_base(context: ApplyContext, stated: Base) -> None:
 
 @applies(cluster.SkipRevisions)
 def _skip_revisions(context: ApplyContext, skip: cluster.SkipRevisions) -> None:
-    state, revision = context.state, skip.revision
+    state = context.state
+    revision = skip.revision
     if revision <= state.compacted:
         return
     if state.keys:

@@ -23,7 +23,8 @@ def _raise_format(_context: ApplyContext, _raise: cluster.RaiseFormat) -> None:
 
 @applies(cluster.Compact)
 def _compact(context: ApplyContext, compact: cluster.Compact) -> None:
-    state, revision = context.state, compact.revision
+    state = context.state
+    revision = compact.revision
     if revision > state.revision:
         raise CommandRefused(Status.FUTURE_REVISION, f"future revision: the store is at {state.revision}")
     if revision < state.compacted:

@@ -35,9 +35,11 @@ def _put_keeping(context: ApplyContext, put: keys.PutKeeping) -> bytes | None:
     if old is None:
         raise CommandRefused(Status.KEY_NOT_FOUND, "the key does not exist, so it has no value or lease to keep")
     record = decode_record(old)
-    value, attributes = put.value, None
+    value = put.value
+    attributes = None
     if value is None:
-        value, attributes = record.value, record.attributes
+        value = record.value
+        attributes = record.attributes
         context.keys.touched_bytes += len(value)
     context.keys.set(put.key, value, put.lease, attributes)
     return old if put.want_previous else None
@@ -45,10 +47,12 @@ def _put_keeping(context: ApplyContext, put: keys.PutKeeping) -> bytes | None:
 
 @applies(keys.Add)
 def _add(context: ApplyContext, add: keys.Add) -> int:
-    value, attributes = b"0", None
+    value = b"0"
+    attributes = None
     if (old := context.keys.get(add.key)) is not None:
         record = decode_record(old)
-        value, attributes = record.value, record.attributes
+        value = record.value
+        attributes = record.attributes
     total = add_decimal(add.key, value, add.delta)
     context.keys.set(add.key, b"%d" % total, None, attributes)
     return total

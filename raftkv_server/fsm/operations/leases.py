@@ -53,9 +53,11 @@ def _remove_lease(context: ApplyContext, lease: int, part_keys: int | None = Non
 
     Returns the number of keys deleted.
     """
-    keys_max, bytes_left = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
+    keys_max = COMMAND_KEYS_MAX
+    bytes_left = COMMAND_REPLACED_BYTES_MAX
     if context.state.format_version >= LEASE_RULES_FORMAT:
-        keys_max, bytes_left = WIDE_KEYS_MAX, WIDE_BYTES_MAX
+        keys_max = WIDE_KEYS_MAX
+        bytes_left = WIDE_BYTES_MAX
     for removed, (tkey, row) in enumerate(context.leases.records(lease)):
         bytes_left -= len(row) + (len(tkey) if context.state.sizes & LONG_KEYS else 0)
         if removed in (keys_max, part_keys) or bytes_left < 0:

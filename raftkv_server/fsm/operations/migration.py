@@ -55,8 +55,11 @@ def _copy(context: ApplyContext, copy: migration.MoveCopy) -> None:
 
 def _copy_key(context: ApplyContext, moved: migration.MovedKey) -> None:
     """Write or delete a migrated key without adding to the history, as a restore would."""
-    state, key, tkey = context.state, moved.key, table_key(moved.key)
-    old, new = context.buffer.get("kv", tkey), None
+    state = context.state
+    key = moved.key
+    tkey = table_key(moved.key)
+    old = context.buffer.get("kv", tkey)
+    new = None
     context.keys.touch(0 if old is None else len(old))
     if context.quotas.prefixes and (old, moved.value) != (None, None):
         context.quotas.note(key, old, moved.value)

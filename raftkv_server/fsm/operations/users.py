@@ -37,7 +37,8 @@ def _record_users_seen(context: ApplyContext, seen: users.NamesSeen) -> None:
 
 @applies(users.UserCreate)
 def _create_user(context: ApplyContext, create: users.UserCreate) -> int:
-    name, known = create.name, context.users.by_name
+    name = create.name
+    known = context.users.by_name
     if name in known:
         raise CommandRefused(Status.USER_EXISTS, f"the user {name} exists already")
     is_subject_free = all(each.subject != name for each in known.values())
@@ -54,7 +55,8 @@ def _delete_user(context: ApplyContext, delete: users.UserDelete) -> int:
 
 @applies(users.PasswordSet)
 def _set_password(context: ApplyContext, change: users.PasswordSet) -> int:
-    name, password_hash = change.name, change.password_hash or None
+    name = change.name
+    password_hash = change.password_hash or None
     old = context.users.existing(name)
     if old.password_hash in ("", password_hash):  # as in etcd, a user that was added without a password gains none
         return context.users.number

@@ -97,7 +97,8 @@ def read_frames(chunks: Iterable[bytes]) -> Iterator[Begin | Rows | End]:
         )
     frame = None
     while not isinstance(frame, End):
-        is_first, frame = frame is None, _read_frame(source)
+        is_first = frame is None
+        frame = _read_frame(source)
         if isinstance(frame, Begin) != is_first:
             raise StreamInvalid("the file is damaged: its frames are out of order")
         yield frame

@@ -108,7 +108,8 @@ def continue_after_seal(txn: WriteTransaction) -> None:
     command's position, because later entries changed nothing.
     """
     meta = read_meta(txn)
-    state, identity = meta.state, meta.identity
+    state = meta.state
+    identity = meta.identity
     assert state.sealed_index, "only a sealed store goes on"
     state.index, state.term = state.sealed
     state.sealed_index = state.sealed_term = 0

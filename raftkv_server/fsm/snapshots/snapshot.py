@@ -110,9 +110,11 @@ class SnapshotSource:
         A row is never split. Raises StorageDamaged if the receiver would reject the snapshot as corrupt; the last
         chunk is then never yielded.
         """
-        checksum, recount = xxhash.xxh3_64(), Recount()
+        checksum = xxhash.xxh3_64()
+        recount = Recount()
         piece = [encode_header(self._meta, self.length_bytes)]
-        size, sent_bytes = HEAD.size, 0
+        size = HEAD.size
+        sent_bytes = 0
         pack = ROW.pack
         for number, table in enumerate(TABLES):
             start = change_key(self._meta.state.compacted + 1, 0) if table == "changes" else b""
@@ -123,7 +125,9 @@ class SnapshotSource:
                 if key <= last_key:
                     raise StorageDamaged(f"the keys of table {table} are out of order")
                 rows.append(pair)
-                last_key, key_length, row_length = key, len(key), len(row)
+                last_key = key
+                key_length = len(key)
+                row_length = len(row)
                 piece += pack(number, key_length, row_length), key, row
                 size += ROW_OVERHEAD + key_length + row_length
                 if size >= CHUNK_BYTES:
@@ -249,7 +253,8 @@ class SnapshotInstaller:
 
     def feed(self, chunk: bytes) -> None:
         """Decode the next chunk of the snapshot, of any length, and write its rows to the new store."""
-        reader, size_bytes = self._reader, len(chunk)
+        reader = self._reader
+        size_bytes = len(chunk)
         for table, rows in reader.rows(chunk):
             self._writer.add(table, rows, size_bytes)
             size_bytes = 0
@@ -318,7 +323,8 @@ class SnapshotReader:
             rows, end = _split_rows(data, at, last_key if number == table else b"")
             if number < table or not rows:
                 raise self._damaged(at, f"rows of {TABLES[number]} are out of order")
-            self._last, at = (number, rows[-1][0]), end
+            self._last = (number, rows[-1][0])
+            at = end
             yield TABLES[number], rows
         self._checksum.update(memoryview(data)[:at])
         if size - at >= END.size and data[at] == END_MARK:
@@ -356,8 +362,13 @@ def _split_rows(data: bytes, at: int, last_key: bytes) -> tuple[_Rows, int]:
     store, so it uses only local variables.
     """
     rows: _Rows = []
-    unpack, head_bytes, size, table = ROW.unpack_from, ROW.size, len(data), data[at]
-    last_at, key_max, row_max = size - head_bytes, LONG_TABLE_KEY_BYTES_MAX, LARGE_ROW_BYTES_MAX
+    unpack = ROW.unpack_from
+    head_bytes = ROW.size
+    size = len(data)
+    table = data[at]
+    last_at = size - head_bytes
+    key_max = LONG_TABLE_KEY_BYTES_MAX
+    row_max = LARGE_ROW_BYTES_MAX
     while at <= last_at:
         number, key_length, row_length = unpack(data, at)
         start = at + head_bytes
@@ -367,7 +378,8 @@ def _split_rows(data: bytes, at: int, last_key: bytes) -> tuple[_Rows, int]:
         if end > size or number != table or key <= last_key or key_length > key_max or row_length > row_max:
             break
         rows.append((key, data[middle:end]))
-        last_key, at = key, end
+        last_key = key
+        at = end
     return rows, at
 
 
@@ -413,7 +425,8 @@ class _RowWriter:
         last change is a deletion.
         """
         assert self._meta is not None
-        compacted, key_bytes_max = self._meta.state.compacted, largest(self._meta.state.sizes)["key_bytes"]
+        compacted = self._meta.state.compacted
+        key_bytes_max = largest(self._meta.state.sizes)["key_bytes"]
         deletions: dict[bytes, bytes | None] = {}
         following: _Rows = []
         has_tombstones = self._has_tombstones

@@ -77,7 +77,8 @@ def add_ids(ids: Iterable[bytes]) -> int:
 
 def position_of(meta: Meta, ids_sum: int | None, complete_s: float = 0.0) -> BackupPosition:
     """Build a store's `BackupPosition`. `ids_sum` is the sum of its unversioned row hashes, or None if unknown."""
-    state, identity = meta.state, meta.identity
+    state = meta.state
+    identity = meta.identity
     return BackupPosition(
         identity.cluster_id.hex(),
         identity.history_id.hex(),

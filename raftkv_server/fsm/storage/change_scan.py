@@ -31,7 +31,8 @@ def scan_changes(
         return
     total = None
     for key, row in txn.scan("changes", change_key(revision, sub)):
-        at, change = CHANGE_KEY.unpack(key), decode_change(row)
+        at = CHANGE_KEY.unpack(key)
+        change = decode_change(row)
         if total is None:
             follows = at == (revision, sub)
         else:

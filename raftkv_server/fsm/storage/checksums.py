@@ -119,7 +119,9 @@ class CheckedRead(ReadTransaction):
 
     def _verify(self, table: str, rows: _Rows) -> _Rows:
         """Verify and strip the checksum of each row. Inlines the common case of `verify_row` for speed."""
-        digest, content, checksum = xxh3_64_digest, slice(CHECKSUM_BYTES, None), slice(1, CHECKSUM_BYTES)
+        digest = xxh3_64_digest
+        content = slice(CHECKSUM_BYTES, None)
+        checksum = slice(1, CHECKSUM_BYTES)
         try:
             for key, stored in rows:
                 if stored >= _MARK and digest(key + (row := stored[content])) == stored[checksum]:

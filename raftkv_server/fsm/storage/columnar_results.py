@@ -44,8 +44,11 @@ class Columns(Sequence[_Row]):
     @classmethod
     def from_stored(cls, rows: Iterable[tuple[bytes, bytes]], keys_only: bool, bytes_left: int) -> Columns:
         """Decode rows of the table `kv`, up to the one that uses up `bytes_left`. Raises StorageDamaged."""
-        keys, heads, values = [], bytearray(), []
-        plain, attributes = RECORD_HEAD.size, RECORD_HEAD.size + KEY_LENGTH.size
+        keys = []
+        heads = bytearray()
+        values = []
+        plain = RECORD_HEAD.size
+        attributes = RECORD_HEAD.size + KEY_LENGTH.size
         for tkey, row in rows:
             keys.append(key := tkey[1:])
             heads += row[:_HEAD_BYTES]
@@ -78,7 +81,8 @@ class Columns(Sequence[_Row]):
 def _decode_heads(heads: bytearray, count: int) -> list[array[int]]:
     if len(heads) != count * _HEAD_BYTES:
         raise StorageDamaged("the store is damaged: a record is too short")
-    format_versions, flags = heads[::_HEAD_BYTES], heads[1::_HEAD_BYTES]
+    format_versions = heads[::_HEAD_BYTES]
+    flags = heads[1::_HEAD_BYTES]
     if format_versions.count(FORMAT) != count or flags.count(0) + flags.count(HAS_ATTRIBUTES) != count:
         for format_version, flag in zip(format_versions, flags, strict=True):
             check_head("record", bytes((format_version, flag & ~HAS_ATTRIBUTES)))

@@ -87,9 +87,11 @@ class HistoryBound:
             return lowest
         # The bytes above `low` are too many, those above `high` are not. Most commands push out one or two revisions.
         # So search in growing steps, then bisect the last one.
-        low, step = lowest, 1
+        low = lowest
+        step = 1
         while low + step < state.revision and self._retained_bytes(state, low + step) > bytes_max:
-            low, step = low + step, 2 * step
+            low = low + step
+            step = 2 * step
         high = min(low + step, state.revision)
         while high - low > 1:
             middle = (low + high) // 2

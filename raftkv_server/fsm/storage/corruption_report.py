@@ -36,7 +36,8 @@ class Census:
         self.bad_keys: list[bytes] = []
         """The table keys of the first bad records and tombstones."""
         self._tables = [*_TABLES]
-        self._cursor, self._count = b"", 0
+        self._cursor = b""
+        self._count = 0
 
     @property
     def is_done(self) -> bool:
@@ -74,7 +75,8 @@ class Census:
 
         Such a key may still sort in order. The checksum then matches the key that the row should have.
         """
-        size, number = len(key), int.from_bytes(key, "big")
+        size = len(key)
+        number = int.from_bytes(key, "big")
         if 8 * size * (size + len(stored)) <= HASHED_BYTES_MAX:
             similar = ((number ^ 1 << bit).to_bytes(size, "big") for bit in range(8 * size))
             if true_key := next((each for each in similar if _matches(table, each, stored)), b""):
@@ -84,7 +86,9 @@ class Census:
             self.bad_keys.append(key)
 
     def _end_table(self, *, is_unreadable: bool) -> None:
-        table, self._cursor, self._count = self._tables.pop(0), b"", 0
+        table = self._tables.pop(0)
+        self._cursor = b""
+        self._count = 0
         if is_unreadable:
             self.unreadable_tables.add(table)
 

@@ -33,9 +33,11 @@ class EmptyRangeCache:
 
     def add(self, start: bytes, end: bytes) -> None:
         """Record that [start, end) contains no keys; `start` must be below `end`. Adjacent ranges are merged."""
-        first, last = bisect_left(self.ends, start), bisect_right(self.starts, end)
+        first = bisect_left(self.ends, start)
+        last = bisect_right(self.starts, end)
         if first < last:
-            start, end = min(start, self.starts[first]), max(end, self.ends[last - 1])
+            start = min(start, self.starts[first])
+            end = max(end, self.ends[last - 1])
         self.starts[first:last] = [start]
         self.ends[first:last] = [end]
 

@@ -93,7 +93,8 @@ def _walk_back(
             raise StorageDamaged(f"the store is inconsistent: change {at[0]}.{at[1]} is missing")
         change = decode_change(encoded)
         yield at[0], row, change.writer
-        row, at = change.preimage, change.prev
+        row = change.preimage
+        at = change.prev
     if row is not None:
         yield at[0], row, ""
 
@@ -101,7 +102,8 @@ def _walk_back(
 def history_room(txn: ReadTransaction, revision: int) -> tuple[int, int]:
     """Return how many more revisions and bytes can be written before `revision` is compacted."""
     meta = read_meta(txn)
-    state, settings = meta.state, meta.settings
+    state = meta.state
+    settings = meta.settings
     if revision < state.compacted:
         raise _compacted(f"the oldest revision that can be read is {state.compacted}", state.compacted)
     used_bytes = state.history_total - total_before(txn.get, state, revision + 1)
@@ -133,7 +135,8 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool
 
 def _is_clock_behind(txn: ReadTransaction, time_ms: int, now_ms: int) -> bool:
     """Return whether `time_ms` is in the future by this node's clock, but may be past by the recorded times."""
-    present_ms, was_ahead = now_ms + PRESENT_MS, False
+    present_ms = now_ms + PRESENT_MS
+    was_ahead = False
     if time_ms <= present_ms:
         return False
     for _revision, recorded_ms in read_times(txn):

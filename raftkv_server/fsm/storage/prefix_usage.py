@@ -22,7 +22,8 @@ def read_usage(
 ) -> tuple[list[tuple[bytes, int, int]], bytes | None]:
     """Return one page of key counts and sizes under `prefix`, grouped by the next path segment. See `Store.usage`."""
     start, end = range_of(prefix)
-    depth, deadline = len(start), time.monotonic() + PAGE_S
+    depth = len(start)
+    deadline = time.monotonic() + PAGE_S
     if after is not None:
         start = max(start, KEY_PREFIX + after + b"\0")
     sums: dict[bytes, list[int]] = {}

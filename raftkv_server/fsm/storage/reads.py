@@ -160,7 +160,8 @@ def _decode_page(
     Rows without attributes are decoded inline, because `decode_record` would take a quarter of the time.
     """
     page = []
-    unpack, head_bytes = RECORD_HEAD.unpack_from, RECORD_HEAD.size
+    unpack = RECORD_HEAD.unpack_from
+    head_bytes = RECORD_HEAD.size
     for tkey, row in rows:
         format_version, flags, create, mod, version, lease, _sub = unpack(row)
         if format_version == FORMAT and not flags:
@@ -251,7 +252,9 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
     has_first = txn.get("changes", change_key(compacted, 0)) is not None
     if not has_first and compacted != read_meta(txn).identity.base_revision:
         raise _compacted(compacted - 1, compacted)
-    found, seen, sub = [], 0, -1
+    found = []
+    seen = 0
+    sub = -1
     for ckey, row in txn.scan("changes", change_key(compacted, 0), change_key(compacted + 1, 0)):
         (_revision, sub), change = CHANGE_KEY.unpack(ckey), decode_change(row)
         seen += 1
@@ -300,7 +303,8 @@ def _replaced_later(get_row: Get, key: bytes, revision: int, sub: int) -> bytes 
         if (row := get_row("changes", change_key(revision, sub))) is None:
             if sub == 0:
                 return None
-            revision, sub = revision + 1, -1
+            revision = revision + 1
+            sub = -1
         elif changed_key(row) == key:
             return decode_change(row).preimage
 
@@ -356,7 +360,8 @@ def _rows_at(
 ) -> Iterator[tuple[bytes, bytes]]:
     """Iterate over the rows of a range at `revision`, in order, given its newest rows. This includes keys that have
     been deleted since."""
-    compacted, as_stored = read_state(txn).compacted, revision.to_bytes(8, "big")
+    compacted = read_state(txn).compacted
+    as_stored = revision.to_bytes(8, "big")
     for tkey, newest in _merge(live, txn.scan("tombstones", *bounds, reverse=reverse), reverse):
         if newest is not None and newest[_MOD_REVISION] <= as_stored:
             yield tkey, newest

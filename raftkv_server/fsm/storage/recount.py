@@ -46,7 +46,8 @@ class Recount:
             counted.local_digest += sign * sum(row_hash(key, row) for key, row in rows if key == USERS_KEY)
             rows = [(key, row) for key, row in rows if key >= TIMES_START]
         begin = len(table_key(b"")) if table == "kv" else 0  # the digest covers the clients' keys, without the prefix
-        count, size = sign * len(rows), sign * sum(map(len, chain.from_iterable(rows)))
+        count = sign * len(rows)
+        size = sign * sum(map(len, chain.from_iterable(rows)))
         digest = sign * rows_hash(rows, begin)
         if table == "kv":
             counted.keys += count
@@ -66,7 +67,8 @@ class Recount:
     def differences(self, state: State) -> Iterator[str]:
         """Yield a message for each hash or counter in `state` that differs from its recomputed value."""
         for name in _NUMBERS:
-            stated, found = getattr(state, name), getattr(self.counted, name) & DIGEST_MASK
+            stated = getattr(state, name)
+            found = getattr(self.counted, name) & DIGEST_MASK
             if stated != found:
                 yield f"the metadata has {name} = {stated}, but a recount finds {found}"
 

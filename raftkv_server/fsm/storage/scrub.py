@@ -64,12 +64,15 @@ def read_step(txn: ReadTransaction, table: str, start: bytes, end: bytes | None 
 
     Raises StorageDamaged if the keys are out of order, or if a lookup by key misses a row that the scan found.
     """
-    rows, size, lowest = [], 0, start
+    rows = []
+    size = 0
+    lowest = start
     for key, row in txn.scan(table, start, end, limit=STEP_ROWS):
         if key < lowest:
             raise StorageDamaged(f"the keys of table {table} are out of order")
         rows.append((key, row))
-        lowest, size = key + b"\0", size + len(row)
+        lowest = key + b"\0"
+        size = size + len(row)
         if size >= STEP_BYTES:
             break
     if len(txn.get_many(table, [key for key, _row in rows])) != len(rows):
@@ -108,7 +111,8 @@ class Scrub:
             elif table == _ORDER[-1]:
                 self._finish(txn)
             else:
-                self._table_index, self._cursor = self._table_index + 1, b""
+                self._table_index = self._table_index + 1
+                self._cursor = b""
 
     def follow_commit(self, txn: ReadTransaction, written: Rows) -> None:
         """Adjust the running totals for a commit that is about to change rows already scanned."""
@@ -151,7 +155,8 @@ class Scrub:
 
 def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
     """Return whether a history row agrees with the next row, and with its key's previous and next versions."""
-    at, change = CHANGE_KEY.unpack(key), decode_change(row)
+    at = CHANGE_KEY.unpack(key)
+    change = decode_change(row)
     if at[0] <= state.compacted:
         return True
     following = txn.get("changes", change_key(at[0], at[1] + 1)) or txn.get("changes", change_key(at[0] + 1, 0))
@@ -174,7 +179,8 @@ def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, key: 
 def _is_next_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
     if (at := CHANGE_KEY.unpack(key))[0] <= state.compacted:
         return True
-    earlier, later = txn.get("changes", key), txn.get("changes", change_key(*decode_pointer(row)))
+    earlier = txn.get("changes", key)
+    later = txn.get("changes", change_key(*decode_pointer(row)))
     if earlier is None or later is None:
         return False
     change = decode_change(later)

@@ -186,7 +186,9 @@ class Assembly:
 
     def _make_store(self) -> LocalStore:
         """Create the `Store` used by code in the node process."""
-        env, state, admission = self.env, self.state, self.writes.admission
+        env = self.env
+        state = self.state
+        admission = self.writes.admission
         return LocalStore(
             storage=state.reader,
             barrier=self.reads.barrier,

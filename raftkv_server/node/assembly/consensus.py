@@ -104,7 +104,8 @@ def _make_context(
 
 
 def _make_engine(env: NodeEnvironment, context: ConsensusContext, make_engine: EngineFactory | None) -> Consensus:
-    config, registry = env.config, env.registry
+    config = env.config
+    registry = env.registry
     plugin = registry.consensus(config.consensus.name)
     settings = registry.settings(plugin, config.consensus.settings)
     factory: EngineFactory = make_engine or registry.load(plugin)
@@ -174,7 +175,8 @@ class ConsensusParts:
         With `begins_log`, a new log begins at the store's position, as after a change of engine.
         """
         self._env = env = state.env
-        self._state, self._machine = state, state.machine
+        self._state = state
+        self._machine = state.machine
         self._callbacks = callbacks
         self._opened = opened
         self._begins_log = begins_log
@@ -260,7 +262,8 @@ class ConsensusParts:
         return not address
 
     async def _bootstrap(self) -> None:
-        members, node = configured_members(self._env.config), self._env.config.node
+        members = configured_members(self._env.config)
+        node = self._env.config.node
         if node.auto_join:  # its `cluster.members` only says where members have moved
             members = [member for member in members if member.node_id == node.id]
         if await self.engine.ask_before_bootstrap(members):
@@ -281,7 +284,8 @@ class ConsensusParts:
 
     def _open_log(self) -> DurableLog:
         assert self._log is None, "an engine may open the log only once"
-        config, data = self._env.config, self._env.data
+        config = self._env.config
+        data = self._env.data
         if not self._begins_log:
             check_log_exists(self._env.log_disk, data.log, self._machine.visible)
         self.resize_log()
@@ -293,7 +297,8 @@ class ConsensusParts:
             log.release_reserve()
         if self._state.triage.is_repairing:
             return log
-        store, history_id = self._machine.visible, self._machine.history_id
+        store = self._machine.visible
+        history_id = self._machine.history_id
         goes_on = not self._begins_log and check_core_log(log, data.log, store, history_id)
         self._machine.settle()
         if not goes_on:
@@ -357,7 +362,8 @@ class ConsensusParts:
 
     def set_log_budget(self, store_bytes: int) -> None:
         if self.is_replicated and self.started and not self.stopping:
-            env, config = self._env, self._env.config
+            env = self._env
+            config = self._env.config
             directory = env.data.consensus if self._log is None else env.data.log
             spare = env.used_bytes(directory) + env.free_bytes(directory) - 2 * config.limits.space_low_bytes
             self.engine.set_log_budget(log_budget(config.log, store_bytes=store_bytes, spare_bytes=spare))

@@ -35,8 +35,12 @@ class ReadParts:
         node_machine: NodeMachine,
         is_leaderless: Callable[[], bool],
     ) -> None:
-        env, machine, config = state.env, state.machine, state.env.config
-        self._state, self._consensus, self._node_machine = state, consensus, node_machine
+        env = state.env
+        machine = state.machine
+        config = state.env.config
+        self._state = state
+        self._consensus = consensus
+        self._node_machine = node_machine
         self.is_leaderless = is_leaderless
         self._has_replayed = False
         self.on_faulty: Callable[[], None] = lambda: None

@@ -38,8 +38,12 @@ class RepairParts:
 
         `on_unreadable_tables` is called when the set of tables in which corruption may hide rows changes.
         """
-        env, triage = state.env, state.triage
-        self._state, self._consensus, self._node_machine, self._writes = state, consensus, node_machine, writes
+        env = state.env
+        triage = state.triage
+        self._state = state
+        self._consensus = consensus
+        self._node_machine = node_machine
+        self._writes = writes
         self._digest_check = reads.digest_check
         self._spawn = spawn
         self._on_unreadable_tables = on_unreadable_tables
@@ -95,13 +99,15 @@ class RepairParts:
         start.
         """
         unreadable_tables = self.scrubber.census.unreadable_tables
-        is_damaged, data = bool(self.scrubber.damage), self._state.env.data
+        is_damaged = bool(self.scrubber.damage)
+        data = self._state.env.data
         is_new = unreadable_tables != {*self._state.reader.unreadable_tables}
         if is_damaged and (is_new or not self._was_damaged):
             data.write_running(data.unreadable_tables_file, " ".join(unreadable_tables).encode())
         elif self._was_damaged and not is_damaged:
             data.unreadable_tables_file.unlink(missing_ok=True)
-        self._state.reader.unreadable_tables, self._was_damaged = unreadable_tables, is_damaged
+        self._state.reader.unreadable_tables = unreadable_tables
+        self._was_damaged = is_damaged
         self.guard_writes()
         if is_new:
             self.reopenings += 1

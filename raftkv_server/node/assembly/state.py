@@ -41,8 +41,10 @@ class StateParts:
         self, env: NodeEnvironment, triage: Triage, opened: ExitStack, *, fail: Callable[[str], None]
     ) -> None:
         """Open storage, and register it with `opened` for closing. Raises DataDirectoryError or StorageError."""
-        config, data = env.config, env.data
-        self.env, self.triage = env, triage
+        config = env.config
+        data = env.data
+        self.env = env
+        self.triage = triage
         self.blame = Blame.of(env.registry.storage(config.storage.name), env.registry, env.logger)
         with self.blame.refusing("open"):
             self.storage, self.snapshot_file = self._open_storage(opened)
@@ -91,7 +93,8 @@ class StateParts:
         """A reader process exited, and may have left stale readers in storage."""
 
     def _open_storage(self, opened: ExitStack) -> tuple[CheckedStorage, SnapshotFile | None]:
-        config, data = self.env.config, self.env.data
+        config = self.env.config
+        data = self.env.data
         if self.triage.is_repairing:
             data.unreadable_tables_file.unlink(missing_ok=True)
         if data.unreadable_tables_file.exists():
@@ -112,7 +115,8 @@ class StateParts:
         )
 
     def _check_identity(self) -> None:
-        known, stored = self.env.data.identity.cluster_id, self.machine.cluster_id.hex()
+        known = self.env.data.identity.cluster_id
+        stored = self.machine.cluster_id.hex()
         if stored and known and stored != known:
             raise IdentityMismatch(
                 f"the store in {self.env.data.storage} belongs to cluster {stored}, the data directory to {known}; "
@@ -123,7 +127,9 @@ class StateParts:
         """Return a snapshot factory with its own concurrency limit, so that backups never delay a member's
         snapshot.
         """
-        env, limits, limit_bytes = self.env, self.env.config.limits, self.storage.space().limit_bytes
+        env = self.env
+        limits = self.env.config.limits
+        limit_bytes = self.storage.space().limit_bytes
         allowed = SenderLimits(
             spool_directory=env.data.streams,
             store_directory=env.data.storage,

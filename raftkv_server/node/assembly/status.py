@@ -40,8 +40,10 @@ def make_status(
     repair: Repair,
     leader_changes: Callable[[], int],
 ) -> NodeStatus:
-    env, machine = state.env, state.machine
-    config, logger = env.config, env.logger
+    env = state.env
+    machine = state.machine
+    config = env.config
+    logger = env.logger
     return NodeStatus(
         config=config,
         machine=machine,

@@ -49,7 +49,8 @@ async def select_store(env: NodeEnvironment) -> None:
     storage, _file = make_storage(env.config, env.registry, env.data, env.logger)
     with closing(storage), blame.refusing("open"), suppress(StreamInvalid):  # `load` reports a corrupt file
         file = SnapshotFile(env.data.streams, storage)
-        header, stored = file.read_header(), _unless_corrupt(env, lambda: _read_meta(storage))
+        header = file.read_header()
+        stored = _unless_corrupt(env, lambda: _read_meta(storage))
         if stored and stored.identity.cluster_id.hex() not in ("", env.data.identity.cluster_id):
             return  # another cluster's store must not be saved to the file
         is_covered = stored is not None and _covers(header, stored)

@@ -31,7 +31,9 @@ __all__ = ["WriteParts"]
 
 class WriteParts:
     def __init__(self, state: StateParts, consensus: ConsensusParts, proposer: Proposer, reads: ReadParts) -> None:
-        self._env, self._machine, self._audit = state.env, state.machine, state.audit
+        self._env = state.env
+        self._machine = state.machine
+        self._audit = state.audit
         self._consensus = consensus
         self._member_ids = consensus.member_ids
         self._proposer = proposer
@@ -42,7 +44,10 @@ class WriteParts:
         self.on_applied = (self.genesis.poll, self.expirer.poll, self.quota_monitor.poll, self.space.check)
 
     def _build_space_monitor(self, state: StateParts) -> None:
-        config, data, logger, machine = self._env.config, self._env.data, self._env.logger, self._machine
+        config = self._env.config
+        data = self._env.data
+        logger = self._env.logger
+        machine = self._machine
         self.space = SpaceMonitor(
             machine,
             state.storage,
@@ -62,7 +67,10 @@ class WriteParts:
 
     def _build_background_tasks(self) -> None:
         """Build the background tasks that propose commands, such as lease expiry."""
-        config, data, logger, machine = self._env.config, self._env.data, self._env.logger, self._machine
+        config = self._env.config
+        data = self._env.data
+        logger = self._env.logger
+        machine = self._machine
         self.ticker = Ticker(machine, self._env.clock, self._proposer.propose)
         self.timekeeper = Timekeeper(
             machine,
@@ -98,7 +106,8 @@ class WriteParts:
         )
 
     def _build_admission(self, state: StateParts, reads: ReadParts) -> None:
-        config, machine = self._env.config, self._machine
+        config = self._env.config
+        machine = self._machine
         self.revokes = RevokeGate(
             machine,
             self._proposer,
@@ -138,7 +147,8 @@ class WriteParts:
             return self._proposer.propose(command, timeout_s, weight)
         sink = FutureSink(asyncio.get_running_loop())
         batch = Batch(sink, 0, [command], self._env.clock.boottime() + timeout_s, [weight])
-        operation, forward = decode_command(command).operation, partial(self._proposer.add, always=True)
+        operation = decode_command(command).operation
+        forward = partial(self._proposer.add, always=True)
         if self.removals.concerns(operation):
             queue = partial(self.removals.add, batch, operation, forward)
         else:

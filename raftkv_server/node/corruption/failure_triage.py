@@ -81,7 +81,8 @@ class Triage:
         """
         if self.files.has_unrecorded_repair:
             self.files.record_repair()
-            self.scans_crash, self._failures = False, 0
+            self.scans_crash = False
+            self._failures = 0
         self.met, self.is_repairing = "", self.files.is_set_aside
         package = Blame.of(self._registry.storage(self._config.storage.name), self._registry, self._logger).package
         if self.is_repairing:
@@ -141,7 +142,9 @@ class Triage:
         if not self._can_repair():
             raise self.refusal(damage)
         self.files.set_aside(damage)
-        self._failures, self.is_repairing, self.is_unusable = 0, True, True
+        self._failures = 0
+        self.is_repairing = True
+        self.is_unusable = True
 
     def _find_cause(self, error: BaseException | None) -> str:
         if isinstance(error, (OtherEngine, StorageFull)):

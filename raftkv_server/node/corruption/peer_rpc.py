@@ -187,7 +187,8 @@ class MemberService:
             await self.drop_snapshot()
 
     async def drop_snapshot(self) -> None:
-        copy, self._copy = self._copy, None
+        copy = self._copy
+        self._copy = None
         if copy is not None:
             await copy[1].close()
 

@@ -57,7 +57,8 @@ class Repair:
         self._files = self.triage.files
         self._set_aside_for = self._files.read_damage() if self.triage.is_repairing else ""
         self._repaired_s = self._files.read_repair_time()
-        self._state, self._plan = "", ""
+        self._state = ""
+        self._plan = ""
         self._found = asyncio.Event()
         self.scrubber.on_damage = self._found.set
         self._installing = asyncio.Lock()
@@ -105,7 +106,8 @@ class Repair:
             await self._found.wait()
             self._found.clear()
             while self.damage:
-                others, miscount = await self._survey(), self.scrubber.miscount
+                others = await self._survey()
+                miscount = self.scrubber.miscount
                 is_bug = bool(miscount) and miscount in (
                     each.get("scrub", {}).get("miscount") for each in others.values()
                 )
@@ -158,7 +160,8 @@ class Repair:
     # ---------------------------------------------------------------- with an empty store
 
     async def _refill(self) -> Callable[[], None]:
-        pause_s, give_up_at = POLL_INTERVAL_S, self.clock.monotonic() + PATIENCE_S
+        pause_s = POLL_INTERVAL_S
+        give_up_at = self.clock.monotonic() + PATIENCE_S
         while self._files.is_set_aside:
             if why := self._repeat_repair_refusal():
                 self._announce("blocked", why, is_faulty=True)
@@ -241,7 +244,8 @@ class Repair:
     def _announce(self, state: str, plan: str, *, is_faulty: bool) -> None:
         if state and (state != self._state or (state == "waiting" and plan != self._plan)):
             self.logger.warning("repair", state=state, damage=self.damage, plan=plan)
-        self._state, self._plan = state, plan
+        self._state = state
+        self._plan = plan
         self.set_faulty(f"{self._describe_damage()}; {plan}" if is_faulty else "")
 
 

@@ -152,8 +152,10 @@ class Scrubber:
             self._is_running = False
 
     async def _scrub(self) -> None:
-        began, is_urgent = self._clock.monotonic(), self._is_suspected
-        self._triage.met, self._is_suspected = "", False
+        began = self._clock.monotonic()
+        is_urgent = self._is_suspected
+        self._triage.met = ""
+        self._is_suspected = False
         if (scrub := await self._read_store(is_urgent=is_urgent)).damage:
             self._logger.warning("the store seems damaged, so the integrity check is repeated", damage=scrub.damage)
             scrub = await self._read_store(is_urgent=True)
@@ -192,7 +194,8 @@ class Scrubber:
         """Scan the whole store once, starting over if a snapshot replaces it."""
         try:
             while True:
-                generation, scrub = storage.generation, kind()
+                generation = storage.generation
+                scrub = kind()
                 self._committer.before_commit = partial(self._follow_commit, scrub, storage)
                 while not scrub.is_done:
                     worked_s = await self._committer.run_in_writer(partial(self._work, scrub, storage))
@@ -209,7 +212,8 @@ class Scrubber:
 
     def _work(self, scrub: Scrub | Census, storage: Storage) -> float:
         """Continue the integrity scan `scrub` for about `WORK_S` seconds, and return the elapsed seconds."""
-        began, worked_s = self._clock.monotonic(), 0.0
+        began = self._clock.monotonic()
+        worked_s = 0.0
         with storage.read() as txn:
             while not scrub.is_done and worked_s < WORK_S:
                 scrub.step(txn)
@@ -217,7 +221,8 @@ class Scrubber:
         return worked_s
 
     async def _pause(self, worked_s: float, *, is_urgent: bool = False) -> None:
-        logged_bytes, self._logged_bytes = self._logged_bytes, self._committer.logged_bytes
+        logged_bytes = self._logged_bytes
+        self._logged_bytes = self._committer.logged_bytes
         factor = PAUSE_FACTOR if is_urgent or logged_bytes == self._logged_bytes else BUSY_PAUSE_FACTOR
         await self._clock.sleep(min(factor * worked_s, PAUSE_S_MAX))
 

@@ -56,7 +56,8 @@ class HealthMonitor:
                 self._logger.info("this member is no longer impaired: its health checks pass")
             self._has_warned = False
         elif now - self._warned_at.get(self.reason, -inf) >= LOG_INTERVAL_S:
-            self._warned_at[self.reason], self._has_warned = now, True
+            self._warned_at[self.reason] = now
+            self._has_warned = True
             self._logger.warning("this member is impaired: a health check failed", **self.impairment._asdict())
 
     def findings(self) -> Iterator[Finding]:

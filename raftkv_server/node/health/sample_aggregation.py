@@ -56,8 +56,11 @@ class FactCollector:
         """The time of a poll, and the fsync latency that it saw."""
 
     def add(self, sample: Sample) -> None:
-        previous, self._previous = self._previous or sample, sample
-        before, now, facts = previous.engine, sample.engine, self.facts
+        previous = self._previous or sample
+        self._previous = sample
+        before = previous.engine
+        now = sample.engine
+        facts = self.facts
         self._elapsed_s += POLL_INTERVAL_S
         if latency_s := _fsync_latency_s(before, now):
             self._fsyncs.append((self._elapsed_s, latency_s))

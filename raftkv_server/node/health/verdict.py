@@ -70,22 +70,26 @@ def judge(facts: Facts) -> Impairment | None:
     """Return the member's most serious impairment; None if it is healthy."""
     slow_s = [seconds for seconds in facts.fsyncs_s if seconds > SLOW_FSYNC_S]
     if facts.hung_storage:
-        reason, detail = "hung_storage", facts.hung_storage
+        reason = "hung_storage"
+        detail = facts.hung_storage
     elif facts.commit_stalled_s >= STALL_S:
-        reason, detail = "cannot_commit", "writes cannot commit: no majority acknowledges this leader's entries"
+        reason = "cannot_commit"
+        detail = "writes cannot commit: no majority acknowledges this leader's entries"
     elif facts.no_requests_s >= STALL_S:
-        reason, detail = (
-            "unreachable",
-            "the other members cannot connect to this leader, or keep losing their connections",
-        )
+        reason = "unreachable"
+        detail = "the other members cannot connect to this leader, or keep losing their connections"
     elif facts.no_entries_s >= STALL_S:
-        reason, detail = "no_entries", "the node receives no log entries from the leader"
+        reason = "no_entries"
+        detail = "the node receives no log entries from the leader"
     elif len(slow_s) >= SLOW_POLLS:
-        reason, detail = "slow_disk", f"its disk is slow: an fsync of the log takes {1_000 * median(slow_s):,.0f} ms"
+        reason = "slow_disk"
+        detail = f"its disk is slow: an fsync of the log takes {1_000 * median(slow_s):,.0f} ms"
     elif facts.no_barrier_s >= STALL_S:
-        reason, detail = "no_read_barrier", "the leader does not confirm its reads"
+        reason = "no_read_barrier"
+        detail = "the leader does not confirm its reads"
     elif facts.lagging_s >= STALL_S:
-        reason, detail = "lagging", "the node applies writes several seconds late"
+        reason = "lagging"
+        detail = "the node applies writes several seconds late"
     else:
         return None
     return Impairment(reason, detail)

@@ -68,7 +68,8 @@ class LagMonitor:
                 self._has_failed = True
                 await self._clock.sleep(POLL_INTERVAL_S)
                 continue
-            self._waiting_since, self._has_failed = None, False
+            self._waiting_since = None
+            self._has_failed = False
             late = self._clock.monotonic() + BEHIND_S
             while self._machine.applied.index < self.wanted:
                 await self._clock.sleep(POLL_INTERVAL_S)

@@ -41,7 +41,8 @@ def fast_path_pages(
             if place not in known:
                 if len(known) == CHANGES_MAX:
                     return {}
-                revision, first = changes[place][0], place
+                revision = changes[place][0]
+                first = place
                 while first and changes[first - 1][0] == revision:
                     first -= 1
                 known[place] = read(revision, place - first)

@@ -223,7 +223,8 @@ class WatchRegistry:
         keys.
         """
         by_key = sorted(changes, key=itemgetter(1))
-        revisions, keys = [*map(itemgetter(0), by_key)], [*map(itemgetter(1), by_key)]
+        revisions = [*map(itemgetter(0), by_key)]
+        keys = [*map(itemgetter(1), by_key)]
         found = {}
         for wanted in self.ranges:
             start, end = wanted
@@ -242,8 +243,10 @@ class WatchRegistry:
         requested.
         """
         for wanted, some in spans.items():
-            watched, page = self.ranges[wanted], pages.get(wanted)
-            after, watched.last = watched.last, max(watched.last, some[-1].last)
+            watched = self.ranges[wanted]
+            page = pages.get(wanted)
+            after = watched.last
+            watched.last = max(watched.last, some[-1].last)
             for watcher, subscriber in watched.watchers.items():
                 for span in some:
                     subscriber.due.add(span)
@@ -263,7 +266,8 @@ class WatchRegistry:
 
         If the store was replaced, any key may have changed.
         """
-        before, self._visible_revision = self._visible_revision, revision
+        before = self._visible_revision
+        self._visible_revision = revision
         if is_store_replaced:
             self._mark_all_changed(before, revision)
         for watcher, subscriber in list(self._subscribers.items()):

@@ -147,7 +147,8 @@ def restore(
     any key is written) the directory is as it was before.
     """
     layout = Layout(config.node.data_dir)
-    was_empty, was_marked = not layout.holds_data(), layout.unrestored_file.exists()
+    was_empty = not layout.holds_data()
+    was_marked = layout.unrestored_file.exists()
     if not (was_empty or was_marked or (config.node.auto_join and not layout.has_joined())):
         raise _holds_data(layout)
     check_backup(source, min_revision, short=short)

@@ -120,14 +120,16 @@ def _scan(machine: StateMachine, ranges: Iterator[Bounds]) -> Iterator[tuple[byt
     """
     previous = None
     for start, end in ranges:
-        at, stop = table_key(start), KEYS_END if end is None else table_key(end)
+        at = table_key(start)
+        stop = KEYS_END if end is None else table_key(end)
         follows_on = previous is not None and _are_adjacent(machine, previous, at)
         while at < stop:
             rows = islice(machine.buffer.keys(at, stop, with_deleted=False), _SCANNED_ROWS_MAX)
             sizes = [(key, len(row)) for key, row, _is_live in rows]
             for key, size in sizes:
                 yield key, size, follows_on
-                previous, follows_on = key, True
+                previous = key
+                follows_on = True
             at = sizes[-1][0] + b"\0" if len(sizes) == _SCANNED_ROWS_MAX else stop
 
 

@@ -163,7 +163,8 @@ class DigestCheck:
         A member that matches is not queried again before the next entry. `ask` returns a member's
         `StateMachine.digests_at`, or raises Unavailable.
         """
-        machine, position = self._machine, Position(0, 0)
+        machine = self._machine
+        position = Position(0, 0)
         reported: dict[str, Digests] = {}
 
         async def collect_digests(member: str) -> None:
@@ -234,7 +235,8 @@ class DigestCheck:
         found = _Difference(index, majority, differing)
         if index <= self.agreed_index or index < self._found.index or found == self._found:
             return
-        is_known, self._found = differing == self._differing and majority == self._found.majority, found
+        is_known = differing == self._differing and majority == self._found.majority
+        self._found = found
         if is_known:
             return
         self._logger.error(

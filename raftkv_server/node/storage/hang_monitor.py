@@ -44,7 +44,8 @@ class HangMonitor:
             await self._clock.sleep(POLL_INTERVAL_S)
 
     def _poll(self) -> None:
-        job, was_stuck = self._current_job(), bool(self.reason())
+        job = self._current_job()
+        was_stuck = bool(self.reason())
         self._job_s = self._job_s + POLL_INTERVAL_S if job is not None and job is self._job else 0.0
         self._job = job
         set_stuck(bool(reason := self.reason()))

@@ -86,7 +86,8 @@ class SnapshotReceiver:
             if len(head := head + chunk) >= HEAD.size:
                 break
         self._done_bytes, self._total_bytes = 0, read_header(head).length_bytes
-        floor_bytes, began_bytes = self._floor_bytes(), self._used()
+        floor_bytes = self._floor_bytes()
+        began_bytes = self._used()
         if (lacking := self.lacking_bytes(self._total_bytes)) > 0:
             raise self._refuse(lacking)
         self._lacking_bytes = 0

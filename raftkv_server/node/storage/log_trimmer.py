@@ -51,10 +51,12 @@ class LogTrimmer:
         `log` is None if the consensus engine keeps its own log.
         """
         index = self._droppable(durable_index, log)
-        entries, new_bytes = index - self._trimmed_index, logged_bytes - self._trimmed_at_bytes
+        entries = index - self._trimmed_index
+        new_bytes = logged_bytes - self._trimmed_at_bytes
         if entries <= 0 or (entries < self._entries_max and new_bytes < self.segment_bytes):
             return None
-        self._trimmed_index, self._trimmed_at_bytes = index, logged_bytes
+        self._trimmed_index = index
+        self._trimmed_at_bytes = logged_bytes
         return index
 
     def _droppable(self, durable_index: int, log: DurableLog | None) -> int:

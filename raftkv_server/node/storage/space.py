@@ -279,7 +279,8 @@ class SpaceMonitor:
         """
         if self.low:
             return None
-        kept_bytes, limit_bytes = self._machine.history_bytes, self._machine.settings.get("history_bytes", 0)
+        kept_bytes = self._machine.history_bytes
+        limit_bytes = self._machine.settings.get("history_bytes", 0)
         if limit_bytes <= DEFAULTS["history_bytes"] or not 0 < self._room_bytes < kept_bytes:
             return None
         if kept_bytes + self._room_bytes >= limit_bytes:
@@ -447,7 +448,8 @@ class SpaceMonitor:
         if not self.growth_refused():
             return
         if self._has_history_outgrown() or self._is_history_in_reserve():
-            revision, self._sizes_before = machine.revision, (machine.state.history_total, machine.state.live_bytes)
+            revision = machine.revision
+            self._sizes_before = (machine.state.history_total, machine.state.live_bytes)
         else:
             revision = min(self._polled[0], machine.revision) if len(self._polled) > KEPT_POLLS else 0
         if revision > machine.compacted:

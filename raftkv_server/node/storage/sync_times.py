@@ -37,7 +37,8 @@ class Durations:
 
     def __init__(self, of: str) -> None:
         self._of = of
-        self._counts, self._sum_s = [0] * (len(_BOUNDS_S) + 1), 0.0
+        self._counts = [0] * (len(_BOUNDS_S) + 1)
+        self._sum_s = 0.0
         self._seen: tuple[float, float] = 0, 0.0
 
     def note(self, total_count: float, total_s: float) -> None:

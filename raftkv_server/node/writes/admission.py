@@ -207,7 +207,8 @@ class Admission:
                 return
             try:
                 principal_id, operation, lacking = self._check(command)
-                weight, cost = operation.weight(), self._cost_estimator.cost_of(operation)
+                weight = operation.weight()
+                cost = self._cost_estimator.cost_of(operation)
                 growth = self._cost_estimator.make_growth_estimator(operation, cost) if cost else None
             except Exception as error:  # noqa: BLE001 - even a bug fails only this command
                 end_run(number)
@@ -296,7 +297,8 @@ class Admission:
             )
         self._checked_parts += len(command) // PART_BYTES
         decoded = decode_command(command)
-        operation, key = decoded.operation, decoded.idempotency_key
+        operation = decoded.operation
+        key = decoded.idempotency_key
         self._checked_parts += operation.count_parts()
         if decoded.data[1] != operation.op:  # members check this byte to see whether they know the command
             raise BadCommand("the command's operation code must be encoded as one byte")

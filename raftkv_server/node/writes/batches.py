@@ -177,7 +177,8 @@ def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: in
         room_bytes = min(room_bytes, max(bytes_max, len(queue[0].commands[0]) + COMMAND_OVERHEAD_BYTES))
     room_weight = ENTRY_WEIGHT_MAX
     horizon = now + ENOUGH_TIME_S
-    earliest, latest = inf, -inf
+    earliest = inf
+    latest = -inf
     skipped: list[Batch] = []
     while queue:
         batch = queue.popleft()
@@ -200,6 +201,7 @@ def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: in
         room_commands -= count
         room_bytes -= batch.bytes
         room_weight -= weight
-        earliest, latest = min(earliest, deadline), max(latest, deadline)
+        earliest = min(earliest, deadline)
+        latest = max(latest, deadline)
     queue.extendleft(reversed(skipped))
     return Proposal(batches, commands, size)

@@ -39,4 +39,5 @@ class DeadlineTimer:
     def cancel(self) -> None:
         if self._handle is not None:
             self._handle.cancel()
-        self._handle, self.due_at = None, inf
+        self._handle = None
+        self.due_at = inf

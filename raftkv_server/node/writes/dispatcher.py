@@ -145,7 +145,8 @@ class Dispatcher:
             self._deadlines.fire()
         if not self.history_id:
             return
-        backlog, in_flight = self._backlog, self._in_flight
+        backlog = self._backlog
+        in_flight = self._in_flight
         queued = backlog.commands - in_flight.commands
         if backlog.bytes > BYTES_MIN:
             self._dispatch_by_bytes(now)
@@ -166,7 +167,9 @@ class Dispatcher:
             self._dispatch_costly(now)
 
     def _dispatch_by_bytes(self, now: float) -> None:
-        window, backlog, in_flight = self.byte_window, self._backlog, self._in_flight
+        window = self.byte_window
+        backlog = self._backlog
+        in_flight = self._in_flight
         if hopeless := window.take_expiring(backlog.queue, now):
             report("overload", "writes were refused, as they could not be replicated before their deadline")
             self._refuse(hopeless, Overloaded("this write cannot be replicated in time; retry later"))

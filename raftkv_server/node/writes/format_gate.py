@@ -53,7 +53,8 @@ def check_reports(machine: StateMachine, members: Callable[[], Sequence[str]], f
 
     Unlike `check_format`, this checks even if the store already has that version.
     """
-    known, reports = members(), machine.members
+    known = members()
+    reports = machine.members
     if not known:  # the engine has not started; commands queued now will go to all members later
         raise Unavailable("the node does not know the cluster's members yet; retry", code="release_unknown")
     silent = [member for member in known if member not in reports]

@@ -181,7 +181,8 @@ class Ticker:
         assert error is None or isinstance(error, RequestError)
         if term != self._term:
             return
-        named_ms, self._in_flight_ms = self._in_flight_ms, None
+        named_ms = self._in_flight_ms
+        self._in_flight_ms = None
         assert named_ms is not None
         now_s = self._clock.boottime()
         self._latency_ms = (now_s - self._proposed_s) * 1_000
@@ -237,7 +238,8 @@ class LeaseExpirer:
         self._due.clear()
 
     def poll(self) -> None:
-        machine, in_flight = self._machine, self._in_flight
+        machine = self._machine
+        in_flight = self._in_flight
         if not self._leads or not machine.accepts_commands or machine.is_moving or len(in_flight) > EXPIRIES_MAX // 2:
             return
         if not self._due and machine.state.clock_ms != self._searched_ms:

@@ -330,7 +330,8 @@ class Proposer:
 
     def _expire(self) -> None:
         """Fail all commands whose deadline has passed, and set the timer for the next deadline."""
-        backlog, now = self._backlog, self._now()
+        backlog = self._backlog
+        now = self._now()
         if expired := backlog.take_expired(now):
             self._refuse_queued(expired, _deadline_error())
         if expired := backlog.costly.take_expired(now):

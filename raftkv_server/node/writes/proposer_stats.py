@@ -50,7 +50,8 @@ class ProposerStats:
         slow_before = now - slow_writes.threshold_s
         for batch in batches:
             if batch.queued_at <= slow_before and not batch.ended:
-                commands, duration_s = sum(len(each.commands) for each in batches), now - batch.queued_at
+                commands = sum(len(each.commands) for each in batches)
+                duration_s = now - batch.queued_at
                 if proposal is None:
                     slow_writes.report(outcome, commands, duration_s)
                 else:

@@ -97,7 +97,8 @@ class Timekeeper:
         machine = self._machine
         has_times = machine.state.format_version >= TIMES_FORMAT
         if self._is_replaying or not (has_times or machine.new_cluster_format in _RAISING):
-            self._unseen, self._seen = machine.revision, -1
+            self._unseen = machine.revision
+            self._seen = -1
             self._is_replaying = machine.applied.index < self.replay_index
         if machine.revision != self._seen:
             if not has_times and self._clock.boottime() >= self._due_s:  # a new cluster may wait long for a member

@@ -54,7 +54,8 @@ class TokenExpirer:
         self.leads = False
 
     def poll(self) -> None:
-        now_s, monotonic = self._now_s(), self._monotonic()
+        now_s = self._now_s()
+        monotonic = self._monotonic()
         if abs(now_s - monotonic - self._offset_s) > JUMP_S:
             self._steady_since_s, self._grace_ends = now_s, monotonic + GRACE_S
         self._offset_s = now_s - monotonic

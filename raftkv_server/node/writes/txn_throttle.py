@@ -102,7 +102,8 @@ class CostEstimator:
 
     def take_scanned_rows(self) -> int:
         """Return how many rows were scanned to estimate transactions' costs since the last call."""
-        rows, self._scanned_rows = self._scanned_rows, 0
+        rows = self._scanned_rows
+        self._scanned_rows = 0
         return rows
 
     def make_growth_estimator(self, operation: TypedOperation, cost: int) -> Callable[[], int]:
@@ -111,7 +112,8 @@ class CostEstimator:
         Its ranges may grow while it waits. Uncommitted writes count as growth, because the scans behind `cost` did
         not see them. No range grows beyond the whole store.
         """
-        machine, ranges = self._machine, len(_ranges_of(operation))
+        machine = self._machine
+        ranges = len(_ranges_of(operation))
         ranges_cost = cost - _cost_of_single_keys(operation, ranges)
         seen_history_bytes = machine.state.history_total - machine.pending_bytes
         seen_live_bytes = machine.state.live_bytes - machine.pending_bytes
@@ -127,7 +129,8 @@ class CostEstimator:
 
     def _count_small_range(self, bounds: Bounds) -> int | None:
         self._scanned_rows += _SCAN_ROWS_MIN
-        keys, rows_max = 0, self._scanned_rows + SCANNED_ROWS_MAX
+        keys = 0
+        rows_max = self._scanned_rows + SCANNED_ROWS_MAX
         try:
             for key, _head, size in self._machine.scan_sizes(*bounds):
                 keys += 1

@@ -99,7 +99,8 @@ class Gateway:
 
     async def answer_long(self, exchange: Exchange, response: LongRange) -> None:
         exchange.begin(_OK)
-        gathered, separator = bytearray(_encode(document_of(response.summary))[:-1]), b',"kvs":['
+        gathered = bytearray(_encode(document_of(response.summary))[:-1])
+        separator = b',"kvs":['
         async for part in response.parts:
             until = monotonic() + TIME_SLICE_S
             for row in RangeResponse.FromString(part).kvs:
@@ -130,7 +131,9 @@ class Gateway:
             exchange.answer(_OK, b"")
 
     def refuse(self, exchange: Exchange, failure: Failure) -> None:
-        status, code, text = _HTTP_STATUS[failure.status], int(failure.status), failure.text
+        status = _HTTP_STATUS[failure.status]
+        code = int(failure.status)
+        text = failure.text
         if exchange.has_begun:
             error = {"code": code, "grpc_code": code, "http_code": status, "message": text}
             exchange.send(_encode({"error": error}) + b"\n")
@@ -141,7 +144,8 @@ class Gateway:
 
 def _gather(parts: Iterable[bytes], send: Callable[[bytes], None]) -> Iterator[None]:
     """Concatenate `parts` and send them, yielding after each time slice so that other clients are served."""
-    gathered, until = bytearray(), monotonic() + TIME_SLICE_S
+    gathered = bytearray()
+    until = monotonic() + TIME_SLICE_S
     for part in parts:
         gathered += part
         if monotonic() > until:

@@ -42,7 +42,8 @@ class Grpc:
 
     def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
         found: list[RequestT] = []
-        body, at = exchange.body, 0
+        body = exchange.body
+        at = 0
         while len(found) < count_max and len(body) - at >= 5:
             is_compressed, length = _PREFIX.unpack_from(body, at)
             if length > COMMAND_BYTES_MAX:

@@ -101,7 +101,8 @@ def _arguments(descriptor: Any, document: Any, depth: int) -> dict[str, Any]:
         raise InvalidRequest(f"a {descriptor.name} must be a JSON object", code="malformed")
     if depth > DEPTH_MAX:
         raise InvalidRequest(f"the request is nested more than {DEPTH_MAX} levels deep", code="malformed")
-    fields, arguments = _fields(descriptor), {}
+    fields = _fields(descriptor)
+    arguments = {}
     for name, value in document.items():
         field = fields.get(name)
         if field is None or value is None:
@@ -121,22 +122,27 @@ def _fields(descriptor: Any) -> dict[str, Any]:
 
 
 def _value(field: Any, value: Any, depth: int) -> Any:
-    kind, is_text = field.type, isinstance(value, str)
+    kind = field.type
+    is_text = isinstance(value, str)
     if kind == FieldDescriptor.TYPE_MESSAGE:
         return _arguments(field.message_type, value, depth + 1)
     if kind == FieldDescriptor.TYPE_BYTES:
         return _bytes(field.name, value)
     if kind == FieldDescriptor.TYPE_BOOL:
-        fits, expected = isinstance(value, bool), "true or false"
+        fits = isinstance(value, bool)
+        expected = "true or false"
     elif kind == FieldDescriptor.TYPE_STRING:
-        fits, expected = is_text, "a string"
+        fits = is_text
+        expected = "a string"
     elif kind == FieldDescriptor.TYPE_ENUM:
         names = field.enum_type.values_by_name
-        fits, expected = type(value) is int or (is_text and value in [*names]), f"one of {', '.join(names)}"
+        fits = type(value) is int or (is_text and value in [*names])
+        expected = f"one of {', '.join(names)}"
     else:
         if is_text and _NUMBER.fullmatch(value):
             value = int(value) if value.isdecimal() else parse_float(value)
-        fits, expected = type(value) is int, "a whole number"
+        fits = type(value) is int
+        expected = "a whole number"
     if not fits:
         raise InvalidRequest(f'"{field.name}" must be {expected}', code="malformed")
     return value

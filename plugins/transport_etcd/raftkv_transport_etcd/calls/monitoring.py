@@ -36,7 +36,8 @@ _HISTOGRAMS: Final = {
 
 def monitoring_routes(node: Node, authenticator: Authenticator) -> dict[str, Route]:
     """Return the monitoring routes by path. As in etcd, the probes need no token."""
-    health, page = Health(node), partial(_Page, authenticator)
+    health = Health(node)
+    page = partial(_Page, authenticator)
     routes: dict[str, Route] = {
         "/version": page(_version),
         "/health": page(partial(_health, health)),

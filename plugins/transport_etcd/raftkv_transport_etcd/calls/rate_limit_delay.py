@@ -27,7 +27,8 @@ PAUSE_S_MAX: Final = 1.0
 
 async def delay(exchange: Exchange, name: str, refusal: RateLimited) -> None:
     """Sleep until a rate-limited call may be retried, or reject it if it cannot be delayed."""
-    worker, now = exchange.worker, exchange.worker.loop.time()
+    worker = exchange.worker
+    now = exchange.worker.loop.time()
     if exchange.delayed_until is None:
         exchange.delayed_until = now + (WRITE_S_MAX if exchange.route.is_write else READ_S_MAX)
     if (

@@ -29,7 +29,8 @@ _ONLY_POST: Final = (
 
 class Router:
     def __init__(self, methods: Iterable[Method], node: Node, authenticator: Authenticator) -> None:
-        grpc, gateway = Grpc(CALL_COUNTERS["unary", ""]), Gateway()
+        grpc = Grpc(CALL_COUNTERS["unary", ""])
+        gateway = Gateway()
 
         def route(codec: Codec, method: Method) -> Route:
             if isinstance(method, Unary):

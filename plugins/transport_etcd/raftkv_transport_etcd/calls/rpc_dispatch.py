@@ -73,7 +73,8 @@ class BaseRoute:
 
     def admit(self, exchange: Exchange) -> LimitedStore:
         """Authenticate the client, and return the store restricted to its permissions."""
-        head, connection = exchange.head, exchange.connection
+        head = exchange.head
+        connection = exchange.connection
         if head.is_from_browser:
             self._check_origin(head)
         try:
@@ -116,13 +117,17 @@ class UnaryRoute(BaseRoute):
         self._leader = store.leader_monitor()
         self._failures = failures_of(store)
         self._method = method
-        self.is_write, self.waits = method.kind == "write", method.kind == "wait"
+        self.is_write = method.kind == "write"
+        self.waits = method.kind == "wait"
         if method.answer is None:  # Authenticate: the password may be as long as a token header
             self.small_bytes = HEAD_BYTES_MAX
 
     async def run(self, exchange: Exchange) -> None:  # noqa: PLR0912 - hot path; function calls are costly
-        method, codec, store = self._method, self.codec, None
-        began, outcome = perf_counter(), "cancelled"
+        method = self._method
+        codec = self.codec
+        store = None
+        began = perf_counter()
+        outcome = "cancelled"
         try:
             if needs_leader := exchange.head.needs_leader:
                 self._leader.require_leader()
@@ -197,7 +202,8 @@ class ServerStreamRoute(BaseRoute):
         self._leader = leader
 
     async def run(self, exchange: Exchange) -> None:
-        method, codec = self._method, self.codec
+        method = self._method
+        codec = self.codec
         try:
             if exchange.head.needs_leader:
                 self._leader.require_leader()

@@ -99,7 +99,8 @@ class ClientSocket(asyncio.Protocol):
         `is_stale` means that it may have been queued during a process pause (see `Acceptor`).
         """
         self.worker = worker
-        self._http1, self._http2 = http1, http2
+        self._http1 = http1
+        self._http2 = http2
         self.is_closing = False
         self.open_count = self.bodies_bytes = 0
         """This connection's share of the worker's counters with the same names."""
@@ -176,7 +177,8 @@ class ClientSocket(asyncio.Protocol):
 
     def flush(self) -> None:
         if self._write_buffer:
-            gathered, self._write_buffer = self._write_buffer, bytearray()
+            gathered = self._write_buffer
+            self._write_buffer = bytearray()
             self.write(bytes(gathered))
 
     def check_fresh(self) -> None:
@@ -215,7 +217,8 @@ class ClientSocket(asyncio.Protocol):
         Each timeout starts at the first call that finds the connection in the corresponding state, so requests need
         not read the clock.
         """
-        settings, version = self.worker.settings, self._version
+        settings = self.worker.settings
+        version = self._version
         if self.output.is_full or self.is_closing:
             self.full_at = now
             if self.output.stalled_s(now) >= settings.write_timeout_s:

@@ -271,7 +271,8 @@ class Exchange(ABC):
         if length > self.route.small_bytes:
             if not self._buffered_bytes:
                 self._admit()
-            used, most = self.worker.bodies_bytes + len(data), self.worker.settings.bodies_bytes_max
+            used = self.worker.bodies_bytes + len(data)
+            most = self.worker.settings.bodies_bytes_max
             self.worker.shares.require_room(
                 self.connection, "bodies_bytes_max", used, most, attrgetter("bodies_bytes")
             )
@@ -290,7 +291,8 @@ class Exchange(ABC):
         self._buffered_bytes = length
 
     def _wake(self) -> None:
-        arrival, self._arrival = self._arrival, None
+        arrival = self._arrival
+        self._arrival = None
         if arrival is not None and not arrival.done():
             arrival.set_result(None)
 

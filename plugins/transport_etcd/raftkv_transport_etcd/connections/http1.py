@@ -181,8 +181,10 @@ class Http1:
     # ---------------------------------------------------------------- the parser
 
     def on_message_begin(self) -> None:
-        self._target, self._headers = b"", []
-        self._is_receiving, self._receiving_since = True, None
+        self._target = b""
+        self._headers = []
+        self._is_receiving = True
+        self._receiving_since = None
         self.connection.idle_since = None
 
     def on_url(self, part: bytes) -> None:
@@ -207,7 +209,8 @@ class Http1:
         self._step(partial(self._feed_body, part))
 
     def on_message_complete(self) -> None:
-        self._is_receiving, self._unparsed_bytes = False, 0
+        self._is_receiving = False
+        self._unparsed_bytes = 0
         if not self._parser.should_upgrade():
             self._step(self._complete)
 
@@ -219,7 +222,8 @@ class Http1:
             try:
                 parser.feed_data(data)
             except httptools.HttpParserUpgrade as offer:
-                method, version = parser.get_method(), parser.get_http_version()
+                method = parser.get_method()
+                version = parser.get_http_version()
                 if method != b"CONNECT":
                     self._parser = httptools.HttpRequestParser(self)
                     data = head_without_upgrade(method, self._target, version, self._headers) + data[offer.args[0] :]
@@ -241,7 +245,8 @@ class Http1:
             step()
 
     def _open(self, request: Request, *, expects: bool) -> None:
-        self._request, self._discarded_bytes = request, 0
+        self._request = request
+        self._discarded_bytes = 0
         if expects:
             self.connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         request.open()

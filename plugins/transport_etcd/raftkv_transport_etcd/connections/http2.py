@@ -94,19 +94,22 @@ class Http2(Sender):
     def feed(self, data: bytes) -> None:
         if self._partial_frame:
             data = self._partial_frame + data
-        at, end = 0, len(data)
+        at = 0
+        end = len(data)
         self.credit = min(self.credit, CREDIT_MAX + 4 * len(self._streams))
         try:
             while end - at >= 9 and not self.connection.is_closing:
                 both, flags, stream_id = _unpack(data, at)
-                kind, after = both & 255, at + 9 + (both >> 8)
+                kind = both & 255
+                after = at + 9 + (both >> 8)
                 if both >> 8 > FRAME_BYTES_MAX:
                     raise ProtocolViolation(
                         Code.FRAME_SIZE_ERROR, f"an HTTP/2 frame has more than {FRAME_BYTES_MAX} bytes"
                     )
                 if after > end:
                     break
-                payload, at = data[at + 9 : after], after
+                payload = data[at + 9 : after]
+                at = after
                 if self._partial_headers is not None:
                     self._continue(kind, flags, stream_id & NUMBER_MAX, payload)
                 elif kind == DATA:
@@ -238,7 +241,8 @@ class Http2(Sender):
     def _send_ping_acks(self) -> None:
         self._ping_timer = None
         if self._ping_acks:
-            replies, self._ping_acks = self._ping_acks, bytearray()
+            replies = self._ping_acks
+            self._ping_acks = bytearray()
             self._ping_timer = self.connection.worker.loop.call_later(PING_REPLY_INTERVAL_S, self._send_ping_acks)
             self.connection.write(bytes(replies))
 
@@ -280,7 +284,8 @@ class Http2(Sender):
         self.credit -= cost
         if self.credit >= 0:
             return
-        before, self._credited_at = self._credited_at, self.connection.worker.loop.time()
+        before = self._credited_at
+        self._credited_at = self.connection.worker.loop.time()
         self.credit += min(CREDIT_MAX, int((self._credited_at - before) * CREDIT_PER_S))
         if self.credit < 0:
             raise ProtocolViolation(Code.ENHANCE_YOUR_CALM, "too many HTTP/2 frames without a request")

@@ -106,7 +106,9 @@ class Stream(Exchange):
     def answer(self, fields: Fields, body: bytes, trailers: Fields | None = None) -> None:
         if self.is_answered:
             return
-        sender, length, stream_id = self._sender, len(body), self.id
+        sender = self._sender
+        length = len(body)
+        stream_id = self.id
         fits = length <= sender.window and length <= self.window and length <= WRITE_BYTES_MAX
         if not length:
             self.is_answered = True
@@ -116,7 +118,8 @@ class Stream(Exchange):
             self.is_answered = True
             sender.window -= length
             sender.credit += REWARD * (1 + length // FRAME_BYTES_MAX)
-            first, last = fields.block, trailers.block
+            first = fields.block
+            last = trailers.block
             parts = (
                 _pack(len(first) << 8 | HEADERS, END_HEADERS, stream_id),
                 first,
@@ -147,7 +150,8 @@ class Stream(Exchange):
 
     def end(self, trailers: Fields | None = None) -> None:
         if not self.is_answered:
-            self.is_answered, self._trailers = True, trailers
+            self.is_answered = True
+            self._trailers = trailers
             self.flush()
 
     @property
@@ -174,7 +178,9 @@ class Stream(Exchange):
 
     def flush(self) -> None:
         """Send as much as flow control allows. If only the connection blocks, join its send queue."""
-        sender, connection, pending = self._sender, self.connection, self._pending
+        sender = self._sender
+        connection = self.connection
+        pending = self._pending
         while pending is not None and pending.size and self.window > 0:
             if connection.output.is_full or sender.window <= 0:
                 sender.queue[self] = None

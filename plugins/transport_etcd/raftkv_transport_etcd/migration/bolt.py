@@ -55,7 +55,8 @@ class Bolt:
     """A read-only bbolt database. Methods raise StreamInvalid or OSError. The caller closes the file."""
 
     def __init__(self, file: BinaryIO, name: str) -> None:
-        self._file, self._name = file, name
+        self._file = file
+        self._name = name
         size = file.seek(0, os.SEEK_END) if file.seekable() else 0
         if size < _PAGE.size + _META.size or self.read(_PAGE.size, len(_MAGIC)) != _MAGIC:
             raise StreamInvalid(
@@ -93,7 +94,8 @@ class Bolt:
         return StreamInvalid(f"{self._name} is damaged: {why}. Copy or save it again, or take another member's")
 
     def _read_meta(self, offset: int) -> tuple[int, ...] | None:
-        data, checksum = self.read(offset + _PAGE.size, _META.size), 0xCBF29CE484222325
+        data = self.read(offset + _PAGE.size, _META.size)
+        checksum = 0xCBF29CE484222325
         for byte in data[:-8]:  # FNV-1a
             checksum = (checksum ^ byte) * 0x100000001B3 % (1 << 64)
         meta = _META.unpack(data)
@@ -136,7 +138,8 @@ class Bolt:
                 yield from self._descend(*self._read_page(_BRANCH.unpack_from(page, at)[2]), depth + 1)
                 continue
             _flags, distance, key_bytes, value_bytes = _LEAF.unpack_from(page, at)
-            start, middle = at + distance, at + distance + key_bytes
+            start = at + distance
+            middle = at + distance + key_bytes
             if start < end or (end := middle + value_bytes) > len(page):
                 raise self.damaged(f"a row of the page at byte {offset} is out of bounds")
             yield Row(page[start:middle], page[middle:end], offset + middle)

@@ -31,7 +31,8 @@ class Streams:
         A member is queried at the `given` URLs, and at its advertised URLs if none of those reaches it.
         """
         self._members = [each for each in members if not each.isLearner]  # a learner serves neither kind
-        self._given, self._credentials = set(given), credentials
+        self._given = set(given)
+        self._credentials = credentials
         self._counts: dict[int, int] = {}
 
     def find_open(self) -> str:
@@ -61,7 +62,8 @@ class Streams:
             pages = threads.map(lambda url: read_page(url, "/metrics", self._credentials, TIMEOUT_S).text, urls)
         counts = {}
         for page in pages:
-            member, watches = _MEMBER.search(page), _WATCHES.search(page)
+            member = _MEMBER.search(page)
+            watches = _WATCHES.search(page)
             if member and watches:
                 counts[int(member[1], 16)] = int(float(watches[1])) + _count_renewals(page)
         return counts

@@ -34,12 +34,15 @@ _REMEDY: Final = (
 
 def compare(etcd: Server, raftkv: Server, follower: Follower) -> None:
     """Compare all keys while replication continues, each page at RaftKV's current revision. Raises RaftkvError."""
-    start, limit, count = b"\0", 16, 0
+    start = b"\0"
+    limit = 16
+    count = 0
     while True:
         follower.step(0)
         page = {"key": start, "range_end": b"\0", "limit": limit, "revision": follower.revision}
         try:
-            there, here = etcd.range(**page), raftkv.range(**page)
+            there = etcd.range(**page)
+            here = raftkv.range(**page)
         except CallFailed as error:
             if not error.is_compacted:
                 raise
@@ -87,7 +90,8 @@ def find_renewals(etcd: Server, wait_s: float) -> str:
     if wait_s < 1:
         time.sleep(wait_s)
         return ""
-    term, before = etcd.header().raft_term, etcd.read_leases(etcd.lease_ids())
+    term = etcd.header().raft_term
+    before = etcd.read_leases(etcd.lease_ids())
     time.sleep(wait_s)
     renewed = [
         f"{lease:x}"
@@ -128,7 +132,8 @@ def _drain(etcd: Server, follower: Follower, quiet_s: float, *, ignores_streams:
 
     Later revisions are skipped: they only expire leases that disconnected clients could not renew.
     """
-    cut, deadline = etcd.header().revision, time.monotonic() + SETTLE_S
+    cut = etcd.header().revision
+    deadline = time.monotonic() + SETTLE_S
     streams = None if ignores_streams else Streams(etcd.members(), etcd.urls, etcd.credentials)
     while True:
         has_settled = time.monotonic() > deadline

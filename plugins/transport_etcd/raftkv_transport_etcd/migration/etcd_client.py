@@ -66,7 +66,9 @@ class Server:
 
         `name` is "etcd" or "RaftKV". Raises ConfigError or OSError.
         """
-        self._name, self.credentials, self._token = name, credentials, credentials.token
+        self._name = name
+        self.credentials = credentials
+        self._token = credentials.token
         self.urls = [self._parse(url.strip()) for url in urls.split(",")]
         self._channels = [self._open(url) for url in self.urls]
         self._current = 0
@@ -83,7 +85,8 @@ class Server:
         """Send the requests concurrently, and return their responses in order."""
 
         def send() -> list[MessageT]:
-            method, metadata = self._unary(path, kind), self._metadata()
+            method = self._unary(path, kind)
+            metadata = self._metadata()
             return [each.result() for each in [method.future(request, ANSWER_S, metadata) for request in requests]]
 
         return self.repeat(send)
@@ -113,7 +116,8 @@ class Server:
 
     def read_leases(self, ids: Collection[int]) -> dict[int, pb.LeaseTimeToLiveResponse]:
         """Return the TTLs of the given leases. An expired lease has no `grantedTTL`."""
-        requests, answers = [pb.LeaseTimeToLiveRequest(ID=lease) for lease in ids], []
+        requests = [pb.LeaseTimeToLiveRequest(ID=lease) for lease in ids]
+        answers = []
         for start in range(0, len(requests), _LEASES_AT_ONCE):
             some = requests[start : start + _LEASES_AT_ONCE]
             answers += self.call_many("Lease/LeaseTimeToLive", some, pb.LeaseTimeToLiveResponse)
@@ -128,7 +132,9 @@ class Server:
 
     def repeat(self, attempt: Callable[[], T]) -> T:
         """Call `attempt`, and retry transient failures on the next member."""
-        began, failures, logins = time.monotonic(), 0, 0
+        began = time.monotonic()
+        failures = 0
+        logins = 0
         while True:
             try:
                 result = attempt()

@@ -65,7 +65,10 @@ class Follower:
         A copy includes up to `history` earlier revisions.
         """
         self._history = history
-        self._etcd, self._raftkv, self.source, self.revision = etcd, raftkv, source, revision
+        self._etcd = etcd
+        self._raftkv = raftkv
+        self.source = source
+        self.revision = revision
         self._watch: Revisions | None = None
         self._silence_s = SILENCE_S
         self._known_leases: set[int] = set()
@@ -81,7 +84,8 @@ class Follower:
         for command in sent:
             if len(batch) == ENTRY_COMMANDS_MAX or (batch and size_bytes + len(command) > _REQUEST_BYTES):
                 self._send(batch)
-                batch, size_bytes = [], 0
+                batch = []
+                size_bytes = 0
             batch.append(command)
             size_bytes += len(command)
         if batch:
@@ -137,7 +141,8 @@ class Follower:
 
     def sync_leases(self, *, only_adds: bool = False) -> None:
         """Copy etcd's current leases to RaftKV. They must be polled, because they produce no watch events."""
-        there, here = self._etcd.lease_ids(), self._raftkv.lease_ids()
+        there = self._etcd.lease_ids()
+        here = self._raftkv.lease_ids()
         ttls_s = dict.fromkeys(() if only_adds else here - there, 0)
         new = self._etcd.read_leases(there - (here & self._known_leases))
         ttls_s |= {lease: answer.grantedTTL for lease, answer in new.items()}
@@ -202,7 +207,8 @@ class Follower:
         )
         for count, (name, found) in enumerate(groupby(both, lambda each: each[0].key)):
             sides = {is_here: key for key, is_here in found}
-            there, here = sides.get(False, MovedKey(name)), sides.get(True)
+            there = sides.get(False, MovedKey(name))
+            here = sides.get(True)
             if why := find_obstacle(there):
                 raise RaftkvError(
                     f"the key {quoted(name)} cannot be migrated: {why}. Delete it in etcd, and repeat this"
@@ -229,7 +235,8 @@ class Follower:
                 self._copy_again(f"etcd has compacted revision {self.revision}")
                 return []
         if revisions := self._watch.take(wait_s):
-            self._heard_at, self._silence_s = time.monotonic(), SILENCE_S
+            self._heard_at = time.monotonic()
+            self._silence_s = SILENCE_S
         elif not self._watch.is_open:
             self._etcd.turn()
             time.sleep(wait_s)

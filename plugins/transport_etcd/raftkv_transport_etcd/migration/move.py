@@ -61,7 +61,8 @@ class Move:
 
     def run(self) -> None:
         """Run or resume the migration. Raises RaftkvError or OSError."""
-        header, state = self.etcd.header(), self._read_state()
+        header = self.etcd.header()
+        state = self._read_state()
         source = f"etcd {header.cluster_id:x}"
         if header.cluster_id == state.header.cluster_id:
             raise ConfigError("--from and --to lead to the same cluster; pass etcd's own members as --from")

@@ -87,7 +87,9 @@ def check_snapshot(
     snapshot: Snapshot, *, with_subjects: bool, with_roles: bool = True, value_bytes_max: int = LARGE_VALUE_BYTES_MAX
 ) -> Findings:
     """Scan the snapshot, print a summary, and return its users and migration problems."""
-    findings, count, size_bytes = Findings(), 0, 0
+    findings = Findings()
+    count = 0
+    size_bytes = 0
 
     def note(difference: str) -> bool:
         findings.differences += [difference] * (difference not in findings.differences)
@@ -114,7 +116,8 @@ def check_snapshot(
 
 def check_quotas(snapshot: Snapshot, quotas: Sequence[pb.MoveResponse.Quota]) -> Iterator[str]:
     """Yield a message for each RaftKV quota that the snapshot's keys would exceed."""
-    lengths, used = {len(each.prefix) for each in quotas}, {each.prefix: Counter[str]() for each in quotas}
+    lengths = {len(each.prefix) for each in quotas}
+    used = {each.prefix: Counter[str]() for each in quotas}
     for key in snapshot.keys() if quotas else ():
         for prefix in {key.key[:length] for length in lengths} & used.keys():
             used[prefix].update(keys=1, bytes=len(key.key) + len(key.value or b""))
@@ -178,7 +181,8 @@ def check_tls(etcd: Server, raftkv: Server, *, has_auth: bool, with_subjects: bo
             except OSError as error:
                 say(f"warning: cannot check the certificate of {url.geturl()}: {error}")
 
-    theirs, ours = [*read_ports(etcd)], [*read_ports(raftkv)]
+    theirs = [*read_ports(etcd)]
+    ours = [*read_ports(raftkv)]
     if not (theirs and ours):
         return ["the certificates cannot be compared; try one of etcd's clients on RaftKV before the cutover"]
     hosts = own_hosts(etcd.members(), etcd.urls)

@@ -53,7 +53,8 @@ def open_snapshot(path: Path) -> Iterator[Snapshot]:
 
 class Snapshot:
     def __init__(self, bolt: Bolt, index: sqlite3.Connection) -> None:
-        self._bolt, self._index = bolt, index
+        self._bolt = bolt
+        self._index = index
         self.has_checksum = bolt.has_checksum
         """Whether the file ends with a SHA-256. False for a database taken from a member's data directory."""
         auth = {row.key: row.value for row in bolt.rows(b"auth")}
@@ -88,10 +89,12 @@ class Snapshot:
         def places() -> Iterator[tuple[bytes, int, int]]:
             nonlocal revision
             for row in self._bolt.rows(b"key"):
-                record, changed_at = self._parse(pb.KeyValue, row.value), int.from_bytes(row.key[:8], "big")
+                record = self._parse(pb.KeyValue, row.value)
+                changed_at = int.from_bytes(row.key[:8], "big")
                 if changed_at > until:
                     return
-                is_put, revision = len(row.key) == _REVISION_KEY_BYTES, max(revision, changed_at)
+                is_put = len(row.key) == _REVISION_KEY_BYTES
+                revision = max(revision, changed_at)
                 if not row.value:  # from `etcdutl snapshot restore --bump-revision`; no compaction removes it
                     continue
                 if not record.key or (is_put and not 0 < record.create_revision <= record.mod_revision == changed_at):

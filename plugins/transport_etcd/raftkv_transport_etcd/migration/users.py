@@ -130,7 +130,8 @@ def _plan_rules(user: str, permissions: list[pb.Permission], accept: Accept) -> 
     for each in sorted(filter(_allows_something, permissions), key=lambda each: each.permType == pb.Permission.WRITE):
         start, end = _permission(each).bounds()
         rules = _cover(start, end)
-        shown, verb = " and ".join(map(repr, rules)), "read" if each.permType == pb.Permission.READ else "write"
+        shown = " and ".join(map(repr, rules))
+        verb = "read" if each.permType == pb.Permission.READ else "write"
         if Rules(rules).bounds != ([start] if end is None else [start, end]):
             keys = f"from {quoted(start)} {'on' if end is None else f'to {quoted(end)}'}"
             keys = quoted(start) if end == start + b"\0" else f"the keys {keys}"

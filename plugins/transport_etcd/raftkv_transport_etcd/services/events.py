@@ -41,7 +41,8 @@ class EventOptions(NamedTuple):
     @classmethod
     def of(cls, request: WatchCreateRequest) -> EventOptions:
         filters = set(request.filters)
-        puts, deletes = WatchCreateRequest.NOPUT not in filters, WatchCreateRequest.NODELETE not in filters
+        puts = WatchCreateRequest.NOPUT not in filters
+        deletes = WatchCreateRequest.NODELETE not in filters
         return cls(puts, deletes, request.prev_kv, request.fragment)
 
 
@@ -85,7 +86,8 @@ class Events:
             prev_kv=key_value(key, previous) if wants_previous and previous is not None else None,
         ).SerializeToString()
         if self._cache_bytes > CACHE_BYTES_MAX:
-            self._cache, self._cache_bytes = {}, 0
+            self._cache = {}
+            self._cache_bytes = 0
         encoded = self._cache[name] = _EVENT_TAG + varint(len(serialized)) + serialized
         self._cache_bytes += len(encoded) + CACHE_OVERHEAD_BYTES
         return encoded

@@ -73,7 +73,8 @@ class Health:
         """Serve the gRPC health `Watch`: yield the serialized serving status now and whenever it changes."""
         if not self._watches_left:
             raise Overloaded("this worker has too many health watches; use Check, or retry later")
-        sent, response = None, HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
+        sent = None
+        response = HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
         self._watches_left -= 1
         try:
             while True:

@@ -52,7 +52,8 @@ class IdleWatches:
         if not self._stores:
             self._task = asyncio.ensure_future(self._run())
         if not self._stores or watch.resumes_after < self._oldest:
-            self._oldest, self._safe_at = watch.resumes_after, 0
+            self._oldest = watch.resumes_after
+            self._safe_at = 0
         self._stores[watch] = store
 
     def remove(self, watch: Watch) -> None:
@@ -73,7 +74,8 @@ class IdleWatches:
         self._compacted_polls = self._compacted_polls + 1 if is_compacted else 0
         if newest <= self._oldest or (newest == self._safe_at and not is_compacted):
             return
-        limits, oldest = await store.history_room(newest), self._oldest
+        limits = await store.history_room(newest)
+        oldest = self._oldest
         if min(limits) < _UNLIMITED and await self._is_at_risk(oldest, limits):
             await self._notify_before(await self._first_safe(newest, limits))
         elif oldest == self._oldest:
@@ -93,7 +95,8 @@ class IdleWatches:
 
     async def _first_safe(self, newest: int, limits: tuple[int, int]) -> int:
         """Bisect for the oldest revision not close to compaction: the first in the newer half of the history."""
-        at_risk, safe = self._oldest, newest
+        at_risk = self._oldest
+        safe = newest
         while safe - at_risk > 1:
             middle = (at_risk + safe) // 2
             if await self._is_at_risk(middle, limits):

@@ -38,7 +38,8 @@ class Leases:
     async def grant(self, store: Store, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
         if request.TTL > TTL_S_REFUSED:
             raise InvalidRequest(f"a lease's TTL must be at most {LEASE_TTL_MS_MAX // 1_000} s", code="ttl_too_large")
-        lease, ttl_s = request.ID or LeaseIdGenerator()(), min(max(TTL_S_MIN, request.TTL), LEASE_TTL_MS_MAX // 1_000)
+        lease = request.ID or LeaseIdGenerator()()
+        ttl_s = min(max(TTL_S_MIN, request.TTL), LEASE_TTL_MS_MAX // 1_000)
         outcome = raise_for_status(await store.propose(commands.lease_grant(lease, ttl_s * 1_000)))
         return pb.LeaseGrantResponse(header=self._node.header(outcome.revision), ID=lease, TTL=ttl_s)
 
@@ -81,7 +82,8 @@ class Leases:
             lease, info = await store.lease(request.ID)
             revision = info.revision
         else:
-            lease, revision = None, await self._node.local_revision()
+            lease = None
+            revision = await self._node.local_revision()
         header = self._node.header(revision)
         if lease is None:
             return pb.LeaseTimeToLiveResponse(header=header, ID=request.ID, TTL=-1)

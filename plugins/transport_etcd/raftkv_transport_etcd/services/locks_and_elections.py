@@ -118,7 +118,8 @@ class Locks:
         has_waited = False
         try:
             outcome = raise_for_status(await asyncio.shield(put))
-            token, rows = _previous_create_revision(outcome) or outcome.revision, listed_claims(outcome)
+            token = _previous_create_revision(outcome) or outcome.revision
+            rows = listed_claims(outcome)
             claims, revision = await _read_claims(store, name) if rows is None else (dict(rows), outcome.revision)
             while True:
                 if key not in claims or claims[key].create_revision != token:

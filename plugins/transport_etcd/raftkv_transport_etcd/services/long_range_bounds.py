@@ -41,7 +41,8 @@ def shortened(request: pb.TxnRequest) -> pb.TxnRequest | None:
 
 def _shorten(place: _Ranged) -> list[bytes]:
     """Shorten the bounds in place, covering the same short keys. Return the truncated prefixes of the old bounds."""
-    key, end = place.key, place.range_end
+    key = place.key
+    end = place.range_end
     start = _above(key)
     if start is None or not end:
         place.key = place.range_end = key[:KEY_BYTES_MAX]

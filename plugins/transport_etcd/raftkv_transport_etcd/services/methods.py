@@ -46,10 +46,14 @@ _REMEDIES: Final = {
 def methods_of(
     node: Node, authenticator: Authenticator, settings: EtcdSettings, metrics: SharedMetrics
 ) -> list[Method]:
-    ranges, keys = Ranges(node, settings.answers_bytes_max), Keys(node, settings.txn_operations_max)
-    leases, health = Leases(node), Health(node, settings.streams_max)
-    watches, locks = Watches(node, settings, metrics), Locks(node, leases)
-    cluster, auth = Cluster(node, settings.client_url), Auth(node, authenticator, settings)
+    ranges = Ranges(node, settings.answers_bytes_max)
+    keys = Keys(node, settings.txn_operations_max)
+    leases = Leases(node)
+    health = Health(node, settings.streams_max)
+    watches = Watches(node, settings, metrics)
+    locks = Locks(node, leases)
+    cluster = Cluster(node, settings.client_url)
+    auth = Auth(node, authenticator, settings)
     return [
         Unary(f"{KV}/Range", "kv/range", pb.RangeRequest, ranges.range),
         ServerStreaming(f"{KV}/RangeStream", "", pb.RangeRequest, pb.RangeStreamResponse, ranges.stream),

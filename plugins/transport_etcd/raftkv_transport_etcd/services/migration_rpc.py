@@ -45,7 +45,8 @@ async def move(node: Node, txn_operations_max: int, store: LimitedStore, request
 
 
 async def _find_silent_members(store: LimitedStore) -> list[str]:
-    members, statuses = await store.members(), await store.statuses()
+    members = await store.members()
+    statuses = await store.statuses()
     return sorted(each.node_id for each in members if not statuses.get(each.node_id))
 
 
@@ -53,7 +54,8 @@ async def _describe(node: Node, txn_operations_max: int, store: LimitedStore) ->
     _record, info = await store.get(FIRST_KEY)
     known = await store.roles()
     moved_users, moved_roles = await Administration(store).moved()
-    status, quotas = await store.status(), await store.quotas()
+    status = await store.status()
+    quotas = await store.quotas()
     return pb.MoveResponse(
         header=node.header(info.revision),
         own_names=sorted(known.of_users.keys() - moved_users),

@@ -99,7 +99,8 @@ def fill(response: RangeResponse, request: RangeRequest, rows: list[Row], count:
     if request.sort_target or request.sort_order == RangeRequest.DESCEND:
         rows = sorted(rows, key=ORDERS[request.sort_target], reverse=request.sort_order == RangeRequest.DESCEND)
     if 0 < request.limit < count:
-        rows, response.more = rows[: request.limit], True
+        rows = rows[: request.limit]
+        response.more = True
     add_rows(response.kvs, rows, keys_only=request.keys_only)
 
 
@@ -108,7 +109,8 @@ def filtered(request: RangeRequest, rows: list[Row]) -> list[Row]:
 
 
 def _passes(request: RangeRequest, record: Record) -> bool:
-    modified, created = record.mod_revision, record.create_revision
+    modified = record.mod_revision
+    created = record.create_revision
     is_modified_then = request.min_mod_revision <= modified <= (request.max_mod_revision or modified)
     return is_modified_then and request.min_create_revision <= created <= (request.max_create_revision or created)
 

@@ -73,7 +73,8 @@ class Ranges:
         check_range(request)
         if not self._node.has_sent_revision:
             await self._make_first_revision(request)
-        selection, part = self._select(store, request), b""
+        selection = self._select(store, request)
+        part = b""
         async for rows in selection:
             if part:
                 yield _as_stream_response(part)
@@ -97,7 +98,8 @@ class Ranges:
 
     async def _read_all(self, selection: Selection, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
         kept: deque[bytes] = deque()
-        size, is_kept = 0, True
+        size = 0
+        is_kept = True
         try:
             async for rows in selection:
                 part = encode_rows(rows, keys_only=request.keys_only)

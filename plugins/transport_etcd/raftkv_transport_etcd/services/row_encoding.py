@@ -26,7 +26,8 @@ _LOWEST_BYTE: Final = 0 if sys.byteorder == "little" else 7
 
 def encode_rows(rows: Sequence[Row], *, keys_only: bool = False) -> bytes:
     """Serialize a `RangeResponse` with only these rows. Concatenating such messages merges their rows."""
-    page, encoder = Columns.from_rows(rows), _Encoder(len(rows))
+    page = Columns.from_rows(rows)
+    encoder = _Encoder(len(rows))
     created, modified, versions, leases = map(_as_integer, page.numbers)
     key = encoder.add_lengths(_KEY, page.keys)
     middle = encoder.add(_CREATED, created) + encoder.add(_MODIFIED, modified) + encoder.add(_VERSION, versions)

@@ -141,19 +141,22 @@ class Selection:
 
     async def _sorted(self, limit: int) -> AsyncIterator[list[Row]]:
         """Yield sorted pages, up to one row beyond the limit. Each scan finds as many next rows as fit in memory."""
-        last, total = None, 0
+        last = None
+        total = 0
         while total <= limit:
             rows, is_rest = await self._next_run(last)
             async for page in self._pages_of(rows[: limit + 1 - total]):
                 yield page
             if is_rest:
                 return
-            last, total = rows[-1], total + len(rows)
+            last = rows[-1]
+            total = total + len(rows)
             del rows
 
     async def _pages_of(self, rows: list[Row]) -> AsyncIterator[list[Row]]:
         page: list[Row] = []
-        size, revision = 0, max(0, self._request.revision) or self.revision
+        size = 0
+        revision = max(0, self._request.revision) or self.revision
         for key, scanned in rows:
             record = (
                 (await self._store.get(key, level="stale", revision=revision))[0] if self._defers_values else scanned
@@ -163,14 +166,16 @@ class Selection:
             size += _size_of(page[-1])
             if size >= paging.PAGE_BYTES:
                 yield page
-                page, size = [], 0
+                page = []
+                size = 0
                 await asyncio.sleep(0)
         yield page
 
     async def _next_run(self, last: Row | None) -> tuple[list[Row], bool]:
         """Scan for the next sorted batch after `last`. Return it, and whether it is the final batch."""
         run: list[Row] = []
-        size, edge = 0, None
+        size = 0
+        edge = None
         async for rows in self._scan():
             if last or edge:
                 rows = [row for row in rows if self._is_between(last, row, edge)]  # noqa: PLW2901
@@ -203,7 +208,8 @@ class Selection:
 
     def _precedes(self, one: Row, other: Row) -> bool:
         order = ORDERS[self._request.sort_target]
-        first, second = order(one), order(other)
+        first = order(one)
+        second = order(other)
         return one[0] < other[0] if first == second else (first < second) != self._is_descending
 
 

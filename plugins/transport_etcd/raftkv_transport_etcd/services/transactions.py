@@ -115,7 +115,8 @@ def _compares(compare: pb.Compare) -> list[Compare]:
     if target != Target.VALUE and operand < 0:  # every key's number is greater
         if operator in (Operator.GREATER, Operator.NOT_EQUAL):
             return []
-        operator, operand = Operator.LESS, 0
+        operator = Operator.LESS
+        operand = 0
     made = [commands.compare(key, target, operator, operand, end=end)]
     if (target, operator, end) == (Target.VALUE, Operator.NOT_EQUAL, None):  # for etcd, a missing key fails it too
         made.append(commands.compare(key, Target.VERSION, Operator.GREATER, 0))
@@ -136,7 +137,9 @@ def _operation(each: pb.RequestOp) -> Operation:
 
 
 def put(request: pb.PutRequest) -> Operation:
-    key, value, lease = _key(request.key), request.value, request.lease
+    key = _key(request.key)
+    value = request.value
+    lease = request.lease
     if request.ignore_value and value:
         raise InvalidRequest("a put with ignore_value must have no value", code="value_provided")
     if request.ignore_lease and lease:
@@ -216,7 +219,8 @@ def _check_writes(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], list[tupl
             raise InvalidRequest("a transaction must not write a key twice", code="duplicate_key")
 
     for inner in nested:
-        then, otherwise = _check_writes(inner.success), _check_writes(inner.failure)
+        then = _check_writes(inner.success)
+        otherwise = _check_writes(inner.failure)
         claim(then[0] | otherwise[0])  # only one of them runs, so both may put the same key
         deletes += then[1] + otherwise[1]
     if puts:

@@ -104,7 +104,8 @@ class Watch:
         """Leave the group of synced watches, either to catch up from the history or to fail with `error`."""
         if self.held:
             self.skip_quiet_part(self.held[0])
-        self.is_in_group, self.held = False, None
+        self.is_in_group = False
+        self.held = None
         self.moved.set()
         if self.left.done():
             return
@@ -170,7 +171,8 @@ class WatchGroups:
         The page must not start after the watch's revision.
         """
         header = WatchResponse(header=self._node.header(page.revision)).SerializeToString()
-        changes, now = page.changes, monotonic()
+        changes = page.changes
+        now = monotonic()
         first, last = (changes[0].revision, changes[-1].revision) if changes else (0, 0)
         shared: dict[tuple[EventOptions, int], list[bytes]] = {}
         for watch in watches:
@@ -185,7 +187,8 @@ class WatchGroups:
                 continue
             cost = SEND_COST
             if runs:
-                watch.sent, watch.quiet_since = last, now
+                watch.sent = last
+                watch.quiet_since = now
                 for run in runs:
                     watch.call.send(header + watch.encoded_id + run)
                     cost += len(run) >> 10
@@ -194,7 +197,8 @@ class WatchGroups:
                 and watch.after <= page.revision
                 and now - watch.quiet_since >= self._progress_s / 2
             ):
-                watch.sent, watch.quiet_since = page.revision, now
+                watch.sent = page.revision
+                watch.quiet_since = now
                 watch.call.send(header + watch.encoded_id)
             if page.revision > watch.after:  # noqa: PLR1730 - hot path; `max` is slower
                 watch.after = page.revision

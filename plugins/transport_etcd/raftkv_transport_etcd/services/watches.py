@@ -138,7 +138,8 @@ class _Stream:
             return "mvcc: watcher range is empty"
         if watch_id and (watch_id in self._watches or watch_id == NO_WATCH):
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        used, most = self._shared.metrics["watches"], self._shared.watches_max
+        used = self._shared.metrics["watches"]
+        most = self._shared.watches_max
         if used >= most or (
             self._store.share and used > CROWDED * most and self._store.count_watches() > most - used
         ):

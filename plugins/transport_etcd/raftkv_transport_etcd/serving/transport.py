@@ -73,7 +73,8 @@ class EtcdTransport(InProcessTransport):
         self._tasks = [*map(asyncio.ensure_future, (self._check_deadlines(), self._report_metrics()))]
 
     async def stop(self, deadline_s: float) -> None:
-        worker, clock = self._worker, asyncio.get_running_loop().time
+        worker = self._worker
+        clock = asyncio.get_running_loop().time
         until = clock() + deadline_s
         worker.is_stopping = True
         await _cancel(self._tasks)
@@ -92,7 +93,8 @@ class EtcdTransport(InProcessTransport):
 
     async def _check_deadlines(self) -> None:
         """Check all deadlines with one timer: one for each request would cost more than the request."""
-        settings, worker = self._settings, self._worker
+        settings = self._settings
+        worker = self._worker
         shortest_s = min(settings.keepalive_s, settings.request_timeout_s, settings.write_timeout_s)
         while True:
             await asyncio.sleep(min(CHECK_INTERVAL_S, shortest_s / 4))

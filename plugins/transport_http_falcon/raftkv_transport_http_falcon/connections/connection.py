@@ -223,7 +223,8 @@ class ServerConnection(asyncio.Protocol):
     def admit(self, scope: Scope) -> bool:
         try:
             is_read = self._application.admit(scope)
-            used, most = self.shared.bodies_bytes, self._limits.bodies_bytes_max
+            used = self.shared.bodies_bytes
+            most = self._limits.bodies_bytes_max
             self.shared.shares.require_room(self, "bodies_bytes_max", used, most, self._count_body_bytes)
         except SignInPending as pending:
             pending.answered.add_done_callback(partial(self._admit_again, scope))

@@ -181,7 +181,8 @@ class Exchange:
     def free_body(self) -> None:
         if not self._connection.is_lost:
             self._connection.shared.bodies_bytes -= self.reserved
-        self.scope[BODY], self.reserved = b"", 0
+        self.scope[BODY] = b""
+        self.reserved = 0
 
     def abandon(self) -> asyncio.Task[None] | None:
         """Called when the connection is closed or must be. Reads are cancelled; writes keep running, because a
@@ -212,7 +213,8 @@ class Exchange:
 
         A HEAD request gets the body's length but no body.
         """
-        connection, scope = self._connection, self.scope
+        connection = self._connection
+        scope = self.scope
         shared = connection.shared
         if connection.is_lost:
             if self.state == self.WAITING:

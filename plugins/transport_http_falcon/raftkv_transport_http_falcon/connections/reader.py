@@ -204,9 +204,11 @@ class Reader:
         if self._is_stopping:
             return from_error(node_stopping())
         if self.phase == HEAD:
-            code, seconds = "header_timeout", self._limits.header_timeout_s
+            code = "header_timeout"
+            seconds = self._limits.header_timeout_s
         else:
-            code, seconds = "body_timeout", self._limits.body_timeout_s
+            code = "body_timeout"
+            seconds = self._limits.body_timeout_s
         return Problem(408, code, f"the request did not arrive within {seconds:g} s", retryable=True)
 
     def _rewritten(self, error: Exception, data: bytes) -> bytes:
@@ -237,7 +239,8 @@ class Reader:
         if self._phase_before not in (IDLE, READY):
             return b""
         # Bodies of earlier requests may contain such lines, so a second parser has to find the right one.
-        parser, end = httptools.HttpRequestParser(object()), 0
+        parser = httptools.HttpRequestParser(object())
+        end = 0
         for _ in range(_LINES_MAX):
             found = _NOT_ASCII.search(data, end)
             if found is None:
@@ -423,7 +426,8 @@ class Reader:
         if self._upgrading:
             return  # it is parsed again without the Upgrade header
         if self.streamed_body is not None:
-            streamed_body, self.streamed_body = self.streamed_body, None
+            streamed_body = self.streamed_body
+            self.streamed_body = None
             if self.phase != DISCARDING:
                 self.phase = READY if self._keep_alive else DISCARDING
                 self.deadline = 0.0
@@ -433,10 +437,13 @@ class Reader:
             self._reserve(len(self._body) - self.reserved)
         self.phase = READY if self._keep_alive else DISCARDING
         self.deadline = 0.0
-        body, self._body = self._body, b""
-        reserved, self.reserved = self.reserved, 0
+        body = self._body
+        self._body = b""
+        reserved = self.reserved
+        self.reserved = 0
         # drop the scope, so that its body is freed with the request
-        scope, self._scope = self._scope, self._base_scope
+        scope = self._scope
+        self._scope = self._base_scope
         self._receiver.take(scope, bytes(body), keep_alive=self._keep_alive, reserved=reserved)
 
     def _header_too_large(self) -> Problem:

@@ -70,7 +70,9 @@ def _command(body: bytes) -> bytes:
         raise InvalidRequest(f"the body is not a msgpack map of op, key and value: {error}") from error
     if not isinstance(fields, dict):
         raise InvalidRequest("the body is not a map")
-    op, key, value = fields.get("op"), _octets(fields.get("key")), _octets(fields.get("value"))
+    op = fields.get("op")
+    key = _octets(fields.get("key"))
+    value = _octets(fields.get("value"))
     if key is None:
         raise InvalidRequest("key is not a string")
     if op == "SET" and value is not None:

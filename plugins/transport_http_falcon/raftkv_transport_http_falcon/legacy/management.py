@@ -76,7 +76,8 @@ class JoinResource(_ChangeResource):
     )
 
     async def _change(self, req: Request, query: Query, resp: Response) -> None:
-        observer_id, address = query.text("observerID"), query.text("peerAddress")
+        observer_id = query.text("observerID")
+        address = query.text("peerAddress")
         if not (node_id := observer_id or query.text("peerID")) or not address:
             raise InvalidRequest("Missing peerAddress or peerID")
         check_member("peerID", node_id, "peerAddress", address)
@@ -113,10 +114,8 @@ async def _check_sizes(req: Request, node_id: str) -> None:
     sizes = (await req.store.status())["sizes"]
     for what, usual_bytes in (("key", KEY_BYTES_MAX), ("value", VALUE_BYTES_MAX)):
         header = req.fields.get(f"raftkv-{what}-bytes".encode(), b"")
-        held_bytes, needed_bytes = (
-            int(header) if header.isdigit() and len(header) < 20 else usual_bytes,
-            sizes[f"{what}_bytes"],
-        )
+        held_bytes = int(header) if header.isdigit() and len(header) < 20 else usual_bytes
+        needed_bytes = sizes[f"{what}_bytes"]
         if held_bytes < needed_bytes:
             raise InvalidRequest(
                 f"this cluster accepts {what}s of {needed_bytes} bytes, but {node_id} supports at most {held_bytes}: "

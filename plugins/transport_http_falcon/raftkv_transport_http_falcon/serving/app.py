@@ -135,14 +135,13 @@ class Site:
 
     async def open(self, middleware: Sequence[object] = ()) -> None:
         """Connect to the node, set up the routes with their access control, and start the clients' middleware."""
-        service, settings = self.service, self.service.settings
+        service = self.service
+        settings = self.service.settings
         service.node = await self._connect()
         self._access = Access(service.node)
         with_tokens = partial(self._access.door, names=settings.access == "names")
-        clients, managers = (
-            with_tokens(token_file=settings.token_file),
-            with_tokens(token_file=settings.management_token_file),
-        )
+        clients = with_tokens(token_file=settings.token_file)
+        managers = with_tokens(token_file=settings.management_token_file)
         service.authenticator = clients
         if not (clients.is_open and managers.is_open):
             await self._access.start()

@@ -79,7 +79,8 @@ class _Channel:
             exchange.end_stream(self.status)
 
     def _start(self, message: Message) -> None:
-        headers, self.status = self._headers, message["status"]
+        headers = self._headers
+        self.status = message["status"]
         for raw_name, value in message["headers"]:
             if b"\r" in raw_name or b"\r" in value:  # some clients end a line there; the exchange finds line feeds
                 raise ValueError("a response header contains a line break")

@@ -46,7 +46,8 @@ async def add_unknown_outcome(req: Request, resp: Response) -> None:
     if problem.status in (408, 429, 502, 503, 504) and b'"outcome"' not in body:
         req.scope[FAILURE] = problem.code, "unknown"
         return  # clients treat it like a proxy's page: the outcome is unknown, and a retry returns the result
-    problem.outcome, problem.headers = "unknown", {}
+    problem.outcome = "unknown"
+    problem.headers = {}
     try:
         problem.members = msgspec.json.decode(body, type=dict) | {"outcome": "unknown", "retryable": False}
     except (msgspec.DecodeError, UnicodeDecodeError):

@@ -91,7 +91,8 @@ async def _on_error(req: Request, resp: Response, error: Exception, _parameters:
         resp.set_headers(error.headers or {})
         problem.headers = {name: resp.fields.get(name, value) for name, value in problem.headers.items()}
     if req.scope[WRITES] and error is not call.own_problem and problem.outcome == "not_applied":
-        problem.outcome, problem.retryable = "unknown", False
+        problem.outcome = "unknown"
+        problem.retryable = False
     set_problem(req, resp, problem)
     call.note_rate_limit(error)
 
@@ -112,7 +113,8 @@ class _Call:
         """The last error that the request has raised."""
         self.has_responder_run = False
         self._router = router
-        self._original_method, self._original_path = scope["method"], scope["path"]
+        self._original_method = scope["method"]
+        self._original_path = scope["path"]
         self._send = send
         self._store: LimitedStore | None = None
         self._streams: list[object] = []
@@ -209,7 +211,8 @@ class _Call:
 
     def keep(self, req: Request, resp: Response) -> None:
         """Save the request and response for `send`, which receives only ASGI messages."""
-        self._req, self._resp = req, resp
+        self._req = req
+        self._resp = resp
 
     async def check_response(self, req: Request, resp: Response) -> None:
         """Authorize a response that middleware has supplied. Raises if the caller may not have it."""

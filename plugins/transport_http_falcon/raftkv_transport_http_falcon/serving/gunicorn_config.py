@@ -77,7 +77,8 @@ def read_gunicorn_config(path: str) -> dict[str, Any]:
     except (Exception, SystemExit) as error:
         raise ConfigError(f"{where}: {reason_of(error, path)}") from error
     config = Config()
-    honoured, refused = {}, []
+    honoured = {}
+    refused = []
     for name, value in names.items():
         if name not in config.settings or isinstance(value, ModuleType):  # such as `import syslog`
             continue

@@ -65,7 +65,8 @@ class InProcessHttp(InProcessTransport):
         self._is_serving = False
 
     async def start(self) -> None:
-        site, service = self._site, self._site.service
+        site = self._site
+        service = self._site.service
         await site.open()
         if self._listens:
             add_routes(site.data.router, service)

@@ -228,7 +228,8 @@ class Router:
         responders = cast("dict[str, Responder]", map_http_methods(resource))
         set_default_responders(responders, asgi=True)  # type: ignore[arg-type]
         # No resource supports CONNECT, so its responder returns 405.
-        refuse, options = route.otherwise or responders["CONNECT"], route.otherwise or responders["OPTIONS"]
+        refuse = route.otherwise or responders["CONNECT"]
+        options = route.otherwise or responders["OPTIONS"]
         right: Right = "open" if all(each.right == "open" for each in operations.values()) else "any"
         methods = _Methods({method: Handler(refuse, right, False, {}, *about) for method in SAFE})
         methods.otherwise = replace(methods["GET"], changes=True)
@@ -282,7 +283,8 @@ class Router:
         if methods is None:
             for before, (parameter, each) in self._with_rest.items():
                 if raw_path.startswith(before):
-                    methods, parameters[parameter] = each, raw_path[len(before) :]
+                    methods = each
+                    parameters[parameter] = raw_path[len(before) :]
                     break
             else:
                 is_home = raw_path == b"/" and b"text/html" in req.fields.get(b"accept", b"")

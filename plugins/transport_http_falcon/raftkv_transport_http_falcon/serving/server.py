@@ -222,7 +222,8 @@ def serve(config: Config, connect: Connect) -> int:
     settings.connections_max = allow_files(settings.connections_max)
     sockets = listen(settings)
     server = HttpServer(config, settings, connect, sockets, from_file)
-    master, master_pid = _Master(server, refresh), os.getpid()
+    master = _Master(server, refresh)
+    master_pid = os.getpid()
     try:
         master.run()
     except SystemExit as end:

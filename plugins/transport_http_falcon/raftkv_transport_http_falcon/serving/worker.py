@@ -68,7 +68,8 @@ class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
             self.cfg.worker_int(self)
 
     def _manager(self, site: Site) -> ConnectionManager:
-        server, management = self.app, None
+        server = self.app
+        management = None
         if site.management is not None:
             host, port = self.sockets[-1].getsockname()[:2]
             management = (site.management, (host, port))

@@ -150,7 +150,8 @@ class _Import:
         """Wait for the previous batch, then write the buffered lines in the background while reading continues."""
         if self._running is not None:
             await self._running
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         self._running = asyncio.ensure_future(self._write(waiting, maximum))
 
     async def _finish(self) -> None:
@@ -212,7 +213,9 @@ async def _puts(
     streamed_body: StreamedBody | WholeBody, line_bytes_max: int
 ) -> AsyncIterator[tuple[int, int, Operation | _Leased | Problem]]:
     """Parse the NDJSON body, yielding (line number, size, put) for each key. Stops after yielding a Problem."""
-    number, rest, is_whole = 0, b"", False
+    number = 0
+    rest = b""
+    is_whole = False
     while not is_whole:
         try:
             part = await streamed_body.read()

@@ -110,7 +110,8 @@ class Folders:
                 folder = self.of(key)
                 if folder is not None:
                     folders.append(folder)
-                    last, wanted = folder, 1
+                    last = folder
+                    wanted = 1
                     bytes_max -= len(folder)
                     break
                 if only_peeks and not keys_only:

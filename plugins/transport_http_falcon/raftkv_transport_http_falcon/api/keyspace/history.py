@@ -36,7 +36,8 @@ class HistoryResource(Resource):
 
     @reads("[list the versions of a key](#history)", document(schemas.History), "before", "limit.some", "timeout_s")
     async def on_get(self, req: Request, resp: Response, key: bytes) -> None:
-        query, binary = req.query(), wants_msgpack(req)
+        query = req.query()
+        binary = wants_msgpack(req)
         limit = query.number("limit") or _LIMIT
         versions, more, compacted = await req.store.history(
             key, before=query.number("before"), limit=limit, timeout_s=query.seconds("timeout_s")

@@ -41,11 +41,13 @@ class LocksResource(Resource):
         *("prefix.name", "after", "limit.names"),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
-        query, root = req.query(), self.ONE.KIND + b"/"
+        query = req.query()
+        root = self.ONE.KIND + b"/"
         start = root + escape_name(query.get("prefix") or b"")
         end = above_prefix(start)
         req.store.require_range("read", start, end)
-        folders, after = Folders(root, b"/"), query.get("after")
+        folders = Folders(root, b"/")
+        after = query.get("after")
         rest = (start, end) if after is None else folders.continued(start, end, root + after, reverse=False)
         if rest is None:
             respond(req, resp, {"names": []})
@@ -61,7 +63,9 @@ class LocksResource(Resource):
             reverse=False,
         )
         names: list[tuple[str, bytes, Range]] = []
-        rows_left, bytes_left, more = _CLAIMS_MAX, bytes_max, page.more
+        rows_left = _CLAIMS_MAX
+        bytes_left = bytes_max
+        more = page.more
         last = max([key for key, _record in page.rows[-1:]] + found[-1:], default=root)
         read = partial(req.store.range, level="stale", min_revision=page.info.revision, bytes_max=PIECE_BYTES)
         for folder in found:
@@ -74,7 +78,8 @@ class LocksResource(Resource):
             rows_left -= len(claims.rows)
             bytes_left -= sum(len(key) + len(record.value) for key, record in claims.rows)
             if min(rows_left, bytes_left) <= 0 and folder != last:
-                last, more = folder, True
+                last = folder
+                more = True
                 break
             await asyncio.sleep(0)  # a fast read does not yield to other requests
         following = urlencode({**dict(query), "after": last[len(root) :]}, quote_via=quote)

@@ -106,7 +106,8 @@ class LockResource(Resource):
     @classmethod
     def describe(cls, name: str, claims: list[Claim]) -> dict[str, Any]:
         """Build the response that lists a lock's holders and waiters from its queue, oldest first."""
-        rows, held = [cls._row(claim) for claim in claims], len(holding(claims))
+        rows = [cls._row(claim) for claim in claims]
+        held = len(holding(claims))
         return {"name": name, "holders": rows[:held], "waiting": rows[held:]}
 
     @classmethod

@@ -85,7 +85,8 @@ class UsageResource(Resource):
         "timeout_s",
     )
     async def on_get(self, req: Request, resp: Response) -> None:
-        query, binary = req.query(), wants_msgpack(req)
+        query = req.query()
+        binary = wants_msgpack(req)
         folders, last = await req.store.usage(
             query.get("prefix") or b"", after=query.get("after"), timeout_s=query.seconds("timeout_s")
         )

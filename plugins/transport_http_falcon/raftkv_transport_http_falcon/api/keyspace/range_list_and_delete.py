@@ -57,7 +57,8 @@ class RangeResource(Resource):
         start, end = read_range(query)
         req.store.require_range("read", start, end)  # all of it, not only the part after `after`
         limit = query.number("limit", maximum=max(settings.page_rows_max, _CLIENTS_LIMIT))
-        keys_only, reverse = query.flag("keys_only"), query.flag("reverse")
+        keys_only = query.flag("keys_only")
+        reverse = query.flag("reverse")
         limit = min(_LIMIT if limit is None else limit, settings.page_rows_max)
         folders = Folders.from_query(query)
         after = query.get("after")
@@ -65,7 +66,8 @@ class RangeResource(Resource):
             beyond = continued if folders is None else folders.continued
             start, end = beyond(start, end, after, reverse=reverse) or (after, after)
         options.update(limit=limit, keys_only=keys_only, reverse=reverse)
-        read, bytes_max = req.store.range, settings.page_bytes_max
+        read = req.store.range
+        bytes_max = settings.page_bytes_max
         found: list[bytes] = []
         if folders is None:
             page = await read_newest(

@@ -76,7 +76,8 @@ class RevertResource(Resource):
         req.store.require_range("write", start, end)
         if "revision" not in query:
             raise Problem(400, "bad_parameter", "missing parameter `revision`: copy it from the preview (GET)")
-        timeout_s, idempotency_key = query.seconds("timeout_s"), req.fields.get(b"idempotency-key")
+        timeout_s = query.seconds("timeout_s")
+        idempotency_key = req.fields.get(b"idempotency-key")
         try:
             part = await _read_part(req)
         except Problem as problem:  # an earlier attempt may itself have pushed `to` out of the history
@@ -110,7 +111,9 @@ async def _read_part(req: Request) -> RevertPart:
     query = req.query()
     prefix, end = _prefix_range(req)
     req.store.require_range("read", prefix, end)
-    to, revision, start = query.number("to"), query.number("revision"), query.get("start") or prefix
+    to = query.number("to")
+    revision = query.number("revision")
+    start = query.get("start") or prefix
     if to is None:
         raise Problem(
             400, "bad_parameter", "missing parameter `to`, the target revision; /v1/revision maps a time to one"

@@ -41,7 +41,8 @@ class SearchResource(Resource):
         *("contains", "prefix", "values", "folder", "after", "limit.some", "timeout_s"),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
-        query, binary = req.query(), wants_msgpack(req)
+        query = req.query()
+        binary = wants_msgpack(req)
         start, end = read_range(query)
         req.store.require_range("read", start, end)  # all of it, not only the part after `after`
         wanted = _folded(query.get("contains") or b"")
@@ -50,8 +51,10 @@ class SearchResource(Resource):
         folder = (query.get("folder") or b"") if "folder" in query else start
         if not start.startswith(folder):
             raise Problem(400, "bad_parameter", "the parameter `prefix` must start with the value of `folder`")
-        limit, timeout_s = query.number("limit") or _LIMIT, query.seconds("timeout_s")
-        last, in_values = query.get("after"), query.flag("values")
+        limit = query.number("limit") or _LIMIT
+        timeout_s = query.seconds("timeout_s")
+        last = query.get("after")
+        in_values = query.flag("values")
         rest = (start, end) if last is None else continued(start, end, last, reverse=False)
         found: list[Row] = []
         searched = 0

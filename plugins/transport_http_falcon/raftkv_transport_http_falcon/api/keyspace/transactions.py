@@ -162,7 +162,8 @@ class _FieldReader:
 
     def milliseconds(self, name: str) -> int:
         """Read a field given in seconds and return it in milliseconds; 0 if it is absent."""
-        is_given, seconds = name in self._unread_fields, self._take(name)
+        is_given = name in self._unread_fields
+        seconds = self._take(name)
         if not is_given:
             return 0
         if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 < seconds <= TTL_S_MAX:
@@ -234,7 +235,8 @@ def _put(table: _FieldReader, new_lease_id: LeaseIdGenerator) -> Operation:
 
 def _lease(table: _FieldReader, new_lease_id: LeaseIdGenerator) -> tuple[int, int]:
     """Return a put's (lease id, TTL in ms): a new lease for `ttl_s`, or else the given `lease` and 0."""
-    lease, ttl_ms = table.text("lease"), table.milliseconds("ttl_s")
+    lease = table.text("lease")
+    ttl_ms = table.milliseconds("ttl_s")
     if lease is not None and ttl_ms:
         raise Problem(400, "malformed_body", "give either lease or ttl_s, not both")
     if ttl_ms:

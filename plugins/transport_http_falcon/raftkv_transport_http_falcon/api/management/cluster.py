@@ -72,7 +72,8 @@ class MembersAdminResource(MembersResource):
     @manages("[add a member](#members)", "node_id", "address", "replaces", "role")
     async def on_post(self, req: Request, resp: Response) -> None:
         query = req.query()
-        node_id, address = query.text("node_id"), query.text("address")
+        node_id = query.text("node_id")
+        address = query.text("address")
         timeout_s = _timeout_s(query, ADD_S)
         if (role := query.text("role")) not in ("", "voter", "observer"):
             raise InvalidRequest("role must be voter or observer", code="bad_parameter")
@@ -125,7 +126,9 @@ class MembersAdminResource(MembersResource):
     @manages("remove a member", "node_id", "force")
     async def on_delete(self, req: Request, resp: Response) -> None:
         query = req.query()
-        node_id, force, timeout_s = query.text("node_id"), query.flag("force"), _timeout_s(query, CHANGE_S)
+        node_id = query.text("node_id")
+        force = query.flag("force")
+        timeout_s = _timeout_s(query, CHANGE_S)
         if not node_id:
             raise InvalidRequest("missing parameter `node_id`: the member to remove", code="bad_parameter")
         await remove_member(req.store, node_id, force=force, timeout_s=timeout_s)

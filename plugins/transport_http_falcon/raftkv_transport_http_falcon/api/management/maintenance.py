@@ -61,7 +61,8 @@ class CompactResource(Resource):
         right="admin",
     )
     async def on_post(self, req: Request, resp: Response) -> None:
-        revision, timeout_s = req.query().number("revision"), req.timeout_s
+        revision = req.query().number("revision")
+        timeout_s = req.timeout_s
         if revision is None:
             revision = (await req.store.get_many([], timeout_s=timeout_s))[1].revision
         outcome = await req.store.propose(commands.compact(revision), timeout_s=timeout_s)

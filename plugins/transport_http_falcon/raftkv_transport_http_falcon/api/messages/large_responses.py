@@ -77,7 +77,9 @@ async def in_parts(
             paused_at = size
             await pause()
         if size >= PART_BYTES:
-            part, size, paused_at = [b"".join(part)], 0, 0
+            part = [b"".join(part)]
+            size = 0
+            paused_at = 0
             yield part.pop()
     yield b"".join(part)
 

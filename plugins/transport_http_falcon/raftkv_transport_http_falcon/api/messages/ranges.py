@@ -19,7 +19,8 @@ def read_range(query: Query) -> tuple[bytes, bytes | None]:
             raise Problem(400, "bad_parameter", "give either prefix, or start and end, not both")
         _check_bounds(prefix, None)
         return prefix, above_prefix(prefix)
-    start, end = query.get("start") or b"", query.get("end") or None
+    start = query.get("start") or b""
+    end = query.get("end") or None
     _check_bounds(start, end)
     return start, end
 

@@ -60,7 +60,9 @@ def no_extension(code: int, _data: bytes) -> Any:
 def decode_msgpack(data: bytes, **limits: int) -> Any:
     """Decode msgpack. `limits`: those of `msgpack.unpackb`. Raises ValueError, UnpackException, RecursionError,
     Problem."""
-    lists, maps, fields = count(1), count(1), 0
+    lists = count(1)
+    maps = count(1)
+    fields = 0
 
     def few_lists(entries: list[Any]) -> list[Any]:
         _check_number(lists=next(lists), elements=len(entries))
