@@ -129,7 +129,8 @@ class BaseView(Mapping[str, V]):
             return
         with self._fork_locks.setdefault(process, threading.Lock()):
             if self._process != process:
-                if (state := self._follower.state) is _ANNOUNCING.get():
+                state = self._follower.state
+                if state is _ANNOUNCING.get():
                     self._announced = state  # a callback has forked; run again, it would fork without end
                 self._after_fork()
                 self._process = process

@@ -89,7 +89,8 @@ class Client:
         limit_releases(self._operations)
         wait_for_releases(self._operations)
         self._pool.close()
-        if local := self._operations.nodes.local:
+        local = self._operations.nodes.local
+        if local:
             local.release()
 
     def get(

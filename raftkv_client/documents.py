@@ -139,7 +139,8 @@ def _refuse_skipped_fields(value: Any, plain: Any) -> None:
             _refuse_skipped_fields(*pair)
     elif hasattr(value, "model_fields_set") and isinstance(plain, dict):
         for name, field in type(value).model_fields.items():
-            if (stored := field.serialization_alias or name) not in plain:
+            stored = field.serialization_alias or name
+            if stored not in plain:
                 continue
             if stored != (field.validation_alias or name) and name not in value.model_fields_set:
                 raise ValueError(

@@ -26,7 +26,8 @@ _MUTEXES: Final[dict[int, threading.RLock]] = {}
 def call_after_fork(function: Callable[[], None]) -> None:
     """Call a function in each child of `os.fork` or uWSGI, perhaps twice."""
     system.at_fork(function)
-    if uwsgi := sys.modules.get("uwsgi"):
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi:
         earlier = getattr(uwsgi, "post_fork_hook", None)
 
         def hook() -> None:

@@ -24,7 +24,8 @@ class Namespace:
     def __init__(self, name: str) -> None:
         if not isinstance(name, str):
             raise TypeError(f"namespace must be text, such as 'staging', not {name!r}")
-        if (folder := name.partition("/")[0]) in ("locks", "elections", "semaphores"):
+        folder = name.partition("/")[0]
+        if folder in ("locks", "elections", "semaphores"):
             raise ValueError(f"{folder}/ is reserved for the {folder} of all clients; choose another namespace")
         self.prefix = f"{name.removesuffix('/')}/" if name else ""
         self._encoded = octets(self.prefix)

@@ -119,7 +119,8 @@ class BufferedWrite(WriteTransaction):
         self._rows_of(table).update(added)
 
     def delete(self, table: str, key: bytes) -> bool:
-        if existed := self.get(table, key) is not None:
+        existed = self.get(table, key) is not None
+        if existed:
             self._rows_of(table)[key] = None
         return existed
 

@@ -44,7 +44,8 @@ async def follow(
         try:
             async with aclosing(cast("AsyncGenerator[ChangesPage, None]", pages)):
                 async for page in pages:
-                    if changes := [each for each in page.changes if not each.key.startswith(POSITIONS.encode())]:
+                    changes = [each for each in page.changes if not each.key.startswith(POSITIONS.encode())]
+                    if changes:
                         yield changes
                     await position.advance(page.revision, has_changes=bool(changes))
         except Compacted as error:

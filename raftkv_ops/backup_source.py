@@ -70,7 +70,8 @@ class BackupSource:
         from raftkv_backup import cli_operations  # noqa: PLC0415 - it would slow down every `raftkv up`
 
         address = cli_operations.check_address(text)
-        if (key_file := key_file or _path_in(KEY_VARIABLE)) is None:
+        key_file = key_file or _path_in(KEY_VARIABLE)
+        if key_file is None:
             raise ConfigError(
                 f"the backups at {address} are encrypted; pass --key-file with their key, which `raftkv init "
                 "--backup` wrote as backup.key"
@@ -118,4 +119,5 @@ def _as_backup(file: Path, folder: Path) -> Path:
 
 
 def _path_in(variable: str) -> Path | None:
-    return Path(name) if (name := os.environ.get(variable)) else None
+    name = os.environ.get(variable)
+    return Path(name) if name else None

@@ -222,7 +222,8 @@ class MachineStore:
         the command needs that."""
         with suppress(BadCommand):  # the state machine reports the error
             decoded = decode_command(split_principal(command)[1])
-            if lacking := required_sizes(decoded) & ~self._machine.state.sizes:
+            lacking = required_sizes(decoded) & ~self._machine.state.sizes
+            if lacking:
                 self.apply(commands.raise_limits(lacking))
         epoch = b"\x00" * 16 if self.index == 0 else _EPOCH
         self.index += 1

@@ -91,7 +91,8 @@ class Redirection:
     def _choose(self, operations: Operations) -> Nodes | _Refusing:
         own: Nodes = vars(operations)["nodes"]
         if _addresses(own) & self._real:
-            if targets := self._targets[-1:]:
+            targets = self._targets[-1:]
+            if targets:
                 return targets[0]
             return _Refusing(own, "let the fixture that made this call request one of them, so that it runs inside")
         if own in self._imported:

@@ -131,7 +131,8 @@ def _with_options(
             try:
                 command(partial(CliClient, **where), *arguments, **given)
             except (client.Conflict, client.PreconditionFailed) as error:
-                if (key := given.get("key")) and repr(key) not in str(error):
+                key = given.get("key")
+                if key and repr(key) not in str(error):
                     error.args = (f"{key!r}: {error}",)
                 raise
 
@@ -174,7 +175,8 @@ class CliClient(Client):
             super().__init__(chosen, token_file=tokens, ca_file=authorities, timeout=timeout)
         except (OSError, ValueError) as error:
             raise client.InvalidRequest(str(error)) from error
-        if (local := self._operations.nodes.local) and local.is_memory and chosen == url:
+        local = self._operations.nodes.local
+        if local and local.is_memory and chosen == url:
             raise client.InvalidRequest(f"{url} loses its data when the command ends; use file:FOLDER, or {SERVE_IT}")
         self._operations.nodes.is_patient = timeout == TIMEOUT_S
         self._operations.nodes.outage_log.grace_s = math.inf  # a command reports its failures itself
@@ -208,7 +210,8 @@ class CliClient(Client):
         except NotSent as error:
             from raftkv_client.connections.wrong_url_diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
 
-            if why := diagnose(nodes.current, error):
+            why = diagnose(nodes.current, error)
+            if why:
                 raise client.InvalidRequest(why) from error
             where = " or ".join(self.urls)
             is_chosen = where not in (DEFAULT_URL, MANAGEMENT_URL) or any(

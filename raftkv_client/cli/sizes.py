@@ -15,7 +15,8 @@ _SIZE: Final = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,18})?) ?(?:([kmgt])(i?)b|b?
 
 def parse_size(text: str) -> int:
     """Return the bytes of `512`, `100KiB` or `1.5GB`. Raises InvalidRequest."""
-    if (found := _SIZE.fullmatch(text)) is None:
+    found = _SIZE.fullmatch(text)
+    if found is None:
         raise InvalidRequest(f"a size is a number of bytes, or has a unit as in 100KiB, 1.5GiB or 20MB; got {text!r}")
     number, unit, is_binary = found.groups()
     power = "kmgt".index(unit.lower()) + 1 if unit else 0

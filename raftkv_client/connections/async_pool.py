@@ -349,7 +349,8 @@ async def _look_up(node: Node) -> Addresses:
         return socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
         key = os.getpid(), node, int(time.monotonic())
-    if (found := _LOOK_UPS.get(key)) is None or found.done():
+    found = _LOOK_UPS.get(key)
+    if found is None or found.done():
         found = _LOOK_UPS[key] = _start_thread(socket.getaddrinfo, node.host, node.port, 0, socket.SOCK_STREAM)
     return await asyncio.wrap_future(found)
 

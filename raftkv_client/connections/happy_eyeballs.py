@@ -83,7 +83,8 @@ class Race:
                 continue
             self.pending[sock.fileno()] = node, sock
             sock.setblocking(False)
-            if (code := sock.connect_ex(address)) not in system.CONNECTING:
+            code = sock.connect_ex(address)
+            if code not in system.CONNECTING:
                 self._fail(sock.fileno(), code)
 
     def winner(self, wait: float = 0.0) -> socket.socket | None:
@@ -93,7 +94,8 @@ class Race:
         """
         for number in system.connected(self.pending, wait):
             node, sock = self.pending[number]
-            if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            if code:
                 self._fail(number, code)
             elif node is self._node:
                 del self.pending[number]

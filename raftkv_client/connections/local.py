@@ -260,7 +260,8 @@ def _load(scheme: str, name: str) -> Store:
     from importlib.metadata import entry_points  # noqa: PLC0415 - slow to import
 
     for patched in (socket.socket, _thread.start_new_thread):
-        if (library := patched.__module__.partition(".")[0]) in ("gevent", "eventlet"):
+        library = patched.__module__.partition(".")[0]
+        if library in ("gevent", "eventlet"):
             raise ValueError(f"{scheme}: needs real threads and sockets, which {library} has replaced; {SERVE_IT}")
     _import_thread_pools()
     for entry in entry_points(group=ENTRY_POINTS, name=scheme):

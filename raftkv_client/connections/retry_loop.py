@@ -566,7 +566,8 @@ def no_answer_error(node: Node, raised: OSError, call: Call[Any]) -> RequestErro
     """Convert a network error to the `RequestError` that states whether the request may have been applied."""
     if isinstance(raised, CannotOpen):
         return Unavailable(str(raised), code="cannot_open", retryable=raised.is_timeout)
-    if why := diagnose(node, raised):
+    why = diagnose(node, raised)
+    if why:
         return Unavailable(why, code="wrong_address")
     reason = str(raised) or type(raised).__name__
     if isinstance(raised, NotSent):

@@ -33,7 +33,8 @@ class TlsFiles:
 
         If changed files fail to load, the previous context is kept.
         """
-        if (stamps := self._read_stamps()) != self._stamps:
+        stamps = self._read_stamps()
+        if stamps != self._stamps:
             try:
                 self._context = _load(*self._files)
             except OSError as error:

@@ -220,7 +220,8 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
             job.id = f"{name}#{self._declared[name]}".removesuffix("#1")
             if self._client.get(self._prefix + job.id) is None:
                 ids = [each.id for each in self.get_all_jobs() if each.func_ref == function]
-                if copies := [self._prefix + each for each in ids if _RANDOM_ID.fullmatch(each)]:
+                copies = [self._prefix + each for each in ids if _RANDOM_ID.fullmatch(each)]
+                if copies:
                     log.warning("%s has duplicate jobs %s; delete any left by earlier starts", function, copies)
         elif (is_at_start or not isinstance(job.trigger, DateTrigger)) and function not in self._warned:
             self._warned.add(function)
@@ -316,6 +317,7 @@ def _schedule_of(trigger: Any) -> object:
         return trigger.interval, trigger.end_date, trigger.jitter
     if isinstance(trigger, CalendarIntervalTrigger):
         return {**trigger.__getstate__(), "start_date": None}
-    if parts := getattr(trigger, "triggers", None):
+    parts = getattr(trigger, "triggers", None)
+    if parts:
         return type(trigger), [*map(_schedule_of, parts)], trigger.jitter
     return repr(trigger)

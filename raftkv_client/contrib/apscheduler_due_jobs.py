@@ -141,13 +141,15 @@ class Runs:
         self._offer(timetable, now_s)
 
     def _read_next_run_s(self, value: bytes) -> float:
-        if (summary := read_summary(value)) and summary.last_run:
+        summary = read_summary(value)
+        if summary and summary.last_run:
             self._future_runs.note(summary.last_run)
         return read_next_run_s(value)
 
     def _read_last_runs(self) -> Iterator[tuple[str, datetime]]:
         for entry in self._client.range(self._prefix):
-            if (summary := read_summary(entry.value)) and summary.last_run:
+            summary = read_summary(entry.value)
+            if summary and summary.last_run:
                 yield entry.key, summary.last_run
 
     def _offer(self, timetable: Timetable, now_s: float) -> None:
@@ -186,10 +188,12 @@ class Runs:
         """
         key = self._prefix + name
         self._unrunnable.pop(name, None)
-        if (entry := self._client.get(key)) is None:
+        entry = self._client.get(key)
+        if entry is None:
             return None
         try:
-            if job := self._load(entry):
+            job = self._load(entry)
+            if job:
                 return self._advance(job, entry, now)
         except InvalidRequest as error:
             log.error("the store refuses to record the run of the job %r, so it does not start: %s", key, error)
@@ -215,7 +219,8 @@ class Runs:
         if not job.run_times:
             return None
         change = put(entry.key, encode(following, now)) if following.next_run_time else delete(entry.key)
-        fences = [term.fence] if (term := self._leadership.term) else []
+        term = self._leadership.term
+        fences = [term.fence] if term else []
         done = self._client.txn([*fences, compare(entry.key, "mod_revision", "=", entry.revision)], [change])
         job.replaced, job.revision = entry, done.revision if following.next_run_time else 0
         return job if done.succeeded else None

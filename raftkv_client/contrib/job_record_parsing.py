@@ -54,7 +54,8 @@ def read_summary(value: bytes) -> Summary | None:
 def read_election(key: str, value: bytes) -> str:
     """Return the name of the election that owns a job: the job's key without its name, which may contain slashes."""
     name = None
-    if head := _PICKLED_JOB.match(value):
+    head = _PICKLED_JOB.match(value)
+    if head:
         texts = (text for _op, text, _at in pickletools.genops(value[head.end(1) + 1 :]) if isinstance(text, str))
         with suppress(ValueError):  # a damaged job is listed too
             name = next(texts, None) if "id" in texts else None

@@ -98,7 +98,8 @@ class TypedDocument:
         if isinstance(value, str):
             if all(map(_is_container, kinds)) and self._config.get("enable_decoding", True):
                 with suppress(ValueError):  # JSON inside text, as a `.env` file has it
-                    if isinstance(inner := json.loads(value), list | dict):
+                    inner = json.loads(value)
+                    if isinstance(inner, list | dict):
                         return inner
             enums = [kind for kind in kinds if isinstance(kind, EnumMeta) and value in kind.__members__]
             return enums[0][value] if enums and self._config.get("env_parse_enums") else value
@@ -112,7 +113,8 @@ class TypedDocument:
             if field in fields and self._fold(field) == self._fold(name):
                 return field, fields[field]
         for kind in kinds:
-            if isinstance(origin := get_origin(kind), type) and issubclass(origin, Mapping) and get_args(kind)[1:]:
+            origin = get_origin(kind)
+            if isinstance(origin, type) and issubclass(origin, Mapping) and get_args(kind)[1:]:
                 return name, get_args(kind)[1]
         return name, Any
 

@@ -80,7 +80,8 @@ class SettingsSource(EnvSettingsSource):
             for name, field in self.settings_cls.model_fields.items()
             for _key, path, _is_complex in self._extract_field_info(field, name)
         }
-        if unused := tuple(self._document.unused(fields)):
+        unused = tuple(self._document.unused(fields))
+        if unused:
             _warn_once(self.settings_cls.__name__, self._prefix, unused)
         try:
             return super().__call__()

@@ -121,7 +121,8 @@ def _has_other_directory(survey: Survey, node_id: str) -> bool:
 
 
 def _absent_observer(survey: Survey, node_id: str, address: str) -> Finding:
-    if other := _other_nodes(survey).get(node_id):
+    other = _other_nodes(survey).get(node_id)
+    if other:
         summary = f"the observer {node_id} is unavailable: {other['summary']}"
         return Finding("observer_away", "warning", node_id, summary, other["remedy"], other["command"])
     summary = f"the observer {node_id} cannot be reached at {address}; the voters do not need it"
@@ -273,7 +274,8 @@ def _releases(survey: Survey) -> Iterator[Finding]:
     older = survey.own.get("older_members", ())
     for member in survey.members:
         node_id = member["node_id"]
-        if status := survey.statuses.get(node_id):
+        status = survey.statuses.get(node_id)
+        if status:
             running[status["version"]].append(node_id)
         elif node_id in older:
             running["0.1.2 or older"].append(node_id)

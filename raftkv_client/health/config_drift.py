@@ -63,12 +63,14 @@ def _compare(members: Mapping[str, Tables], skipped: tuple[str, ...] = ()) -> It
         severity: Literal["warning", "note"] = "warning" if kind in _KINDS else "note"
         subject = f"the {noun} {name!r}" if name else f"[{table}]"
         having = {node_id: tables[table] for node_id, tables in members.items() if table in tables}
-        if lacking := [node_id for node_id in members if node_id not in having]:
+        lacking = [node_id for node_id in members if node_id not in having]
+        if lacking:
             summary = f"{subject} does not run on {listed(lacking)}{effect}"
             remedy = f"Add {name!r} to [{kind}] use there, and restart"
             yield Finding(check.format(name), severity, None, summary, remedy)
         known = set.intersection(*map(set, having.values()))  # a newer release may have more options
-        if keys := sorted(key for key in known if len({options[key] for options in having.values()}) > 1):
+        keys = sorted(key for key in known if len({options[key] for options in having.values()}) > 1)
+        if keys:
             sides = defaultdict(list)
             for node_id, options in having.items():
                 sides[tuple(options[key] for key in keys)].append(node_id)

@@ -46,7 +46,8 @@ def add_findings(survey: Survey) -> Survey:
 
 def _alarms(status: Status, voters: Sequence[str]) -> Iterator[dict[str, str]]:
     for text in status.get("alarms", ()):
-        if differs := re.match(r"the data of (.+) differs at ", text):
+        differs = re.match(r"the data of (.+) differs at ", text)
+        if differs:
             nodes = differs[1].split(" and ")
             if any(node_id in voters for node_id in nodes):  # the alarm outlives a member that was replaced
                 yield _finding("digests", "critical", text, "alarms", nodes[0] if len(nodes) == 1 else "")

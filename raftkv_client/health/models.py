@@ -98,7 +98,8 @@ def figure(status: Status, part: str, name: str) -> Any:
 
 def log_syncs(status: Status) -> tuple[Any, Any]:
     """Return a node's number of log fsyncs and their total seconds; None if its engine does not report them."""
-    if (syncs := figure(status, "consensus", "log_syncs")) is not None:
+    syncs = figure(status, "consensus", "log_syncs")
+    if syncs is not None:
         return syncs, figure(status, "consensus", "log_sync_seconds")
     return figure(status, "consensus", "groups"), figure(status, "consensus", "sync_s_total")
 

@@ -31,7 +31,8 @@ def findings(survey: Survey) -> Iterator[Finding]:
 
 
 def _readiness(node_id: str, status: Status, survey: Survey) -> Iterator[Finding]:
-    if reasons := status.get("reasons"):
+    reasons = status.get("reasons")
+    if reasons:
         remedy = "Wait if it is catching up; otherwise the end of its log says what to do"
         if not survey.leader and not status.get("leader"):
             remedy = "It serves again once there is a leader"
@@ -58,7 +59,8 @@ def _sync_times(node_id: str, status: Status) -> Iterator[Finding]:
     if syncs is None:  # release 0.1.2
         (syncs, seconds), when = log_syncs(status), "since its start"
     remedy = "Writes wait for these syncs. Find what else writes to that disk, or use a faster one"
-    if (waiting_s := figure(status, "consensus", "waiting_s") or 0) > WAITING_S_MAX:
+    waiting_s = figure(status, "consensus", "waiting_s") or 0
+    if waiting_s > WAITING_S_MAX:
         summary = f"{node_id} has been waiting for its disk for {waiting_s:,.0f} s"
         yield Finding("sync_times", "warning", node_id, summary, remedy)
     elif syncs and syncs >= SYNCS_MIN and seconds / syncs > SYNC_S_MAX:
@@ -114,7 +116,8 @@ def _skipped_checks(survey: Survey) -> Iterator[Finding]:
         summary = f"whether {listed(survey.checking)} can restart is still being checked"
         yield Finding("not_checked", "note", None, summary, "Check again in a few seconds")
     without_status = [each for each in survey.voters if each not in survey.away and not survey.statuses.get(each)]
-    if mute := [each for each in without_status if each in survey.statuses or not survey.has_asked_all]:
+    mute = [each for each in without_status if each in survey.statuses or not survey.has_asked_all]
+    if mute:
         summary = f"{listed(mute)} sent no status, so disk, data and listeners were not checked there"
         if not survey.own.get("asks_members", True):
             remedy = "The consensus engine lacks the optional `ask_description`; give the URL of every member"

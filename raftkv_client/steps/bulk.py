@@ -65,7 +65,8 @@ def delete_range(
             pages = Pages(
                 operations, {**options, "after": after}, limit=PAGE, timeout=timeout, is_patient=bool(after)
             )
-            if not (page := (yield from pages.next_batch())):
+            page = yield from pages.next_batch()
+            if not page:
                 return removed
             deletions = (transactions.delete(entry.key) for entry in page)
             removed += sum((yield from batch(operations, deletions, timeout=timeout)))

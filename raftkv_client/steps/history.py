@@ -139,7 +139,8 @@ def plan_revert(
         leased += map(_key_of, part["leased"])
         if part["changes"]:
             needs.append(part["history_needed"])
-        if not (target := part.get("next")):
+        target = part.get("next")
+        if not target:
             break
     missing = {  # `to` is no longer needed once the last transaction is built
         f"history_{unit}": amount

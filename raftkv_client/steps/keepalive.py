@@ -87,7 +87,8 @@ class Renewer:
             due = first - self.ttl + self._interval_s
             self._next = min(first, max(due, clock() + self._interval_s / 10))
             yield Pause(max(0.0, self._next - clock()))
-            if holds := self._list_live_holds():  # the machine may have been suspended
+            holds = self._list_live_holds()
+            if holds:  # the machine may have been suspended
                 with suppress(RequestError):
                     yield from renew(self._operations, holds)
 

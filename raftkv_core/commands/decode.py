@@ -85,7 +85,8 @@ def _parse(data: bytes, amend: Amend | None) -> tuple[TypedOperation, bytes | No
     op, key, *arguments = array if amend is None else amend(array)
     if type(op) is not int:
         raise BadCommand("an operation code must be an integer")
-    if (kind := COMMANDS.get(op)) is None:
+    kind = COMMANDS.get(op)
+    if kind is None:
         raise BadCommand(f"unknown operation {safe_repr(op)}")
     try:
         return kind.parse(arguments), key

@@ -79,7 +79,8 @@ class Permission(NamedTuple):
 
     def describe(self) -> str:
         """Describe the covered keys in human-readable form, as a key pattern if possible."""
-        if rule := self.as_rule():
+        rule = self.as_rule()
+        if rule:
             return rule
         start = repr(self.key)[1:]
         end = repr(self.range_end)[1:]

@@ -82,7 +82,8 @@ class Loader:
                 if section == "security":
                     self._resolve_audit_file(Path(tables["node"]["data_dir"]))
                 tables[section] = self._table((section,), schema)
-        if (node := tables["node"])["auto_join"] and self._origins["node.id"] == "default":
+        node = tables["node"]
+        if node["auto_join"] and self._origins["node.id"] == "default":
             node["id"] = find_node_id(Path(node["data_dir"]), node["raft_advertise"] or node["raft_bind"])
         plugins = self.choose_plugins()
         for row in self._registry.rows:  # a broken file is an error; an installed plugin may go unused

@@ -136,7 +136,8 @@ class File:
         if self._lines is None:
             self._lines = _lines(self._text)
         for length in range(len(path), 0, -1):
-            if line := self._lines.get(path[:length]):
+            line = self._lines.get(path[:length])
+            if line:
                 return f"{self.path}:{line}"
         return str(self.path)
 
@@ -247,7 +248,8 @@ def _remedy(text: str, error: str) -> str:
     """Return a hint to append to the message of a common TOML syntax error, or ""."""
     if re.search(r"(?ms)^plugins\s*=.*^\[plugins]", text):
         return "; beside a table [plugins], write `plugins = [...]` as `files = [...]` in it"
-    if twice := re.match(r"Cannot declare .* twice \(at line (\d+)", error):
+    twice = re.match(r"Cannot declare .* twice \(at line (\d+)", error)
+    if twice:
         below = filter(None, map(_LINE.match, text.split("\n")[int(twice[1]) :]))
         keys = ", ".join(takewhile(bool, (line["key"] for line in below)))
         return f"; set {keys or 'its keys'} in the first table of that name, and remove the second"

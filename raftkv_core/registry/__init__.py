@@ -84,7 +84,8 @@ class Registry:
 
     def disable(self, names: Collection[str]) -> None:
         """Disable plugins by the name of a plugin, entry point, package or distribution (`[plugins] disabled`)."""
-        if new := [name for name in names if name not in self._disabled]:
+        new = [name for name in names if name not in self._disabled]
+        if new:
             self._disabled += new
             self._rows = None  # rebuild later; that takes longer than the rest of reading a configuration
 

@@ -52,7 +52,8 @@ def begin(
         raise ConfigError(
             f"{own.id} already belongs to a cluster; nothing was changed. If quorum is lost, use `raftkv recover`"
         )
-    if address := asyncio.run(find_member(own)):
+    address = asyncio.run(find_member(own))
+    if address:
         raise ConfigError(
             f"a member of a cluster answers at {address}; nothing was changed. This node joins it once a majority "
             "runs. If the majority is lost, run `raftkv recover` on a survivor"
@@ -78,6 +79,7 @@ def describe_backups(config: Config) -> str:
         if service.name == SERVICE:
             target = service.settings["target"]
             credentials = service.settings["credentials_file"]
-            if epochs := cli_operations.list_epoch_ids(target, Path(credentials) if credentials else None):
+            epochs = cli_operations.list_epoch_ids(target, Path(credentials) if credentials else None)
+            if epochs:
                 return f"{target} has backups of an earlier cluster (epoch {', '.join(each[:8] for each in epochs)})"
     return ""

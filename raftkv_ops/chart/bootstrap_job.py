@@ -49,7 +49,8 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
                 raise RaftkvError(f"bootstrap waits until every pod responds. {pod.place}: {pod.describe_trouble()}")
         first = pods[0]
         if recorded is None:
-            if objection := find_objection():
+            objection = find_objection()
+            if objection:
                 record()  # the admin may bootstrap or restore a cluster now, without a Job
                 raise RaftkvError(f"{objection}, so the pods wait. {_remedy(workload)}")
             recorded = record(**{_FIRST: first.id})

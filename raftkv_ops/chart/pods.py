@@ -62,7 +62,8 @@ class StatefulSet:
         Kubernetes keeps a volume until its pod has terminated. The volumes are therefore deleted first, so that an
         interrupted Job leaves no orphaned volume.
         """
-        if dropped := range(replicas, self.replicas):
+        dropped = range(replicas, self.replicas)
+        if dropped:
             for number in dropped:
                 self.namespace.delete(f"persistentvolumeclaim/data-{self.name}-{number}")
             self._scale(replicas)

@@ -94,7 +94,8 @@ class _ChartRollout(Rollout):
             if not (self._await_leader() and wait_until(self._list_members, self._lists_leader)):
                 raise RaftkvError("no pod was removed, as the cluster has no leader; see `raftkv doctor`")
             self._workload.shrink(max(self._surplus_members().values(), default=len(self._staying) - 1) + 1)
-            if not (leaving := self.leaving):
+            leaving = self.leaving
+            if not leaving:
                 return
             self._members("remove", leaving[0])
 

@@ -60,7 +60,8 @@ class Secrets:
             key = new_key()
             self._create("tls", {ROOT: authority.root, CHAIN: authority.issue(self._name, hosts, key), KEY: key})
             return
-        if (roots := authority.updated_in(tls[ROOT])) is None:
+        roots = authority.updated_in(tls[ROOT])
+        if roots is None:
             raise RaftkvError(
                 f"the nodes would refuse certificates from the CA in Secret {self._name}-authority: its root "
                 f"certificate is not in {ROOT} of Secret {self._name}-tls; nothing was changed. Restore the previous "

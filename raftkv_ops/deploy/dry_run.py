@@ -29,10 +29,12 @@ def check_options(texts: Mapping[str, bytes], *, has_plugins: bool) -> None:
             used = options.get((kind, "use"), [])
             names = used if isinstance(used, list) else [used]
             tables = [key[1] for key in options if key[0] == kind and len(key) > 2]
-            if foreign := {(kind, str(name)) for name in (*names, *tables) if registry.find(kind, str(name)) is None}:
+            foreign = {(kind, str(name)) for name in (*names, *tables) if registry.find(kind, str(name)) is None}
+            if foreign:
                 skipped |= foreign
                 options = {key: value for key, value in options.items() if key[:2] not in {*foreign, (kind, "use")}}
-                if own := [name for name in names if (kind, str(name)) not in foreign]:
+                own = [name for name in names if (kind, str(name)) not in foreign]
+                if own:
                     options[kind, "use"] = own if isinstance(used, list) else used
         with NamedTemporaryFile(suffix=".toml") as file:
             Path(file.name).write_bytes(dump(options))

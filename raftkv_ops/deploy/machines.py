@@ -253,7 +253,8 @@ def _compare(draft: Draft, host: Host, hosts: Sequence[Host], files: Files) -> N
         host.changes = [
             f"in place of {host.installed}, whose files and data stay" if host.installed else "a new node"
         ]
-    if peers := [each for each in hosts if each is not host and each.status.get("ready")]:
+    peers = [each for each in hosts if each is not host and each.status.get("ready")]
+    if peers:
         check_peers(host.id, files, peers[0].files)
     host.needs_start = not {*host.changes} <= {*CERTIFICATES}
     host.store_format = max(each.status.get("format", 0) for each in hosts)
@@ -309,7 +310,8 @@ def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str,
     finally:
         _record_members(draft, rollout, hosts)
         for node_id, address in rollout.removed.items():
-            if (place := Address.parse(address).host) not in draft.cluster.current.values():
+            place = Address.parse(address).host
+            if place not in draft.cluster.current.values():
                 retire(draft.cluster, node_id, Ssh(place, user))
 
 

@@ -140,7 +140,8 @@ def _refuse_stale_folder(cluster: Cluster, live: Files) -> None:
     """
     names = [name for name in live if re.fullmatch(rf"{cluster.choices.name}-\d+\.toml", name)]
     ids = {str(parse(live[name], name).get(("node", "id"))) for name in names}
-    if unknown := sorted(ids - {*cluster.hosts, *cluster.removed}):
+    unknown = sorted(ids - {*cluster.hosts, *cluster.removed})
+    if unknown:
         raise ConfigError(
             f"your cluster directory lacks {', '.join(unknown)}, deployed from another copy of it; nothing was "
             "changed. Pull the newest copy, and deploy again"
@@ -213,7 +214,8 @@ def _live_files(kubectl: Kubectl, objects: Sequence[Any]) -> Files:
     )
     old = _files(live)
     new = _files(objects)
-    if edited := [name for name in applied if old.get(name) not in (applied[name], new.get(name))]:
+    edited = [name for name in applied if old.get(name) not in (applied[name], new.get(name))]
+    if edited:
         raise ConfigError(
             f"{', '.join(edited)} was edited in Kubernetes; nothing was changed. Make the same edit in the cluster "
             "directory, or drop it with `kubectl apply`"
@@ -282,7 +284,8 @@ def _create_small_pod(kubectl: Kubectl, pod: dict[str, Any]) -> None:
     Every resource that a node specifies gets a request: a quota may require it, and a missing request defaults to the
     limit.
     """
-    (container,) = (small := deepcopy(pod))["spec"]["containers"]
+    small = deepcopy(pod)
+    (container,) = small["spec"]["containers"]
     limits, requests = ((container.get("resources") or {}).get(kind) or {} for kind in ("limits", "requests"))
     requests = {name: _CHECK_REQUESTS.get(name, amount) for name, amount in (limits | requests).items()}
     container["resources"] = {"requests": requests, "limits": limits}

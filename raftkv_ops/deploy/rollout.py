@@ -82,7 +82,8 @@ class Node(ABC):
         """Refresh and return `status`, which is empty unless a node with the expected id responds."""
         self.status = {}
         with suppress(CommandFailed):
-            if (status := json.loads(self.read_status()))["node_id"] == self.id:
+            status = json.loads(self.read_status())
+            if status["node_id"] == self.id:
                 self.status = status
         return self.status
 
@@ -188,7 +189,8 @@ class Rollout:
 
     def confirm(self, *, dry_run: bool, yes: bool) -> bool:
         """Show the plan, and return whether to carry it out. Raises ConfigError if the operator declines."""
-        if unknown := sorted(self.members.keys() - {*self._former, *(node.id for node in self._nodes)}):
+        unknown = sorted(self.members.keys() - {*self._former, *(node.id for node in self._nodes)})
+        if unknown:
             say(f"{', '.join(unknown)}: in the cluster but not in the folder; left unchanged")
         for node in self._nodes:
             verb = ("restart" if node.running else "start") if node.needs_start else "update"
@@ -205,7 +207,8 @@ class Rollout:
         voting |= {node.id for node in self._nodes if node.observes is False and node.id in self.observers}
         voting -= {node.id for node in self._nodes if node.observes}
         stopped = [node for node in self.changing if node.running and node.needs_start]
-        if is_outage := len(voting) < 3 and any(n.id in voting or n.running not in self.observers for n in stopped):
+        is_outage = len(voting) < 3 and any(n.id in voting or n.running not in self.observers for n in stopped)
+        if is_outage:
             say("OUTAGE: too few members are left to serve while a node restarts.")
         if dry_run or not (self.changing or steps):
             return False
@@ -275,7 +278,8 @@ class Rollout:
         """Raise RaftkvError unless all nodes are up to date and ready. Unavailable observers are only reported."""
         observers = [node for node in self._nodes if node.id in self.observers]
         others = [node for node in self._nodes if node not in observers]
-        if left := [f"{node.id}: {node.obstacle}" for node in others if node.obstacle]:
+        left = [f"{node.id}: {node.obstacle}" for node in others if node.obstacle]
+        if left:
             raise RaftkvError(f"the deployment is incomplete; not deployed to {'. '.join(left)}")
         for node in others:
             if not (node.status.get("ready") or self._await_ready(node)):

@@ -155,9 +155,11 @@ def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host], asked_s
     for host in hosts:
         plan = "becomes a voter of a new cluster" if host in inside else "is abandoned"
         say(f"{host.id} on {host.place}: {plan}{f'; {host.obstacle}' if host.obstacle else ''}")
-    if answers := [host.status for host in inside if host.status]:
+    answers = [host.status for host in inside if host.status]
+    if answers:
         reach = f"revision {max(each['revision'] for each in answers)}"
-        if behind_s := [each["behind_s"] for each in answers if each["behind_s"] is not None]:
+        behind_s = [each["behind_s"] for each in answers if each["behind_s"] is not None]
+        if behind_s:
             moment = time.gmtime(asked_s - min(behind_s))
             reach += f", and all that were acknowledged before {time.strftime('%Y-%m-%d %H:%M:%S UTC', moment)}"
         say(f"{zone} has the writes up to {reach}.")
@@ -286,7 +288,8 @@ def _rewrite_folder(cluster: Cluster, authority: Authority, zone: str, inside: S
 def _recover(cluster: Cluster, host: Host, epoch: str, *, is_repeat: bool) -> None:
     if host.ask().get("history_id", epoch) == epoch:
         host.control("stop")
-        if (found := _survey(host)) and found["history_id"] == epoch:
+        found = _survey(host)
+        if found and found["history_id"] == epoch:
             if is_repeat:  # the folder has forgotten the old site, so only this node can tell whether it is back
                 _refuse_returned_voters(cluster, host)
             done = json.loads(host.recover("--json", "--force-new-cluster", "--yes"))

@@ -134,7 +134,8 @@ def choose_data(
     binding = _find_binding(records, nodes)
     if binding.choices:
         choice = binding.most_common()[0]
-        if rivals := binding.rivals_of(choice):
+        rivals = binding.rivals_of(choice)
+        if rivals:
             return Verdict.RIVAL_CHOICES, [choice, *rivals]
         return Verdict.EARLIER_CHOICE, [choice]
     if recovered:

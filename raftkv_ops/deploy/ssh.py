@@ -84,7 +84,8 @@ class Ssh:
         script = _HOLD.format(
             holder=shlex.quote(who), uploads=UPLOADS, proof=self._proof, silence_s=SILENCE_S, probe=probe
         )
-        if (line := self._start_holder(script)).startswith(b"taken "):
+        line = self._start_holder(script)
+        if line.startswith(b"taken "):
             other = printable(line.removeprefix(b"taken").decode(errors="replace").strip()) or "an older release"
             raise RaftkvError(
                 f"another deployment is running on {self._host} ({other}); repeat this when it has finished. If it "

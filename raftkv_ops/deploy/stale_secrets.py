@@ -75,7 +75,8 @@ class SecretHistory:
         """
         for node_id, files in live.items():
             for name, content in files.items():
-                if not (checksums := self._checksums(name, content)) <= self._known(f"{node_id}/{name}"):
+                checksums = self._checksums(name, content)
+                if not checksums <= self._known(f"{node_id}/{name}"):
                     self._add(f"{node_id}/{name}", checksums)  # not installed by `deploy`
                 if name != KEY and not self._known(name):
                     self._add(name, checksums)

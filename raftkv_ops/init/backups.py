@@ -128,7 +128,8 @@ def replace_key(draft: Draft, new: str, retired: Collection[str]) -> Files:
     They record the `retired` public keys, and list the `new` key as a recipient instead. Other recipients stay.
     """
     files = _retire(draft, retired)
-    if listed := draft.options(CONFIGURATION).get(RECIPIENTS):
+    listed = draft.options(CONFIGURATION).get(RECIPIENTS)
+    if listed:
         recipients = [new, *(each for each in listed if each not in (new, *retired))]
         files[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", {RECIPIENTS: recipients})
     return files
@@ -147,7 +148,8 @@ def check_recipients(draft: Draft) -> None:
 def refuse_retired_keys(draft: Draft) -> None:
     """Raise ConfigError if a node of the updated draft would encrypt backups for a retired key."""
     for node_id, options in draft.nodes.items():
-        if back := [each for each in _retired_keys(draft) if each in (options.get(RECIPIENTS) or ())]:
+        back = [each for each in _retired_keys(draft) if each in (options.get(RECIPIENTS) or ())]
+        if back:
             raise ConfigError(
                 f"{node_id} would encrypt backups for {back[0]}, which was replaced; nothing was changed. After a "
                 f"conflict in git, keep the newer key in {CHOICES} and in `recipients`. To go back on purpose, "

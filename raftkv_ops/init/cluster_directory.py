@@ -146,7 +146,8 @@ class Cluster:
             raise ConfigError(f"{folder / CHOICES}: {error}") from None
         found = [path for path in (folder / _HOSTS).iterdir() if re.fullmatch(r"node\d+", path.name)]
         hosts = {path.name: path.read_text().strip() for path in sorted(found, key=lambda path: _number(path.name))}
-        if missing := [name for name in (SECRET_FILE, TOKEN) if not (folder / name).exists()]:
+        missing = [name for name in (SECRET_FILE, TOKEN) if not (folder / name).exists()]
+        if missing:
             raise ConfigError(
                 f"{folder} lacks {' and '.join(missing)}, as secrets are not in git; copy the newest from another "
                 f"admin, or from {ETC} on a host"
@@ -156,7 +157,8 @@ class Cluster:
             shared[CREDENTIALS] = (folder / CREDENTIALS).read_bytes() if (folder / CREDENTIALS).exists() else b""
         cluster = cls(folder, choices, hosts, shared)
         cluster.remove([node_id for node_id, host in hosts.items() if not host])
-        if (extra := folder / _EXTRA_HOSTS).exists():
+        extra = folder / _EXTRA_HOSTS
+        if extra.exists():
             try:
                 cluster.add_extra_hosts(extra.read_text("utf-8", "replace").split())
             except ConfigError as error:
@@ -196,7 +198,8 @@ class Cluster:
         """Raise ConfigError if the observers in cluster.toml are unknown, or leave no voter."""
         observers = {*(self.choices.observers or ())}
         option = f"observers in {self.folder / CHOICES}"
-        if unknown := sorted(observers - {*self.hosts, *self.removed}):
+        unknown = sorted(observers - {*self.hosts, *self.removed})
+        if unknown:
             raise ConfigError(f"{option}: unknown node {unknown[0]!r}; the nodes are {', '.join(self.current)}")
         if observers >= self.current.keys():
             raise ConfigError(f"{option} lists all nodes as observers; at least one must be a voter")
@@ -210,7 +213,8 @@ class Cluster:
 
         If the operator has deleted the file, return a newly generated key, without saving it.
         """
-        return path.read_bytes() if (path := self.folder / name).exists() else new_key()
+        path = self.folder / name
+        return path.read_bytes() if path.exists() else new_key()
 
     def argument(self, name: str) -> str:
         """Return a file's shell-quoted path for a printed command, in a form that cannot be mistaken for an option

@@ -120,7 +120,8 @@ def set_backups(cluster: Cluster, address: str, key_file: Path | None, credentia
     former = cluster.choices.backup_recipient
     draft = Draft(cluster)
     target = target_of(cluster)
-    if is_replaced := bool(before) and needs_new_key(draft, key_file):
+    is_replaced = bool(before) and needs_new_key(draft, key_file)
+    if is_replaced:
         target.update(draft)  # recipients that all nodes have go into the shared file
     written = set_target(draft, address, key_file, credentials_file)
     if before and before != cluster.choices.backup:

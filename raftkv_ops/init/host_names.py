@@ -38,7 +38,8 @@ def parse_host(text: str) -> str:
     host = text.strip()
     ip = ip_of(host[1:-1] if host.startswith("[") and host.endswith("]") else host)
     host = host.lower().removesuffix(".") if ip is None else str(ip)
-    if fault := _fault_of_name(host) if ip is None else _fault_of_ip(ip):
+    fault = _fault_of_name(host) if ip is None else _fault_of_ip(ip)
+    if fault:
         raise ConfigError(f"host {text!r} {fault}")
     return host
 

@@ -196,11 +196,13 @@ class Kubernetes:
         entries = {each: f"{pod}.toml" for each, pod in self._cluster.current.items()}
         texts = {each: nodes["data"][name].encode() for each, name in entries.items() if name in nodes["data"]}
         generated = {each: parse(self._configuration(each, {}).encode(), each) for each in texts}
-        if (merged := merge_options(draft, texts, generated, new, "")) != texts:
+        merged = merge_options(draft, texts, generated, new, "")
+        if merged != texts:
             nodes["data"] |= {entries[each]: text.decode() for each, text in merged.items()}
             draft.changes[NODES] = _yaml(nodes)
         files = {name.removeprefix("plugins/"): content for name, content in shared_files(draft).items()}
-        if nested := [name for name in files if "/" in name]:
+        nested = [name for name in files if "/" in name]
+        if nested:
             raise ConfigError(f"a Secret cannot hold directories; put {nested[0]} beside {CONFIGURATION}")
         mounted = {name: content for name, content in files.items() if not name.endswith(".whl")}
         credentials = Path(_CREDENTIALS)

@@ -76,7 +76,8 @@ class Machines:
         return host
 
     def add(self, authority: Authority, node_id: str) -> Files:
-        if (folder := self._cluster.folder / node_id).exists():
+        folder = self._cluster.folder / node_id
+        if folder.exists():
             raise ConfigError(f"{folder} exists, but `raftkv init` has no record of it; move it away")
         return self._node(authority, node_id, {})
 
@@ -138,7 +139,8 @@ class Machines:
 
     def _present(self) -> list[str]:
         """Return the ids of the nodes that have a subfolder in the cluster folder. Raises ConfigError if none has."""
-        if present := [node_id for node_id in self._cluster.hosts if (self._cluster.folder / node_id).exists()]:
+        present = [node_id for node_id in self._cluster.hosts if (self._cluster.folder / node_id).exists()]
+        if present:
             return present
         raise ConfigError(f"{self._cluster.folder} has no node directories; copy them back from the hosts")
 
@@ -162,7 +164,8 @@ class Machines:
         return authority.issue(node_id, [self._cluster.hosts[node_id], *self._cluster.extra_hosts], key)
 
     def _folder_steps(self) -> list[str]:
-        if not (folder := self._cluster.choices.backup_folder):
+        folder = self._cluster.choices.backup_folder
+        if not folder:
             return []
         if self._is_trial:
             return [f"mkdir -p {shlex.quote(folder)}"]
@@ -178,7 +181,8 @@ class Machines:
 
 def _backup_drop_in(options: Options) -> Files:
     """Return the systemd drop-in that lets the node write its backups, if they go to a folder."""
-    if not (folder := str(options.get(("service", SERVICE, "target"), ""))).startswith("/"):
+    folder = str(options.get(("service", SERVICE, "target"), ""))
+    if not folder.startswith("/"):
         return {}
     quoted = re.sub(r'["\\]', r"\\\g<0>", folder).replace("%", "%%")
     # With the dash, the node also starts while the folder is missing.

@@ -110,7 +110,8 @@ def shared_files(draft: Draft) -> Files:
     """Return the files of which each node gets a copy, except certificates. Raises ConfigError."""
     found = {name: content for name, content in draft.cluster.shared.items() if name not in CERTIFICATES}
     for name in {*named_files(draft.options(CONFIGURATION)), *draft.plugins()} - {*CERTIFICATES, *found}:
-        if (content := draft.get(name)) is None:
+        content = draft.get(name)
+        if content is None:
             raise ConfigError(f"{draft.cluster.folder / CONFIGURATION} needs the missing file {name} beside it")
         found[name] = content
     return dict(sorted(found.items()))

@@ -56,4 +56,5 @@ class Draft:
         self.print_notes()
 
     def _stored(self, name: str) -> bytes | None:
-        return path.read_bytes() if (path := self.cluster.folder / name).is_file() else None
+        path = self.cluster.folder / name
+        return path.read_bytes() if path.is_file() else None

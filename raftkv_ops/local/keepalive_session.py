@@ -33,12 +33,14 @@ class Session:
         self._sock.settimeout(timeout_s)
         try:
             while not self._line.endswith(b"\n"):
-                if not (part := self._sock.recv(4096)):
+                part = self._sock.recv(4096)
+                if not part:
                     return False
                 self._line += part
         except ConnectionError:
             return False
-        if reason := self._line.decode(errors="replace").strip():
+        reason = self._line.decode(errors="replace").strip()
+        if reason:
             raise OSError(reason)
         return not self._has_input()
 

@@ -47,7 +47,8 @@ def is_closed_to_owner(python: str, folder: StoreFolder) -> bool:
 
     The owner's own directories are ignored, so that the owner cannot force this result.
     """
-    if not (account := _account(folder)):
+    account = _account(folder)
+    if not account:
         return False
     own = {account["user"], folder.path.stat().st_uid} - {0}
     groups = {account["group"], *account["extra_groups"]}
@@ -65,7 +66,8 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
     The call or the future raises OSError if this environment cannot run a server.
     """
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path)}
-    if account := _account(folder):  # that user can read the server's environment
+    account = _account(folder)
+    if account:  # that user can read the server's environment
         environ = {name: value for name, value in environ.items() if name.startswith(_HARMLESS_VARIABLES)}
 
     def failure(reason: object) -> OSError:

@@ -63,7 +63,8 @@ class _Logger:
 
 def _fit_to_disk(config: Config, data: DataDirectory) -> Config:
     """Lower the default free-space threshold for a small store on a nearly full disk."""
-    if (usual_bytes := config.limits.space_low_bytes) != LimitSettings().space_low_bytes:
+    usual_bytes = config.limits.space_low_bytes
+    if usual_bytes != LimitSettings().space_low_bytes:
         return config
     low_bytes = min(usual_bytes, max(LOW_BYTES_MIN, used_bytes(data.path), free_bytes(data.path) // 4))
     return structs.replace(config, limits=structs.replace(config.limits, space_low_bytes=low_bytes))
@@ -76,7 +77,8 @@ class _Runtime(NodeRuntime):
         super().__init__(_fit_to_disk(config, data), registry, data, logger=_Logger())
         self._env = replace(self._env, is_embedded=True, make_checks=selected_checks(config, registry))
         self._listens = listens
-        if reserve_bytes := config.storage.settings.get("reserve_bytes"):
+        reserve_bytes = config.storage.settings.get("reserve_bytes")
+        if reserve_bytes:
             fitting = growing_segment_bytes(config.log, self._env.used_bytes(data.path))
             config.storage.settings["reserve_bytes"] = min(reserve_bytes, fitting // 2)
 

@@ -171,7 +171,8 @@ class _Server:
 
     def _keep_session(self, sock: socket.socket) -> None:
         def tell(host: Future[Host]) -> None:
-            reason = "" if (error := host.exception()) is None else str(error) or repr(error)
+            error = host.exception()
+            reason = "" if error is None else str(error) or repr(error)
             with suppress(OSError):  # the program has left
                 sock.sendall(reason.replace("\n", " ").encode(errors="replace") + b"\n")
 
@@ -221,7 +222,8 @@ def _prepare(folder: StoreFolder) -> _Server:
 def _load_code(folder: StoreFolder) -> Registry:
     import_module("raftkv_ops.local.in_process_host")
     registry = Registry.discover()
-    if (file := folder.node / "raftkv.toml").exists():
+    file = folder.node / "raftkv.toml"
+    if file.exists():
         load_selected(load_config(file, environ={}, options={}, registry=registry).config, registry)
     return registry
 

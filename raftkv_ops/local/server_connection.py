@@ -157,7 +157,8 @@ def is_served(folder: StoreFolder) -> bool:
 
     Raises OSError if the server is incompatible.
     """
-    if sock := dial(folder, Purpose.PROBE, _PROBE_TIMEOUT_S):
+    sock = dial(folder, Purpose.PROBE, _PROBE_TIMEOUT_S)
+    if sock:
         sock.close()
     return sock is not None
 
@@ -179,7 +180,8 @@ def retire_server(folder: StoreFolder, timeout_s: float) -> None:
 
 
 def _ask(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> bytes:
-    if sock := dial(folder, purpose, timeout_s):
+    sock = dial(folder, purpose, timeout_s)
+    if sock:
         with sock, suppress(OSError):  # the server has exited, or hangs
             sock.settimeout(timeout_s)
             return sock.recv(1)
@@ -223,7 +225,8 @@ def _receive(sock: socket.socket, size: int) -> bytes:
     """Read exactly `size` bytes, without reading ahead."""
     data = b""
     while len(data) < size:
-        if not (part := sock.recv(size - len(data))):
+        part = sock.recv(size - len(data))
+        if not part:
             raise ConnectionResetError("the local store's handshake failed: the connection was closed")
         data += part
     return data

@@ -51,7 +51,8 @@ class StoreFolder:
             raise OSError(
                 f"the target of the link {self.node} is missing or inaccessible to this user; mount or restore it"
             )
-        if (maker := self._find_link_maker()) and not self.host.path.exists():
+        maker = self._find_link_maker()
+        if maker and not self.host.path.exists():
             self._refuse_foreign_link(maker)
         try:
             for path in (self.path, self.host.path):
@@ -73,7 +74,8 @@ class StoreFolder:
 
         The symlink's owner would get the sharing directory, locking out the data's owner.
         """
-        if (owner := self._find_data_owner()) and owner.uid != maker.uid:
+        owner = self._find_data_owner()
+        if owner and owner.uid != maker.uid:
             raise OSError(
                 f"user {maker.uid} has made the link {self.node}, but the store belongs to user {owner.uid}; open it "
                 "as its owner, not as root"
@@ -90,7 +92,8 @@ class StoreFolder:
         return maker if maker and not (owner and owner.uid == maker.uid) else owner
 
     def _find_data_owner(self) -> Owner | None:
-        if owner := (other_owner(self.node) if os.path.lexists(self.node) else None) or other_owner(self.path):
+        owner = (other_owner(self.node) if os.path.lexists(self.node) else None) or other_owner(self.path)
+        if owner:
             return owner
         # `node1` may be a volume of root's that a group may write. A link there could name any user.
         is_folder = os.path.isdir(self._data) and not os.path.islink(self._data)  # noqa: PTH112, PTH114

@@ -148,7 +148,8 @@ class FileStore:
             raise OSError(
                 "the path is a node's data directory; use the path given to `raftkv up --data-dir`, or a new one"
             )
-        if sock := dial(folder, Purpose.SESSION, _left_s(until)):
+        sock = dial(folder, Purpose.SESSION, _left_s(until))
+        if sock:
             is_newcomer = not self._is_shared
             self._session = Session(sock)
             self._launch = None

@@ -161,7 +161,8 @@ def up(
         etcd_port=etcd_port,
         observers=observers,
     )
-    if single_process := single_process or not IS_LINUX:
+    single_process = single_process or not IS_LINUX
+    if single_process:
         wanted = one_node(wanted, restart=restart)
     if restore is None and (at, epoch, key_file, credentials_file) != (None,) * 4:
         raise ConfigError("--at, --epoch, --key-file and --credentials-file require --restore")
@@ -298,14 +299,16 @@ def introduction(
         lines.append(
             "No transport is usable, so only the node socket is served; `raftkv plugins` shows why http is missing."
         )
-    if not (python := this_python()).optimised:
+    python = this_python()
+    if not python.optimised:
         lines.append(f"{python}: raftkv runs faster on an optimised build, such as Debian's or uv's.")
     return lines + [f"{member.node.name}: {warning}" for member in members for warning in member.node.warnings]
 
 
 def _why_one(member: LocalMember, registry: Registry) -> str:
     """Explain why `raftkv up` starts one node instead of three."""
-    if not (replicated := consensus_engines(registry)):
+    replicated = consensus_engines(registry)
+    if not replicated:
         return "One node, because no consensus engine that replicates is installed."
     if member.node.config.consensus.name in replicated:
         return f"One node, as configured in {member.node.config_file}."
@@ -378,6 +381,7 @@ def example_commands(rows: Sequence[Row], *, has_console: bool = False) -> list[
     write = nodes[0]["http"]
     read = nodes[:2][-1]["http"]
     lines = ["Try it:", *elsewhere, f"  curl -X PUT -d world {write}/v1/kv/hello", f"  curl {read}/v1/kv/hello"]
-    if endpoints := ",".join(node["etcd"] for node in nodes if "etcd" in node):
+    endpoints = ",".join(node["etcd"] for node in nodes if "etcd" in node)
+    if endpoints:
         lines.append(f"  etcdctl --endpoints {endpoints} get hello")
     return [f"console  {write}/console/", *lines] if has_console else lines

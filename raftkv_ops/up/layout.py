@@ -156,7 +156,8 @@ def _check_ours(path: Path) -> None:
     if path.is_symlink() or not path.is_dir():
         raise DataDirectoryError(f"{path} is not a folder that raftkv up created, {remedy}")
     names = _names(path)
-    if foreign := sorted(names - _OURS):
+    foreign = sorted(names - _OURS)
+    if foreign:
         raise DataDirectoryError(f"{path} holds {foreign[0]!r}, which raftkv up did not create, {remedy}")
     if names - {SECRET_FILE} and _CONFIG not in names:
         raise DataDirectoryError(f"{path} holds no {_CONFIG}, {remedy}")
@@ -363,7 +364,8 @@ def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, number: int, r
     own = _binds(registry.consensus(consensus).settings, ("consensus", consensus))
     for key, default in own:
         found[key] = _moved(default, offset * len(own))  # its default ports may be adjacent
-    if members := values.get("cluster.members"):
+    members = values.get("cluster.members")
+    if members:
         found["cluster.members"] = {
             name: _shifted(_RAFT, wanted.offset + place) for place, name in enumerate(members)
         }

@@ -161,7 +161,8 @@ class LocalMember:
             self._probe.ask()
             ready = self._listening and (self._status or {}).get("ready")
             self._ask_at = next_round(now) if ready else now + STARTING_S
-        if (answer := self._probe.step()) is not None:
+        answer = self._probe.step()
+        if answer is not None:
             self._warn_of_low_space(answer["space"])
             self._status = answer
             self._answered_at = now

@@ -32,7 +32,8 @@ def check(nodes: Iterable[Node], registry: Registry) -> None:
             )
     for name, listener in found:
         address = listener.address
-        if not (fault := _fault(address)):
+        fault = _fault(address)
+        if not fault:
             continue
         is_etcd = listener.transport == "etcd"
         free = _free_first_port([each for _name, each in found if (each.transport == "etcd") == is_etcd])

@@ -38,7 +38,8 @@ class Deadlines:
 
     def _add(self, entry: Watched) -> None:
         self._watched.append(entry)
-        if is_busy := len(self._watched) > QUIET_FUTURES_MAX:
+        is_busy = len(self._watched) > QUIET_FUTURES_MAX
+        if is_busy:
             self.watch = self._watched.append
         due = min(entry[0], self._loop.time() + (SWEEP_S if is_busy else QUIET_SWEEP_S))
         if due < self._due:

@@ -30,7 +30,8 @@ class SlowLog:
         self._lines = self._suppressed = 0
 
     def log(self, **fields: object) -> None:
-        if (now := self._now()) >= self._window_end:
+        now = self._now()
+        if now >= self._window_end:
             self._window_end = now + WINDOW_S
             self._lines = 0
         if self._lines >= LINES_MAX:

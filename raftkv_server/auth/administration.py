@@ -262,7 +262,8 @@ def _describe_role(name: str, role: Role) -> dict[str, Any]:
     }
     for permission in () if name == ROOT_ROLE else role.permissions:
         right = "write" if permission.writes else "read"
-        if rule := permission.as_rule():
+        rule = permission.as_rule()
+        if rule:
             row[right].append(rule)
         else:
             row["ranges"].append(f"{right} {permission.describe()}")

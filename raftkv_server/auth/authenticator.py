@@ -105,7 +105,8 @@ class Access:
         limit = partial(kind, self._store, self._users, self._claims, meter=self._meter)
         file = TokenFile(Path(token_file), may_be_empty=names) if token_file else None
         self._files += [file] if file else []
-        label = config.security.audit_admin_name if (config := own_config()) else ""
+        config = own_config()
+        label = config.security.audit_admin_name if config else ""
         return Authenticator(
             self._users,
             limit,
@@ -201,7 +202,8 @@ class Authenticator:
             self._callers.pop(credential, None)
             self._users.refused(error, "", address=address)
             raise
-        if (now := boottime()) >= self._sweep_at:  # evict stale entries, such as those of removed or expired tokens
+        now = boottime()
+        if now >= self._sweep_at:  # evict stale entries, such as those of removed or expired tokens
             self._sweep_at = now + SWEEP_INTERVAL_S
             self._callers = {each: its for each, its in self._callers.items() if now <= its.trust.until}
         if len(self._callers) >= CACHED_CALLERS_MAX:

@@ -278,7 +278,8 @@ class LimitedStore:
         for key in keys:
             self.require("read", key)
         found = await self._metered.get_many(keys, **options)
-        if reads := reads_of_values(found[0]):
+        reads = reads_of_values(found[0])
+        if reads:
             self._metered.charge(keys[0], reads=reads)
         await self._refresh_permissions()
         for key in keys:
@@ -300,7 +301,8 @@ class LimitedStore:
             await self._refresh_permissions()
             return outcome
         finally:  # errors may reveal data too
-            if (now := self._current_caller()).head != caller.head:
+            now = self._current_caller()
+            if now.head != caller.head:
                 self._check_query(now, decoded)
 
     def _check_query(self, caller: Caller, command: Command) -> None:
@@ -469,7 +471,8 @@ class LimitedStore:
         if not caller.is_admin:
             check_command(caller, command)
         cost = cost_of(command)
-        if earlier := await self._metered.admit(command, cost):
+        earlier = await self._metered.admit(command, cost)
+        if earlier:
             return earlier
         outcome = await self._checks.submit(command, timeout_s)
         await self._metered.settle(cost, outcome)

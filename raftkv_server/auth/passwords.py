@@ -58,9 +58,11 @@ class Passwords:
     async def log_in(self, name: str, password: bytes, address: str) -> bytes | None:
         """Return a session token; None if the user has no password or `password` is wrong. Raises RequestError."""
         while (caller := self._users.with_password(name)) is not None:
-            if (secret := await self._check(caller, password, address)) is None:
+            secret = await self._check(caller, password, address)
+            if secret is None:
                 return None
-            if token := await self._find_token(name, caller.password_hash, secret):
+            token = await self._find_token(name, caller.password_hash, secret)
+            if token:
                 return token
         return None
 
@@ -82,7 +84,8 @@ class Passwords:
 
     async def _find_token(self, name: str, password_hash: str, secret: bytes) -> bytes | None:
         """Return the user's session token, storing it if necessary. None if the password has changed meanwhile."""
-        if (caller := self._users.with_password(name)) and (token := find_login(caller, secret)):
+        caller = self._users.with_password(name)
+        if caller and (token := find_login(caller, secret)):
             return token
         async with self._issuing:
             while True:
@@ -90,7 +93,8 @@ class Passwords:
                 caller = self._users.with_password(name)
                 if caller is None or caller.password_hash != password_hash:
                     return None
-                if token := find_login(caller, secret):
+                token = find_login(caller, secret)
+                if token:
                     return token
                 await store_login(self._store, self._users, caller, secret)
 

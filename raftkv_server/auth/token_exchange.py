@@ -61,7 +61,8 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
     for stored in sorted(caller.tokens, key=lambda each: each.expires_s != expires_s):
         # An expired credential gets no new token, so look for one from before a change of exchange_s too.
         if stored.expires_s > time() and (stored.expires_s == expires_s or has_expired):
-            if token := _derive_again(credential, stored.person or identity.person, stored):
+            token = _derive_again(credential, stored.person or identity.person, stored)
+            if token:
                 return Exchanged(caller.name, token, stored.expires_s)
             await asyncio.sleep(0)
     require_unexpired(identity)

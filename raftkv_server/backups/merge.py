@@ -165,7 +165,8 @@ class _Merge:
         scratch = self._scratch
         meta = self._meta
         scratch.keep(("meta", key, row) for key, row in old if _is_time("meta", key))
-        if names := dict(scratch.kept("meta", USERS_KEY, USERS_KEY + b"\0")).get(USERS_KEY):
+        names = dict(scratch.kept("meta", USERS_KEY, USERS_KEY + b"\0")).get(USERS_KEY)
+        if names:
             scratch.keep([("meta", USERS_KEY, join_names(names, [row for _name, row in scratch.kept(NAMES)]))])
         time_s = int(self._cut.complete_s)
         scratch.keep([("meta", LABEL_KEY, encode_label(meta.identity.history_id, Label(time_s, time_s)))])
@@ -178,7 +179,8 @@ class _Merge:
 
     def _recording_leases(self, records: Iterable[Row]) -> Iterator[Row]:
         for key, record in records:
-            if (lease := record[LEASE_OF_RECORD]) != NO_LEASE:
+            lease = record[LEASE_OF_RECORD]
+            if lease != NO_LEASE:
                 self._scratch.keep([("lease_keys", lease + user_key(key), _EMPTY_ROW)])
             yield key, record
 
@@ -285,7 +287,8 @@ def _read_full(chunks: Iterable[bytes]) -> Iterator[tuple[str, list[Row]]]:
 
 
 def _check(recount: Recount, meta: Meta) -> None:
-    if difference := next(recount.differences(meta.state), None):
+    difference = next(recount.differences(meta.state), None)
+    if difference:
         raise StreamInvalid(
             f"the merged backup does not match the store at revision {meta.state.revision}: {difference}"
         )

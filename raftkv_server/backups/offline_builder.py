@@ -55,12 +55,14 @@ def build_backup(filling: Iterable[bytes], to: Path) -> None:
 
 def _with_limits(filling: Iterable[bytes], machine: StateMachine) -> Iterator[bytes]:
     for command in filling:
-        if lacking := required_sizes(decode_command(command)) & ~machine.state.sizes:
+        lacking = required_sizes(decode_command(command)) & ~machine.state.sizes
+        if lacking:
             yield commands.raise_limits(lacking)
         yield command
 
 
 def _commit(machine: StateMachine) -> None:
-    if (layer := machine.begin_commit()) is not None:
+    layer = machine.begin_commit()
+    if layer is not None:
         machine.write_commit(layer, sync=False)
         machine.end_commit(layer, synced=False)

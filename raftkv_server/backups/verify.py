@@ -33,6 +33,7 @@ def verify_backup(file: Path, folder: Path) -> BackupPosition:
         with restore.write() as txn:
             ids_sum = add_ids(map(row_id, read_unversioned(txn)))
             begin_new_epoch(txn)
-            if damage := find_damage(txn):
+            damage = find_damage(txn)
+            if damage:
                 raise StreamInvalid(f"the store that was restored from {file} is inconsistent: {damage}")
     return position_of(meta, ids_sum, (label and label.complete_s) or 0.0)

@@ -152,13 +152,15 @@ def restore(
     if resolved.node.auto_join:
         typer.echo("Start this node; it bootstraps the cluster. Restore no other node: the empty ones join it.")
         return
-    if others := [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]:
+    others = [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]
+    if others:
         how = ", with the same options," if short_revisions or min_revision is not None else ""
         typer.echo(f"Restore the same file on {', '.join(others)} too{how} before you start the nodes.")
     if not resolved.node.bootstrap:
         unless = " If another member has it, change nothing here." if others else ""
         typer.echo(f"For the first start, one node needs node.bootstrap = true, or BOOTSTRAP=true.{unless}")
-    if advice := _members_advice([resolved.node.id, *others], read_members(file)):
+    advice = _members_advice([resolved.node.id, *others], read_members(file))
+    if advice:
         typer.echo(f"warning: {advice}", err=True)
 
 
@@ -171,9 +173,11 @@ def _members_advice(listed: list[str], members: list[str]) -> str:
         "list the nodes that you restore in cluster.members of each file before you start them; you need not "
         "restore again. For a cluster from `raftkv init`, use `raftkv init FOLDER --restore` instead"
     )
-    if fewer := fewer_members(len(listed), members):
+    fewer = fewer_members(len(listed), members)
+    if fewer:
         return f"{fewer}. Unless you want that, {remedy}"
-    if 0 < len(former := [node_id for node_id in listed if node_id not in members]) < len(listed):
+    former = [node_id for node_id in listed if node_id not in members]
+    if 0 < len(former) < len(listed):
         return (
             f"the restored cluster starts only when {', '.join(former)} responds, which was not in the backup's "
             f"cluster. If it is gone, {remedy}"

@@ -129,7 +129,8 @@ def check(
     config = resolution.config
     plugin_warnings = check_start(config, registry)
     tls = TlsMonitor(config, registry)
-    if expired := tls.expired():
+    expired = tls.expired()
+    if expired:
         raise ConfigError(". ".join(expired))
     for warning in (*resolution.warnings, *plugin_warnings, *(finding.summary for finding in tls.findings())):
         typer.echo(f"warning: {warning}", err=True)

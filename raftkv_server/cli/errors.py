@@ -46,7 +46,8 @@ class ExitCode(IntEnum):
 
 def exit_code_of(error: BaseException) -> int:
     """Return the exit code for an error that ends a command."""
-    if failures := _client_failures(error):
+    failures = _client_failures(error)
+    if failures:
         return int(failures.exit_code_of(error))
     if isinstance(error, InvalidRequest):
         return ExitCode.CONFIGURATION
@@ -59,7 +60,8 @@ def exit_code_of(error: BaseException) -> int:
 
 def report(error: BaseException) -> int:
     """Print an error in one line and return the exit code."""
-    if failures := _client_failures(error):
+    failures = _client_failures(error)
+    if failures:
         return int(failures.report(error))
     if not isinstance(error, RaftkvError) and (code := _report_click(error)) is not None:
         return code

@@ -54,7 +54,8 @@ def write_project(kind: str, name: str, parent: Path) -> Path:
     files = example_files(kind)
     old = example.rpartition("-")[2]
     folder = parent / _rename(example, old, name)
-    if fault := _name_error(kind, name, folder.name) or _clash_in(files, old, name):
+    fault = _name_error(kind, name, folder.name) or _clash_in(files, old, name)
+    if fault:
         raise ConfigError(f"cannot name the plugin {name!r}: {fault}; choose another name")
     renamed = {_rename(path, old, name): _rename(text, old, name) for path, text in files.items()}
     _require_this_raftkv(renamed)
@@ -91,13 +92,15 @@ def example_files(kind: str) -> dict[str, str]:
 
 def _name_error(kind: str, name: str, distribution: str) -> str:
     """Return why a new plugin cannot have this name, or ""."""
-    if fault := name_error(name):
+    fault = name_error(name)
+    if fault:
         return fault
     if len(name) > NAME_CHARACTERS_MAX:
         return f"it has more than {NAME_CHARACTERS_MAX} characters"
     if keyword.iskeyword(name):
         return "it is a keyword of Python"
-    if row := Registry.discover().find(kind, name):
+    row = Registry.discover().find(kind, name)
+    if row:
         return f"{row.distribution} has a plugin of that name"
     if find_spec(module := distribution.replace("-", "_")):
         return f"the module {module} exists already"

@@ -68,7 +68,8 @@ def _encode_line(key: bytes, record: Record) -> bytes:
     for name, data in (("key", key), ("value", record.value)):
         text = data.decode(errors="surrogateescape")
         row.update({name: text} if text.isprintable() else {f"{name}_base64": data})
-    if content_type := (record.attributes or {}).get("content_type"):
+    content_type = (record.attributes or {}).get("content_type")
+    if content_type:
         row["content_type"] = content_type
     if record.lease:
         row["lease"] = f"{record.lease:x}"

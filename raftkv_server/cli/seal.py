@@ -38,7 +38,8 @@ def seal(
     with progress("checking the cluster"):
         members, sealed = asyncio.run(members_and_seal(resolved))
     if sealed is None:
-        if observers := [each.node_id for each in members if each.role == "observer"]:
+        observers = [each.node_id for each in members if each.role == "observer"]
+        if observers:
             raise ConfigError(
                 f"observers cannot be migrated to another engine; first promote or remove {', '.join(observers)}"
             )

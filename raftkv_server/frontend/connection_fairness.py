@@ -68,7 +68,8 @@ class Shares(Generic[ConnectionT]):
                 self._held.setdefault(share, {})[connection] = None
 
     def release(self, connection: ConnectionT) -> None:
-        if share := self._owners.pop(connection, ""):
+        share = self._owners.pop(connection, "")
+        if share:
             del self._held[share][connection]
             if not self._held[share]:
                 del self._held[share]

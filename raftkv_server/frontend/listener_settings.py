@@ -128,7 +128,8 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
         return context
 
     def _check_tokens(self, field: str) -> None:
-        if path := getattr(self, field):
+        path = getattr(self, field)
+        if path:
             try:
                 read_tokens(Path(path), may_be_empty=self.access == "names")
             except ConfigError as error:

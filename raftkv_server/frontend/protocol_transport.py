@@ -35,7 +35,8 @@ class ProtocolTransport(SecuredTransport):
         counts. Raises RequestError, for a bad credential with the code `unauthorized`.
         """
         self.figures["requests_total"] += 1
-        if (client := self._by_transport.get(connection)) is None:
+        client = self._by_transport.get(connection)
+        if client is None:
             raise NotApplied("the connection is closed, or is not an asyncio transport of this listener")
         if asyncio.get_running_loop().time() < client.stale_until:
             raise PauseDetector.refusal()

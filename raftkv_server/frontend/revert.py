@@ -262,7 +262,8 @@ def _ranges_between_gaps(part: RevertPart, untouched: list[tuple[bytes, int]]) -
     ranges = []
     for start, end in zip(bounds[::2], bounds[1::2], strict=True):
         if start is not None and start != end:
-            if (left_bytes := left_bytes - len(start) - len(end or b"") - _ENCODING_BYTES) < 0:
+            left_bytes = left_bytes - len(start) - len(end or b"") - _ENCODING_BYTES
+            if left_bytes < 0:
                 break
             ranges.append((start, end))
     return ranges

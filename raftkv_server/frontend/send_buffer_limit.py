@@ -47,7 +47,8 @@ class UnreadBudget:
         return piece
 
     def release(self, piece: bytes) -> None:
-        if uses := self._pieces.pop(piece)[1] - 1:
+        uses = self._pieces.pop(piece)[1] - 1
+        if uses:
             self._pieces[piece] = piece, uses
         else:
             self.held_bytes -= len(piece)

@@ -233,7 +233,8 @@ class StreamTransport(SecuredTransport):
         client.deadline = None
         self.figures["requests_total"] += 1
         try:
-            if (shown := self.token(request)) is not None:
+            shown = self.token(request)
+            if shown is not None:
                 client.token = shown
             await self._admit(client)
             client.store.begin_request()

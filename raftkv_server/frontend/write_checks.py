@@ -136,7 +136,8 @@ class WriteChecks:
         """
         user = user_of(split_user(command.head)[0])
         writes = self._writes_of(command)[0]
-        if refusal := await self._refuse_writes(user, writes, boottime(), timeout_s or self._timeout_s):
+        refusal = await self._refuse_writes(user, writes, boottime(), timeout_s or self._timeout_s)
+        if refusal:
             raise refusal
         return [*self._checks]
 
@@ -149,7 +150,8 @@ class WriteChecks:
         writes = [each for each in command.operation.key_operations() if each.writes]
         rule_writes = {}
         for name, prefix in self._rule_prefixes.items():
-            if found := [each for each in writes if _writes_below(prefix, each)]:
+            found = [each for each in writes if _writes_below(prefix, each)]
+            if found:
                 rule_writes[name] = found
         if not self._delete_checks:
             writes = [each for each in writes if isinstance(each, KeyWrite)]
@@ -212,7 +214,8 @@ class WriteChecks:
         unreachable non-voter prevents nothing.
         """
         puts = [each for each in writes if isinstance(each, KeyWrite)]
-        if leased := [each.key for each in puts if each.named_lease()]:
+        leased = [each.key for each in puts if each.named_lease()]
+        if leased:
             message = f"{_quoted(leased[0])} holds a rule of a write check; put it without a lease or time to live"
             return InvalidRequest(message, code="check_refused")
         statuses = await self._store.statuses()
@@ -221,7 +224,8 @@ class WriteChecks:
             return Unavailable("cannot confirm yet that all members run the write check; retry")
         voters = [each for each, role in members.items() if role not in ("observer", "learner")]
         asked = [each for each in members if (puts and each in voters) or statuses.get(each)]
-        if lacking := [each for each in asked if name not in statuses.get(each, {}).get("write_checks", ())]:
+        lacking = [each for each in asked if name not in statuses.get(each, {}).get("write_checks", ())]
+        if lacking:
             return Refused(
                 f"the rules of the check {name!r} can change only while every member runs that check; these do not, "
                 f"or do not answer: {', '.join(lacking)}. Add {name!r} to [write_check] use there, and start them",
@@ -252,7 +256,8 @@ class WriteChecks:
             return await validations[0]()
         for at in range(0, len(validations), CONCURRENT_PUTS_MAX):
             some = [validate() for validate in validations[at : at + CONCURRENT_PUTS_MAX]]
-            if refusal := next(filter(None, await asyncio.gather(*some)), None):
+            refusal = next(filter(None, await asyncio.gather(*some)), None)
+            if refusal:
                 return refusal
         return None
 
@@ -272,7 +277,8 @@ class WriteChecks:
                 return _refusal(name, key, put.unchecked_reason)
             if name in self._rules.broken and self._holds_only_rules(key, key + b"\0"):
                 continue
-            if refusal := await self._run_check(name, key, partial(check.check, user, key, value), deadline):
+            refusal = await self._run_check(name, key, partial(check.check, user, key, value), deadline)
+            if refusal:
                 return refusal
         return None
 
@@ -288,7 +294,8 @@ class WriteChecks:
                 return None
         for name in names:
             validate = partial(self._checks[name].check_delete, user, start, end)
-            if refusal := await self._run_check(name, start, validate, deadline):
+            refusal = await self._run_check(name, start, validate, deadline)
+            if refusal:
                 return refusal
         return None
 

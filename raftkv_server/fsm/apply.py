@@ -64,7 +64,8 @@ class Applier(ApplyContext):
                     principals,
                     self.quotas,
                 )
-            if (done := len(outcomes)) == len(commands):
+            done = len(outcomes)
+            if done == len(commands):
                 break
             if self.is_pause_due():
                 return self._pause_and_execute(commands[done], at)
@@ -176,7 +177,8 @@ class Applier(ApplyContext):
         if self.keys.changes or op in (Op.SETTINGS, Op.COMPACT):
             state.compacted = self.history_bound.compacted(state, self.settings)
         outcome = Outcome(Status.OK, state.revision, payload)
-        if (key := command.idempotency_key) is not None:
+        key = command.idempotency_key
+        if key is not None:
             self.idempotency.remember(key, command.data, outcome, self.settings, sequence=command.sequence)
         return outcome
 
@@ -185,7 +187,8 @@ class Applier(ApplyContext):
 
         A retry of a command that was applied before still gets the original outcome.
         """
-        if (key := command.idempotency_key) is not None and self.idempotency.was_applied(key, command.sequence):
+        key = command.idempotency_key
+        if key is not None and self.idempotency.was_applied(key, command.sequence):
             retry_outcome = self.idempotency.check_retry(key, command.data, self.settings, sequence=command.sequence)
             assert retry_outcome is not None
             return retry_outcome

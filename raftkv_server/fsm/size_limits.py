@@ -75,7 +75,8 @@ def check_storage_limits(sizes: int, held: int) -> None:
 
     Both arguments are bit masks of `LONG_KEYS` and `LARGE_VALUES`: `sizes` for the cluster, `held` for the engine.
     """
-    if lacking := sizes & ~held:
+    lacking = sizes & ~held
+    if lacking:
         raise StorageTooSmall(
             f"the cluster allows {describe(lacking)}, which this node's storage cannot hold: upgrade its plugin, or "
             "use the storage lmdb"

@@ -239,7 +239,8 @@ class StateMachine(Applier):
     def changes_at(self, revision: int) -> Iterator[tuple[bytes, bool]]:
         """Iterate over the keys that a revision of the current entry changed, with True for a put."""
         for sub in count():
-            if (row := self.buffer.get("changes", change_key(revision, sub))) is None:
+            row = self.buffer.get("changes", change_key(revision, sub))
+            if row is None:
                 return
             change = decode_change(row)
             yield change.key, change.op == CHANGE_PUT

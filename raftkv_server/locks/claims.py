@@ -198,7 +198,8 @@ class Claims:
             claims, revision = await self._read(prefix)
             return await self._record_holder(claims[_queue_position(claims, key)], who), claims, revision
         claim = Claim(key, lease, raise_for_status(outcome).revision, who)
-        if (rows := listed_claims(outcome)) is None:
+        rows = listed_claims(outcome)
+        if rows is None:
             return claim, *await self._read(prefix, level="stale", min_revision=claim.token)
         return claim, _claims_of(prefix, rows), claim.token
 
@@ -230,13 +231,15 @@ class Claims:
         keepalive = asyncio.ensure_future(self._keep_alive(claim.lease, ttl_ms))
         try:
             while not keepalive.done():
-                if (since := self._changes.watch_from(revision)) > revision:
+                since = self._changes.watch_from(revision)
+                if since > revision:
                     claims, revision = await self._read(
                         prefix_of(self._kind, name), level="stale", min_revision=since
                     )
                     continue
                 claims = waiter.remaining(claims)
-                if not (ahead := _count_blockers(claims, claim)):
+                ahead = _count_blockers(claims, claim)
+                if not ahead:
                     return
                 if not await self._wait_until(until, waiter.changes(revision, ahead), keepalive):
                     raise _held_error(name, holding(waiter.remaining(claims) or claims))

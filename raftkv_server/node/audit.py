@@ -220,7 +220,8 @@ class AuditLog:
             principal_id, command = split_principal(data)
             op = operation_of(command)
             sender = {"name": user_of(principal_id), **label}
-            if person := person_of(data):
+            person = person_of(data)
+            if person:
                 sender["person"] = person
             if outcome.revision > revision and self._keys.bounds:
                 revision = outcome.revision

@@ -146,7 +146,8 @@ class CatchUpMonitor:
             return _PeerStatus()
 
     def _find_failures(self, node_id: str, peer_status: _PeerStatus) -> Iterator[Finding]:
-        if too_old := self._explain_too_old(node_id, peer_status):
+        too_old = self._explain_too_old(node_id, peer_status)
+        if too_old:
             yield Finding("copy_failed", "warning", too_old, "Upgrade it, and add it again")
         for each in peer_status.findings:
             if each["check"] == "copy_failed":
@@ -178,7 +179,8 @@ class CatchUpMonitor:
     async def _wait_until_too_old(self, node_id: str) -> str:
         while True:
             await self._clock.sleep(POLL_INTERVAL_S)
-            if too_old := self._explain_too_old(node_id, await self._ask(node_id)):
+            too_old = self._explain_too_old(node_id, await self._ask(node_id))
+            if too_old:
                 return too_old
 
     def findings(self) -> Iterator[Finding]:

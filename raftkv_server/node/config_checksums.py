@@ -70,7 +70,8 @@ def _checksums(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 def _version(config: Config, registry: Registry, kind: str, name: str) -> str | bytes:
     """Return a plugin's version: "" for a built-in plugin, and the source text for a single-file plugin."""
-    if (row := registry.find(kind, name)) is None or row.distribution == CORE:
+    row = registry.find(kind, name)
+    if row is None or row.distribution == CORE:
         return ""
     for path in map(Path, config.plugin_files):
         if path.stem == row.entry_point:

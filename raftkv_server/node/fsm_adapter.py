@@ -243,7 +243,8 @@ class NodeMachine:
 
     def _resume(self) -> None:
         machine = self._machine
-        if (applied := machine.resume(self._list_changes)) is None:
+        applied = machine.resume(self._list_changes)
+        if applied is None:
             return
         listed = self._listed_changes
         self._listed_changes = []

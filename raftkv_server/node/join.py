@@ -122,7 +122,8 @@ class Joiner:
         remedy = {"remedy": AUTO_JOIN_REMEDY} if self._node.auto_join else {}
         while True:
             for address in self._node.join_addresses:
-                if not (why_not := await self._ask(address)):
+                why_not = await self._ask(address)
+                if not why_not:
                     return
                 if why_not != reasons.get(address):
                     self._logger.warning("join request failed, retrying", at=address, reason=why_not, **remedy)
@@ -148,7 +149,8 @@ class Joiner:
             return "that member is too old for observers; upgrade the members, and run `raftkv finish-upgrade`"
         if answer.status != DONE:
             return _refusal(answer)
-        if cluster_id := answer.headers.get(CLUSTER_ID, ""):
+        cluster_id = answer.headers.get(CLUSTER_ID, "")
+        if cluster_id:
             self._data.adopt_cluster_id(cluster_id)
         return ""
 
@@ -227,7 +229,8 @@ async def _request_members(node: NodeSettings, address: str) -> _Response:
 async def _request(node: NodeSettings, address: str, path: str, *more_headers: str) -> _Response:
     host, port = Address.parse(address)
     lines = [f"GET {path} HTTP/1.1", f"Host: {address}", "Connection: close", *more_headers]
-    if token := join_token(node):  # read each time, because the token file may have been replaced
+    token = join_token(node)
+    if token:  # read each time, because the token file may have been replaced
         lines.append(f"Authorization: Bearer {token}")
     tls = join_tls(node)  # and so may the certificates
     reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port, ssl=tls), CONNECT_S)

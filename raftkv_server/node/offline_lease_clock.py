@@ -149,7 +149,8 @@ class OfflineLeaseClock:
         before_ms = self._machine.state.clock_ms
         step_ms = usual_ms if left_ms <= TICKS_MAX * usual_ms else _TICK_MS.maximum
         intervals = [min(step_ms, left) for left in range(left_ms, _TICK_MS.minimum - 1, -step_ms)[:TICKS_MAX]]
-        if not (ticks := [commands.tick(term, each) for each in intervals]):
+        ticks = [commands.tick(term, each) for each in intervals]
+        if not ticks:
             return False
         if step_ms != usual_ms:
             ticks = [commands.settings({"tick_ms": step_ms}), *ticks, commands.settings({"tick_ms": usual_ms})]

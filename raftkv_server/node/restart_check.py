@@ -169,7 +169,8 @@ class RestartCheck:
             yield Finding("bootstrap", "note", summary, "Delete `bootstrap` from its file; that needs no restart")
         for member in sorted(self._unreached.keys() & member_ids(self._engine)):
             reason = self._unreached[member]
-            if other := re.search(r"refused: this is node ([\w.-]+)", reason):
+            other = re.search(r"refused: this is node ([\w.-]+)", reason)
+            if other:
                 yield _other_node(member, other[1], self._engine)
             if member in voters:  # no restart needs an observer
                 summary = f"a new connection to {member} fails ({reason})"
@@ -309,7 +310,8 @@ def _check_directory(config: Config, running: Config, filled: list[Path], engine
     for folder in (*filled, *engine_folders):
         if not (_has_files(folder) if folder in filled else folder.is_dir()):
             raise ConfigError(f"the data files in {folder} are gone; make a backup now, and replace the node")
-    if (audit_file := config.security.audit_file) and Path(audit_file).is_dir():
+    audit_file = config.security.audit_file
+    if audit_file and Path(audit_file).is_dir():
         raise ConfigError(f"security.audit_file {audit_file} is a directory, not a file")
     for key, name in (("node.data_dir", config.node.data_dir), ("security.audit_file", config.security.audit_file)):
         path = Path(name)

@@ -228,7 +228,8 @@ class NodeRuntime:
             await self._start_for_repair(parts)
             return
         # A `raftkv begin` from here on is left to the joiner, and a start without space leaves it to the next start.
-        if is_to_begin := make_engine is None and self._env.data.bootstrap_request_file.exists():
+        is_to_begin = make_engine is None and self._env.data.bootstrap_request_file.exists()
+        if is_to_begin:
             self._on_waiting()
             await self._env.clock.sleep(ANNOUNCE_S)
         with parts.consensus.blame.refusing("start"):
@@ -520,7 +521,8 @@ class NodeRuntime:
             parts.writes.quota_monitor.poll()
             parts.state.audit.poll()
             parts.status.tls.poll(self._logger)
-            if (pipe := inherited_pipe()) is not None and (incidents := [*pipe.read()]):
+            pipe = inherited_pipe()
+            if pipe is not None and (incidents := [*pipe.read()]):
                 parts.status.findings.take_incidents(incidents)
                 if any(each.check in SUSPICIOUS for each in incidents):
                     parts.damage.scrubber.suspect()

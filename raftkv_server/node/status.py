@@ -181,7 +181,8 @@ class NodeStatus:
             return [self.digest_check.faulty, *filter(None, [self.incoming.reason()])]
         status = self.engine.status()
         reasons = []
-        if awaited := self.restart_check.waiting_for():
+        awaited = self.restart_check.waiting_for()
+        if awaited:
             reasons.append(f"waiting for {' and '.join(awaited)} to respond before bootstrapping the cluster")
         elif self.replaying():
             applied = self.machine.applied.index
@@ -192,13 +193,16 @@ class NodeStatus:
             reasons.append(f"no leader is known (this node is {status.role}){': ' if why else ''}{why}")
         elif behind := self.lag_monitor.reason():
             reasons.append(behind)
-        if stuck := self.hang_monitor.reason():
+        stuck = self.hang_monitor.reason()
+        if stuck:
             reasons.append(stuck)
-        if copying := self.incoming.reason():
+        copying = self.incoming.reason()
+        if copying:
             reasons.append(copying)
         if not self.machine.history_id:
             reasons.append("this node does not have the cluster's data yet")
-        if why := self.why_not_joined():
+        why = self.why_not_joined()
+        if why:
             reasons.append(why)
         if self.digest_check.faulty:
             reasons.append(self.digest_check.faulty)

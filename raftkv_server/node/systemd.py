@@ -53,7 +53,8 @@ async def _report(config: Config, listeners: Sequence[Address]) -> None:
         with suppress(RequestError):  # it does not listen yet
             status = await client.call(StatusCall(), _PEERS_S)
         usage = resource.getrusage(resource.RUSAGE_SELF)
-        if (progress := status.get("applied_index", (usage.ru_inblock, int(usage.ru_utime)))) != last:
+        progress = status.get("applied_index", (usage.ru_inblock, int(usage.ru_utime)))
+        if progress != last:
             last = progress
             advanced_at = time.monotonic()
             notify(f"EXTEND_TIMEOUT_USEC={_PATIENCE_S * 1_000_000}")

@@ -139,5 +139,6 @@ class UserPublisher:
         seen = machine.users_seen.get(self._node_id, 0)
         if self._reports.in_flight or seen >= number or not machine.accepts_commands:
             return
-        if (enforced := self._enforced()) > seen and len(self._members()) > 1:
+        enforced = self._enforced()
+        if enforced > seen and len(self._members()) > 1:
             self._reports.send(commands.names_seen(self._node_id, enforced), lambda _outcome: self.poll())

@@ -24,7 +24,8 @@ def installed_commit() -> str:
 def installed_from() -> str:
     """Return the pip-compatible URL of the directory, wheel or commit that RaftKV was installed from, or ""."""
     origin = _origin()
-    if vcs := origin.get("vcs_info"):
+    vcs = origin.get("vcs_info")
+    if vcs:
         return f"{vcs['vcs']}+{origin['url']}@{vcs['commit_id']}"
     return str(origin.get("url", ""))
 

@@ -63,13 +63,15 @@ def die_with_parent(parent_pid: int) -> None:
 
 def follow_supervisor(environ: Mapping[str, str] = os.environ) -> None:
     """Call `die_with_parent` if a supervisor started this process; do nothing if it was started by hand."""
-    if pid := environ.get(PARENT_PID):
+    pid = environ.get(PARENT_PID)
+    if pid:
         die_with_parent(int(pid))
 
 
 def notify_ready(environ: Mapping[str, str] = os.environ) -> None:
     """Notify the supervisor, if there is one, that clients can connect. Ignore a supervisor that has exited."""
-    if number := environ.get(READY_FD):
+    number = environ.get(READY_FD)
+    if number:
         fd = int(number)
         try:
             os.write(fd, b"ready\n")
@@ -85,7 +87,8 @@ def wait_for_node() -> None:
     For a transport's parent process, after `follow_supervisor`. It uses the time to scan all imported objects for
     garbage collection once, so that its workers need not.
     """
-    if number := os.environ.pop(WAIT_FD, None):
+    number = os.environ.pop(WAIT_FD, None)
+    if number:
         tune_gc()
         fd = int(number)
         os.read(fd, 1)

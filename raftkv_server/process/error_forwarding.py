@@ -116,5 +116,6 @@ def inherited_pipe() -> IncidentPipe | None:
 
 def report(check: str, summary: str) -> None:
     """Report an incident of this process, if a supervisor started it."""
-    if (pipe := inherited_pipe()) is not None:
+    pipe = inherited_pipe()
+    if pipe is not None:
         pipe.report(check, summary)

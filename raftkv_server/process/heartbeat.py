@@ -45,20 +45,23 @@ def start_heartbeat(name: str, *, is_worker: bool = False, is_node: bool = False
     `name` is for logs and findings. A worker holds clients' connections but no state, so it is replaced in half the
     time.
     """
-    if (table := _table(os.getpid())) is not None and not table.has_joined:
+    table = _table(os.getpid())
+    if table is not None and not table.has_joined:
         faulthandler.register(STACK_SIGNAL, table.descriptor)
         table.join(Kind.NODE if is_node else Kind.WORKER if is_worker else Kind.OTHER, name)
 
 
 def beat() -> None:
     """Send a heartbeat to show that this process's main loop is running. Never blocks."""
-    if (table := _table(os.getpid())) is not None:
+    table = _table(os.getpid())
+    if table is not None:
         table.beat()
 
 
 def set_stuck(is_stuck: bool) -> None:
     """Report whether an essential thread hangs. If so, the watchdog treats the process as hung despite heartbeats."""
-    if (table := _table(os.getpid())) is not None:
+    table = _table(os.getpid())
+    if table is not None:
         table.is_stuck = is_stuck
 
 
@@ -71,10 +74,12 @@ async def send_heartbeats(
     Each time, pass to `note_node` whether the node process is silent, and to `note_stuck` whether its storage hangs.
     A process that has not called `start_heartbeat` is watched only while this coroutine runs.
     """
-    if (table := _table(os.getpid())) is None:
+    table = _table(os.getpid())
+    if table is None:
         return
     ended = threading.Event()
-    if is_temporary := not table.has_joined:
+    is_temporary = not table.has_joined
+    if is_temporary:
         _join_while_loop_runs(table, ended)
     try:
         while True:
@@ -126,7 +131,8 @@ def liveness_failure() -> str:
 
 def hang_findings() -> list[Finding]:
     """Return a warning for each of the node's other processes that has stopped sending heartbeats."""
-    if (table := _table(os.getpid())) is None:
+    table = _table(os.getpid())
+    if table is None:
         return []
     return [
         Finding(
@@ -158,7 +164,8 @@ def shared_memory() -> memoryview | None:
 @cache
 def _table(_pid: int) -> HeartbeatTable | None:
     """Open the shared heartbeat table, once per process id so that a fork opens its own."""
-    if variable := os.environ.get(HEARTBEATS):
+    variable = os.environ.get(HEARTBEATS)
+    if variable:
         try:
             return HeartbeatTable.open(variable)
         except OSError as error:

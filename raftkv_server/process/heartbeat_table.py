@@ -182,7 +182,8 @@ class HeartbeatTable:
         os.close(self.descriptor)
 
     def _write_row(self) -> None:
-        if (own := self._own) is not None:  # another thread may leave
+        own = self._own
+        if own is not None:  # another thread may leave
             row, kind, name = own
             os.pwrite(self.descriptor, _ROW.pack(self._beats, kind | _STUCK * self.is_stuck, name), row * _ROW.size)
             os.lseek(self.descriptor, _stack_offset(row), os.SEEK_SET)  # faulthandler writes there

@@ -46,7 +46,8 @@ def make_nonblocking(log: Callable[..., object], stream: Literal["stderr", "stdo
 
 def _with_priority(event: str) -> str:
     """Mark each line of an event with its level, as systemd's journal expects."""
-    if (found := _LEVEL.match(event)) and (priority := _PRIORITIES.get(found[1] or found[2])):
+    found = _LEVEL.match(event)
+    if found and (priority := _PRIORITIES.get(found[1] or found[2])):
         return re.sub(r"(?m)^(?=.)", f"<{priority}>", event)
     return event
 

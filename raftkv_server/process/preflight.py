@@ -101,7 +101,8 @@ def check_start(config: Config, registry: Registry) -> list[str]:
     audit_rules(config.security)
     warnings: list[str] = []
     for selected in config.transports:
-        if dry_run := registry.transport(selected.name).dry_run:
+        dry_run = registry.transport(selected.name).dry_run
+        if dry_run:
             warnings += resolve_name(dry_run)(config, registry)
     return warnings
 
@@ -158,7 +159,8 @@ def _check(file: str) -> Verdict:
             config = Config.from_json(sys.stdin.buffer.read())
             registry = Registry.discover(config.disabled)
         check_start(config, registry)
-        if address := next(missing_addresses(config, registry), None):
+        address = next(missing_addresses(config, registry), None)
+        if address:
             raise ConfigError(f"startup would block on a bind address that this machine does not have: {address}")
     except RaftkvError as error:
         return Verdict(config, str(error))

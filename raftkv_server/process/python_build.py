@@ -41,7 +41,8 @@ def _is_optimised() -> bool:
     noted = {name: str(value) for name, value in sysconfig.get_config_vars().items()}
     if "--enable-optimizations" in noted.get("CONFIG_ARGS", ""):
         return True
-    if use := noted.get("PGO_PROF_USE_FLAG"):
+    use = noted.get("PGO_PROF_USE_FLAG")
+    if use:
         return use in noted.get("PY_CFLAGS_NODIST", "")
     return bool(noted.get("PGO_PROF_GEN_FLAG"))
 

@@ -101,7 +101,8 @@ def _incident_handler(process: str) -> logging.Handler:
             is_fault = (
                 record.levelno >= logging.ERROR and fields.get("exc_info") and record.name not in _SELF_REPORTING
             )
-            if (check := str(fields.get("check", "errors" if is_fault else ""))) in REMEDIES:
+            check = str(fields.get("check", "errors" if is_fault else ""))
+            if check in REMEDIES:
                 text = fields.get("event") or record.getMessage()
                 why = fields.get("reason") or fields.get("error")
                 report(check, f"its {process} process logged: {text}{f' ({why})' if why else ''}")

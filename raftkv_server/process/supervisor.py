@@ -406,7 +406,8 @@ class NodeSupervisor:
         self.stop()
 
     def _stop_if_upgraded(self) -> bool:
-        if is_upgraded := package_change_detection.was_replaced():
+        is_upgraded = package_change_detection.was_replaced()
+        if is_upgraded:
             self._fail_with(EXIT_FAILED, "raftkv was upgraded while running, so the node stops; start it again")
         return is_upgraded
 

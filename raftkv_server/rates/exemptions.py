@@ -71,7 +71,8 @@ class Waivers:
                 # The retry of a claim that was made. Apply refuses it, and the worker then continues that claim.
                 is_free = leases.ttl_ms_of(lease, name) and leases.of_key(key) == lease and self._spend((lease, None))
             case _:  # only a release that would succeed, so a put has paid for each
-                if (release := release_of(command.operation)) is None:
+                release = release_of(command.operation)
+                if release is None:
                     return None
                 key, compares = release
                 lease = leases.of_key(key, compares)

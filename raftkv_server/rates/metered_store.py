@@ -95,7 +95,8 @@ class MeteredStore:
         For a retry, may return the earlier attempt's result.
         """
         size_bytes = len(command.data)
-        if (allowance := self.allowance) is None:
+        allowance = self.allowance
+        if allowance is None:
             self.tally.add(cost.key, cost.writes, size_bytes, cost.reads)
             return None
         admitted = _admitted.get()
@@ -108,7 +109,8 @@ class MeteredStore:
             if refusal is not None:
                 if isinstance(command.operation, LeaseKeepalive):  # a free one may be due before the debt is paid
                     refusal.retry_after_s = min(refusal.retry_after_s, YIELD_S)
-                if answer := await self._unless_retry(allowance, refusal, cost, sent):
+                answer = await self._unless_retry(allowance, refusal, cost, sent)
+                if answer:
                     return answer
         if admitted is not None:  # a refusal of a later call would say that nothing was applied
             admitted.update(("writes", *_READING))
@@ -244,7 +246,8 @@ class MeteredStore:
 
     async def read_keys(self, key: bytes, count: int, read: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Charge `count` reads to the rate limit, then run the read."""
-        if (allowance := self.allowance) is None:
+        allowance = self.allowance
+        if allowance is None:
             self.tally.count_gets(key, count)
         elif refusal := await _admit_read(allowance, "reads"):
             await self._refuse(allowance)
@@ -264,7 +267,8 @@ class MeteredStore:
             return found
         kind = "reads" if key.startswith(_CLAIMS) else "scans"
         async with allowance.scanning():
-            if (refusal := await _admit_read(allowance, kind)) is None:
+            refusal = await _admit_read(allowance, kind)
+            if refusal is None:
                 self.charge(key, **{kind: 1})
                 found = await read()
                 self.charge(key, **{kind: max(1, rows_of(found)) - 1})
@@ -278,11 +282,13 @@ class MeteredStore:
         """Count a new watch against the caller's limit, or raise Overloaded. See `LimitedStore.open_watch`."""
         allowance = self.allowance
         if allowance is not None:  # it costs a read, or a caller could begin and end watches without a limit
-            if refusal := await _admit_read(allowance, "reads"):
+            refusal = await _admit_read(allowance, "reads")
+            if refusal:
                 await self._refuse(allowance)
                 raise refusal
             allowance.charge(reads=1)
-        if (watch := await self.watches.open(allowance)) is None:
+        watch = await self.watches.open(allowance)
+        if watch is None:
             assert allowance is not None
             await self._refuse(allowance)
             raise self.watches.refusal()

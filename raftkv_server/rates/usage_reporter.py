@@ -45,7 +45,8 @@ class Meter:
     def of(self, name: str, address: str) -> MeteredStore:
         """Return the metered store of a user, or of the client address if the caller is anonymous."""
         caller = name, "" if name else address
-        if (store := self._callers.get(caller)) is None:
+        store = self._callers.get(caller)
+        if store is None:
             store = self._callers[caller] = MeteredStore(self._store, Tally(*caller, self._note), self._id)
         return store
 
@@ -74,7 +75,8 @@ class Meter:
         if self._is_closed:
             return
         loop = asyncio.get_running_loop()
-        if (due := loop.time() + delay_s) < self._due:
+        due = loop.time() + delay_s
+        if due < self._due:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer = loop.call_at(due, self._begin_report)
@@ -88,7 +90,8 @@ class Meter:
     async def _report(self) -> None:
         """Send the usage to the node. Collects and sends without yielding, so that watch counts arrive in order."""
         uses = [tally.take() for tally in [*self._active]]
-        if len(nameless := [use for use in uses if not use.name]) > ADDRESSES_MAX:  # or `top` would stall the node
+        nameless = [use for use in uses if not use.name]
+        if len(nameless) > ADDRESSES_MAX:  # or `top` would stall the node
             uses = [use for use in uses if use.name] + shortened(nameless)
         self._due, self._active = inf, {tally for tally in self._active if tally.watches}
         if self._active:

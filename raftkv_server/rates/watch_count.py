@@ -123,7 +123,8 @@ class WatchCount:
         while self._open:
             with suppress(RequestError):  # the node is busy
                 total = await self._count_elsewhere(len(self._open)) + len(self._open)
-                if (most := self._limit) is None or total <= most:
+                most = self._limit
+                if most is None or total <= most:
                     return
                 part = most * len(self._open) // total
                 kept = max(part, most - await self._count_elsewhere(part))

@@ -78,7 +78,8 @@ class Allowance:
         credit = self._credit
         while lacking := [kind for kind in kinds if credit.get(kind, 1) <= 0]:
             kind = max(lacking, key=self._closed_until.__getitem__)
-            if (wait_s := self._closed_until[kind] - asyncio.get_running_loop().time()) > 0:
+            wait_s = self._closed_until[kind] - asyncio.get_running_loop().time()
+            if wait_s > 0:
                 error = RateLimited(
                     f"{self._name} is over its limit of {self._rates[kind]:,} {_UNITS[kind]} a second at this node; "
                     f"retry in {max(wait_s, 0.1):,.1f} s, or ask an admin to raise the limit"
@@ -115,7 +116,8 @@ class Allowance:
                     self._start_refill(kind)
 
     async def hold_refusal(self) -> None:
-        if hold_s := self.choose_hold_s():
+        hold_s = self.choose_hold_s()
+        if hold_s:
             await asyncio.sleep(hold_s)
 
     def choose_hold_s(self) -> float:

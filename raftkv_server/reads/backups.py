@@ -103,7 +103,8 @@ async def _with_label(snapshot: Snapshot, label: Label) -> AsyncGenerator[bytes,
     done = 0
     async for chunk in snapshot.chunks():
         done += len(chunk)
-        if labelled := writer.feed(chunk):
+        labelled = writer.feed(chunk)
+        if labelled:
             yield labelled
     if done != snapshot.length_bytes:
         raise Unavailable(f"the node aborted the backup after {done} of {snapshot.length_bytes} bytes; retry")

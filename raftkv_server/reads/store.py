@@ -81,7 +81,8 @@ class ReadingStore:
             if level == "stale":
                 await self._reading.check_data()
                 record, state = self._reading.now(newest)
-                if (seen := self._reading.stale_revision(key, state)) >= (min_revision or 1):
+                seen = self._reading.stale_revision(key, state)
+                if seen >= (min_revision or 1):
                     return record, ReadInfo(level, seen, state.index)
             elif min_revision is None:
                 began = self._failures.now()

@@ -153,7 +153,8 @@ class Feed:
             while True:
                 since = watch.since
                 if not watch.is_live:
-                    if (page := await self._catch_up(watch, (start, end), connections, heartbeat_s)) is None:
+                    page = await self._catch_up(watch, (start, end), connections, heartbeat_s)
+                    if page is None:
                         yield ChangesPage([], watch.after)
                         continue
                 elif watch.pages:
@@ -227,7 +228,8 @@ class Feed:
         return max(after, self._delivered.revision)
 
     def _join(self, after: int, wanted: KeyRange, *, is_patient: bool) -> WatchPosition:
-        if (subscription := self._subscriptions.get(wanted)) is None:
+        subscription = self._subscriptions.get(wanted)
+        if subscription is None:
             subscription = self._subscriptions[wanted] = _Subscription()
             self._ranges.add(wanted)
             self._send_soon()

@@ -184,7 +184,8 @@ class TlsMonitor:
 
     def metrics(self) -> dict[str, int | float]:
         """Return the seconds until the first certificate expires, and how many are expiring; {} without TLS."""
-        if not (ends := [end for _, end in self._expiries()]):
+        ends = [end for _, end in self._expiries()]
+        if not ends:
             return {}
         left_s = int(min(ends) - self._now_s())
         return {"certificate_left_seconds": left_s, "certificates_ending": len([*self._expiring()])}

@@ -336,7 +336,8 @@ class DurableLog(Contents):
         self._timer = None
         if self._flushed == self._writer.ticket:
             return
-        if (left_s := round(self._suspect_s - self.waiting_s, 3)) > 0:
+        left_s = round(self._suspect_s - self.waiting_s, 3)
+        if left_s > 0:
             self._timer = self._executor.call_later(left_s, self._check_stall)
         elif not self._rechecked:
             self._rechecked = True

@@ -93,7 +93,8 @@ class OptionalContract(ConsensusKit):
         await member.abandon()
 
         member.make()
-        if log := await member.engine.surviving_log():
+        log = await member.engine.surviving_log()
+        if log:
             assert written[1].applied is not None
             start = max(written[1].applied.index, log.first_index)
             found = [entry async for batch in log.read(start) for entry in batch if entry.kind == EntryKind.COMMAND]

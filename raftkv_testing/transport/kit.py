@@ -177,7 +177,8 @@ class TransportKit(ABC):
         if not hasattr(cls, "plugin"):
             return
         held = cls.capabilities()
-        if unknown := held - set(cls.capabilities_known):
+        unknown = held - set(cls.capabilities_known)
+        if unknown:
             raise TypeError(
                 f"{cls.__name__} declares unknown capabilities {unknown}; known: {', '.join(cls.capabilities_known)}"
             )

@@ -272,7 +272,8 @@ class ProcessHost(Host):
         wanted = {numeric(Address.parse(listener.bind)) for listener in self.listeners}
 
         def serves() -> bool:
-            if (status := process.poll()) is not None:
+            status = process.poll()
+            if status is not None:
                 raise Refused(self.output(), status)
             return wanted <= self.bound() and all(map(accepts, wanted))
 

@@ -31,7 +31,8 @@ def parse_keys(data: bytes, algorithms: Sequence[str]) -> list[Key]:
     """Return the keys that can verify one of the algorithms; others are skipped, as RFC 7517 asks. Raises ValueError
     for a document that is neither a JWKS nor public keys in PEM."""
     try:
-        if blocks := _PEM.findall(data):
+        blocks = _PEM.findall(data)
+        if blocks:
             keys = [_key(None, load_pem_public_key(block), algorithms) for block in blocks]
         else:
             keys = [_from_jwk(jwk, algorithms) for jwk in json.loads(data)["keys"]]

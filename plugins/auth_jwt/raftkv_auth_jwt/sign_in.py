@@ -57,7 +57,8 @@ class JwtSignIn(SignIn):
             unverified = jwt.decode_complete(credential, options={"verify_signature": False})
         except _MALFORMED:
             return None
-        if not isinstance(given := unverified["payload"].get("iss"), str):
+        given = unverified["payload"].get("iss")
+        if not isinstance(given, str):
             return None
         if given in self._issuers:
             return self._issuers[given].identify(credential, unverified["header"])

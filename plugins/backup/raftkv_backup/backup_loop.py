@@ -119,7 +119,8 @@ class Leader:
         """Continue the newest backup chain if it matches this store's history; otherwise start a new chain."""
         activity = "listing earlier backups"
         self._chain = newest_chain(self._epoch, await self._connection.insist(activity, Target.folders))
-        if not (found := await self._connection.insist(activity, self._find_newest)):
+        found = await self._connection.insist(activity, self._find_newest)
+        if not found:
             cuts = await self._connection.insist(activity, partial(newest_cuts, epoch=self._chain))
             if cuts and await self._is_behind(cuts[-1]):  # in this chain, a new backup would not count as the newest
                 self._start_next_chain(f"log index {cuts[-1].log_index}")
@@ -270,7 +271,8 @@ class Leader:
         Such a request also cuts a backoff short.
         """
         before = self._requested_revision
-        if (revision := self.revision) != self._seen_revision:
+        revision = self.revision
+        if revision != self._seen_revision:
             with suppress(RequestError):  # the next poll finds the request
                 versions = (await self._store.history(REQUEST_KEY.encode(), limit=1)).versions
                 if versions and versions[0].record is None:

@@ -43,7 +43,8 @@ __all__ = [
 
 
 def require_libraries() -> None:
-    if why := BACKUP.why_incomplete():
+    why = BACKUP.why_incomplete()
+    if why:
         raise ConfigError(why)
 
 

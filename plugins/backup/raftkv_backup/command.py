@@ -177,7 +177,8 @@ def _ask_epoch_of_cluster(connect: Connect, context: typer.Context) -> str:
     Returns "" if no URL was given, or the cluster does not respond or has no quorum. Raises ClientError for any other
     error, such as a refused token or certificate: it would recur every night, and hide that the backups have stopped.
     """
-    if (source := context.get_parameter_source("url")) and source.name != "DEFAULT":
+    source = context.get_parameter_source("url")
+    if source and source.name != "DEFAULT":
         try:
             with connect() as db:
                 db.txn()  # needs a quorum
@@ -255,9 +256,11 @@ def now(connect: Connect, as_json: Json = False) -> None:
 
 def _leader_metrics(survey: Survey) -> dict[str, float]:
     """Return the metrics of the leader's backup service; empty during an election."""
-    if not (status := survey.statuses.get(survey.leader or "")):
+    status = survey.statuses.get(survey.leader or "")
+    if not status:
         return {}
-    if (figures := status["figures"].get("services", {}).get(BACKUP.name)) is None:
+    figures = status["figures"].get("services", {}).get(BACKUP.name)
+    if figures is None:
         raise BackupError(
             f"the leader {survey.leader} does not run the service `backup`; `raftkv init FOLDER --backup ADDRESS` "
             "sets it up, and `raftkv backup FILE` makes one backup without it"

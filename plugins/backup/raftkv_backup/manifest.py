@@ -92,7 +92,8 @@ class Cut(NamedTuple):
     @classmethod
     def parse(cls, name: str) -> Cut | None:
         """Parse a manifest's object name; None for any other name."""
-        if not (found := _NAME.fullmatch(name)):
+        found = _NAME.fullmatch(name)
+        if not found:
             return None
         epoch, kind, index, since, reset, time_ms, upload, parts, checksum = found.groups()
         start = (int(index), int(time_ms), kind == "full", int(since))
@@ -153,7 +154,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         if _checksum(data) != cut.checksum:
             raise Damaged(f"{cut.name} is damaged")
         try:
-            if (manifest := msgspec.json.decode(data, type=cls)).format == FORMAT:
+            manifest = msgspec.json.decode(data, type=cls)
+            if manifest.format == FORMAT:
                 return manifest
         except msgspec.DecodeError:
             pass

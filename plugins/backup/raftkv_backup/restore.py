@@ -85,7 +85,8 @@ def fetch(
         twins = _find_identical_backups(target, cuts, faults)
         links = catalog.links(faults, twins)
         usable = (cut for cut in cuts if cut in links)
-        if (reached := max(usable, key=lambda cut: (cut.log_index, cut.is_full, cut), default=None)) is None:
+        reached = max(usable, key=lambda cut: (cut.log_index, cut.is_full, cut), default=None)
+        if reached is None:
             break
         try:
             position = _merge(target, path_to(reached, links), identities, file, progress)
@@ -117,7 +118,8 @@ def _find_identical_backups(target: Target, cuts: Sequence[Cut], faults: Collect
     twins = {}
     for full in (cut for cut in faults if cut.is_full):
         earlier = (cut for cut in reversed(cuts) if cut.log_index <= full.log_index and cut not in faults)
-        if before := next(earlier, None):
+        before = next(earlier, None)
+        if before:
             found = [each.position for cut in (before, full) if (each := find_manifest(target, cut))]
             if len(found) == 2 and len({(each.revision, each.rows_digest) for each in found}) == 1:
                 twins[full.log_index] = before.log_index
@@ -158,7 +160,8 @@ def _merge(
 
     def read_part(cut: Cut, name: str, part: Part) -> bytes:
         try:
-            if (data := target.get(name)) is None:
+            data = target.get(name)
+            if data is None:
                 raise Damaged(f"{name} is missing")
             if Part.of(data) != part:
                 raise Damaged(f"{name} is damaged")

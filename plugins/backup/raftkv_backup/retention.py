@@ -162,7 +162,8 @@ def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
             wanted += [cut for cut in links if cut.log_index > first_index]  # whatever their dates are
     kept: set[Cut] = set()
     while wanted:
-        if (cut := wanted.pop()) not in kept:
+        cut = wanted.pop()
+        if cut not in kept:
             kept.add(cut)
             wanted += filter(None, [links.get(cut)])
     return kept

@@ -81,7 +81,8 @@ def _open(address: str, variables: Mapping[str, str], prefix: str) -> ObjectStor
             client[option] = value
         else:
             config[name.lower()] = value
-    if authorities := client.pop("ca_bundle", ""):
+    authorities = client.pop("ca_bundle", "")
+    if authorities:
         try:
             client["root_certificate"] = Path(authorities).read_bytes()
         except OSError as error:

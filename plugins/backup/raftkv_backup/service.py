@@ -120,7 +120,8 @@ class _Member:
         figures: dict[str, float] = {"failures_total": self._connection.failures_total}
         for number, public_key in enumerate(self._settings.recipients, 1):
             figures[f"recipient_{number}"] = fingerprint(public_key)
-        if leader := self._leader:
+        leader = self._leader
+        if leader:
             figures["unsaved_s"] = round(leader.unsaved_s(), 3)
             figures["late_after_s"] = self._settings.late_after_s
             figures["gaps_total"] = leader.gaps_total
@@ -141,7 +142,8 @@ class _Member:
             remedy = "Mount one shared folder there on every member, or use a bucket" if is_folder(target) else ""
             remedy = remedy or "Give every member the same [service.backup] and endpoint"
             yield Finding("backup_target", "warning", summary, remedy, member=self._leader_with_other_target)
-        if (leader := self._leader) is None:
+        leader = self._leader
+        if leader is None:
             return
         if leader.retention.finding:
             yield leader.retention.finding
@@ -157,7 +159,8 @@ class _Member:
                 "for the rate of writes: `raftkv settings` shows and changes its length"
             )
             yield Finding("backup_gap", "warning", f"the backups have a gap: {leader.gap}", remedy)
-        if (age_s := leader.unsaved_s()) > self._settings.late_after_s:
+        age_s = leader.unsaved_s()
+        if age_s > self._settings.late_after_s:
             summary = f"changes of the last {age_s:,.0f} s are not backed up"
             remedy = f"Check that {target} is reachable and fast enough. A large first backup just takes its time"
             yield Finding("backup_late", "warning", summary, remedy)

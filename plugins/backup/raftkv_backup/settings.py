@@ -30,7 +30,8 @@ def parse_rules(text: str) -> list[Rule]:
     """Parse the retention rules in the `keep` setting. Raises ValueError."""
     rules = []
     for each in text.split(","):
-        if not (found := re.fullmatch(_RULE, " ".join(each.split()))):
+        found = re.fullmatch(_RULE, " ".join(each.split()))
+        if not found:
             raise ValueError(
                 'the setting `keep` is invalid; expected a value such as "all for 2 days, daily for a month", with '
                 f"{', '.join(_PERIODS_S)}, and a number of hours, days, weeks, months or years"

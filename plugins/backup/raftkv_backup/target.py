@@ -164,11 +164,14 @@ def _reason(error: BaseException) -> str:
     text = str(error)
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno)
-    if known := [reason for phrase, reason in _PHRASES.items() if phrase in text]:
+    known = [reason for phrase, reason in _PHRASES.items() if phrase in text]
+    if known:
         return known[0]
-    if status := re.search(r"status(?: code)?: (\d{3})\b", text):
+    status = re.search(r"status(?: code)?: (\d{3})\b", text)
+    if status:
         code = re.search(r"<Code>((?:[A-Z][a-z]+){1,8})</Code>", text)
         return f"it answers {status[1]} {code[1] if code else ''}".strip()
-    if number := re.search(r"Os \{\s*code: (\d+)", text):
+    number = re.search(r"Os \{\s*code: (\d+)", text)
+    if number:
         return os.strerror(int(number[1]))
     return f"{type(error).__name__}; check the endpoint and the credentials"

@@ -42,7 +42,8 @@ def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[st
     with ThreadPoolExecutor(READERS) as pool:
         for epoch in epoch_ids(target):
             cuts = full_cuts(target, epoch)
-            if lost := [cut for cut, is_lost in zip(cuts, pool.map(lacks_key, cuts), strict=True) if is_lost]:
+            lost = [cut for cut, is_lost in zip(cuts, pool.map(lacks_key, cuts), strict=True) if is_lost]
+            if lost:
                 span = " to ".join(dict.fromkeys(format_time(time_of(cut)) for cut in (lost[0], lost[-1])))
                 found[epoch] = (
                     f"{key_file} cannot read {len(lost)} of the {len(cuts)} full backups of epoch {epoch[:8]} "
@@ -74,7 +75,8 @@ def read_key_history(target: Target, public_keys: Sequence[str]) -> KeyHistory:
 
 
 def _lacks_key(target: Target, cluster: str, identities: Sequence[Any], cut: Cut) -> bool:
-    if (manifest := find_manifest(target, cut)) is None or manifest.cluster != cluster:
+    manifest = find_manifest(target, cut)
+    if manifest is None or manifest.cluster != cluster:
         return False
     if manifest.recipients:
         return manifest.recipients.isdisjoint(fingerprint(str(each.to_public())) for each in identities)

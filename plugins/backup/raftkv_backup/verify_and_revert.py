@@ -81,7 +81,8 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
             "Run `raftkv doctor` on a machine that has the key",
         )
         return
-    if others := ", ".join(node_id for node_id, each in recipients.items() if not each & held):
+    others = ", ".join(node_id for node_id, each in recipients.items() if not each & held)
+    if others:
         summary = f"{key_file} cannot read the backups of {others}: they are encrypted for other keys"
         remedy = (
             "Get the newest copy of that file. If their key is lost, append a new one from `age-keygen`, and give "
@@ -112,7 +113,8 @@ def _kept_findings(survey: Survey, address: str, key_file: Path) -> Iterator[Fin
 
 
 def _credentials_file() -> Path | None:
-    return Path(name) if (name := os.environ.get("RAFTKV_BACKUP_CREDENTIALS_FILE")) else None
+    name = os.environ.get("RAFTKV_BACKUP_CREDENTIALS_FILE")
+    return Path(name) if name else None
 
 
 def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> Iterator[Entry]:

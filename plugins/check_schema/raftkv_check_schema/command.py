@@ -61,7 +61,8 @@ def set_from_model(
 
 
 def _set(connect: Connect, prefix: str, schema: bytes, *, dry_run: bool, as_json: bool) -> None:
-    if why := SCHEMA.why_incomplete():
+    why = SCHEMA.why_incomplete()
+    if why:
         raise InvalidRequest(why)
     if prefix.endswith("*"):
         raise InvalidRequest(f"a prefix must not end with *; use {prefix.rstrip('*')!r}")
@@ -134,7 +135,8 @@ def _has_schema_check(status: Mapping[str, Any]) -> bool:
 
 def _require_checks(statuses: Mapping[str, Mapping[str, Any]]) -> None:
     """Raise ClientError unless all members run the schema check. Others would store a schema without enforcing it."""
-    if lacking := [each for each, status in statuses.items() if not _has_schema_check(status)]:
+    lacking = [each for each, status in statuses.items() if not _has_schema_check(status)]
+    if lacking:
         raise ClientError(
             f"nothing was changed, because these members do not check schemas: {', '.join(sorted(lacking))}. Add "
             f"{SCHEMA.name!r} to [write_check] use there, and restart them"
@@ -144,7 +146,8 @@ def _require_checks(statuses: Mapping[str, Mapping[str, Any]]) -> None:
 async def _require_usable(schema: bytes) -> None:
     validator = Validator()
     try:
-        if fault := await validator.fault(schema):
+        fault = await validator.fault(schema)
+        if fault:
             raise InvalidRequest(fault)
     finally:
         await validator.close()

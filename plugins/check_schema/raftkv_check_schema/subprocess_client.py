@@ -70,7 +70,8 @@ class Validator:
                 if batch:
                     await self._exchange(batch)
             except OSError as error:
-                if not (answer := batch.popleft().answer).done():
+                answer = batch.popleft().answer
+                if not answer.done():
                     answer.set_exception(error)
             line.extendleft(reversed(batch))
             if self._waiting.pop(caller):
@@ -104,7 +105,8 @@ class Validator:
         while batch and (line := await process.stdout.readline()):
             _answer(batch.popleft(), json.loads(line))
         if batch:
-            if (status := await process.wait()) not in _ERRORS_BY_EXIT_STATUS:
+            status = await process.wait()
+            if status not in _ERRORS_BY_EXIT_STATUS:
                 raise OSError(f"the schema validation process exited with status {status}")
             _answer(batch.popleft(), _ERRORS_BY_EXIT_STATUS[status])
 

@@ -81,7 +81,8 @@ class BootstrapCheck:
         waiting = {member.node_id: "" for member in members if member.node_id != me}
         if not waiting:
             await clock.sleep(LISTEN_S)
-            if peer := engine.peers.handshaker.contacted_by:
+            peer = engine.peers.handshaker.contacted_by
+            if peer:
                 raise IdentityMismatch(f"cannot bootstrap: {peer} knows this node, and {lost_disk_message(me)}")
             return True
         log.info("checking before bootstrap that no peer is already in a cluster", peers=list(waiting))

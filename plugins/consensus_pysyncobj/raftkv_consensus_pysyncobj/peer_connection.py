@@ -121,7 +121,8 @@ class PeerConnection:
         try:
             return session.advance_handshake(received)
         finally:
-            if (unsent := session.unsent()) and not self.closing:
+            unsent = session.unsent()
+            if unsent and not self.closing:
                 self._writer.write(unsent)
 
     async def _skip_challenge(self) -> None:

@@ -304,7 +304,8 @@ class PeerTransport:
         for inbox in self._inboxes:
             if inbox.hello.node_id == node_id:
                 inbox.end(ConnectionResetError())
-        if (link := self.links.get(node_id)) is not None:
+        link = self.links.get(node_id)
+        if link is not None:
             self.drop(node_id)
             self.link(node_id, *link.addresses)
 
@@ -454,7 +455,8 @@ class PeerTransport:
 
     async def _wait_for_dial_back(self, hello: Hello) -> None:
         while not self._is_dialled_back(hello):
-            if (link := self.links.get(hello.node_id)) is not None and link.reaches_other_process(hello):
+            link = self.links.get(hello.node_id)
+            if link is not None and link.reaches_other_process(hello):
                 raise ConnectionResetError  # its next call is checked for a clone
             self._linked.clear()
             await self._linked.wait()
@@ -464,7 +466,8 @@ class PeerTransport:
         self._inboxes.append(inbox)
         try:
             self.check_directories()  # the members may have changed since the handshake
-            if (link := self.links.get(hello.node_id)) is not None:  # and so may the link
+            link = self.links.get(hello.node_id)
+            if link is not None:  # and so may the link
                 self._drop_other_processes(link)
             await connection.attach_protocol(inbox)
             raise await inbox.ended

@@ -421,7 +421,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.replicator.fail(f"a message from {peer}", error)
 
     def _received_part(self, peer: str) -> None:
-        if (heartbeat := self.replicator.substitute_heartbeat(peer)) is not None:
+        heartbeat = self.replicator.substitute_heartbeat(peer)
+        if heartbeat is not None:
             self.peers.on_message(peer, heartbeat)  # which `_stop_participating` disables
 
     def _on_response(self, peer: str, answer: Answer) -> None:
@@ -558,12 +559,14 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     def _explain_no_leader(self) -> str:
         """Explain why no leader is known. If this member lost its disk, the message includes the remedy."""
-        if awaited := self.rollback.awaited_witnesses():
+        awaited = self.rollback.awaited_witnesses()
+        if awaited:
             return f"it does not vote until it has checked its log against {', '.join(awaited)}"
         # A failed handshake, whose error begins with the peer's id, is more informative than a closed port.
         links = sorted(self.peers.links.values(), key=lambda link: not link.refusal.startswith(f"{link.node_id} "))
         if not links and not self.membership.latest:
-            if refusal := self.peers.handshaker.refusal:
+            refusal = self.peers.handshaker.refusal
+            if refusal:
                 return f"a connection from a member was refused: {refusal}"
             return (
                 f"no member has connected to {self.me} yet: that happens when the cluster is bootstrapped or "

@@ -105,7 +105,8 @@ class RollbackDetector:
         self._load()
         if self._refusal.reason:
             raise DataDirectoryError(f"{self._refusal.reason}. {_FORGET_ADVICE}")
-        if (own := self._marks.get(self._me)) and own.is_synced:
+        own = self._marks.get(self._me)
+        if own and own.is_synced:
             raft.earlier_commit = own.index
         self._raft = raft
         self._stop_node = stop_node
@@ -119,7 +120,8 @@ class RollbackDetector:
         self._marks, self._forgotten = saved.marks, saved.forgotten
         self._engine.dial_addresses.meetings = saved.meetings
         self._refusal = Refusal(saved.refusal, saved.witness, saved.address)
-        if loss := self._check_own(self._marks.get(self._me)):
+        loss = self._check_own(self._marks.get(self._me))
+        if loss:
             raise DataDirectoryError(
                 f"{loss}. This node detected the data loss itself, so `raftkv forget-witness` cannot help"
             )
@@ -147,7 +149,8 @@ class RollbackDetector:
         """Return the members that this node must reach before it votes, after `raftkv forget-witness`."""
         if not self._forgotten:
             return []
-        if not (members := self._engine.membership.latest):  # they were lost with the store
+        members = self._engine.membership.latest
+        if not members:  # they were lost with the store
             return ["the other members"]
         unmet = members.keys() - self._verified
         return sorted(unmet if "" in self._forgotten else unmet.intersection(self._forgotten))
@@ -171,7 +174,8 @@ class RollbackDetector:
 
     def collect(self) -> dict[str, Mark]:
         """Update each member's mark (its newest synced, committed entry), and return a copy of all marks."""
-        if (raft := self._raft) is not None:
+        raft = self._raft
+        if raft is not None:
             raft.synced[self._me] = raft.term, self._log.synced_index
             for node_id, (term, synced) in raft.synced.items():
                 if not self._is_at_listed_address(node_id):
@@ -335,7 +339,8 @@ class RollbackDetector:
 
     def findings(self) -> Iterator[Finding]:
         yield from (each for node_id, each in self._refused.items() if node_id in self._engine.membership.latest)
-        if awaited := self.awaited_witnesses():
+        awaited = self.awaited_witnesses()
+        if awaited:
             yield Finding(
                 "awaits_witness",
                 "warning",

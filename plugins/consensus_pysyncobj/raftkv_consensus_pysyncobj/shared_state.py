@@ -210,7 +210,8 @@ class RaftNode(ABC):
         if self.dial_addresses.unverified_address:
             return
         for node_id in self.others():
-            if (link := self.link(node_id)).connected:
+            link = self.link(node_id)
+            if link.connected:
                 self.record_meeting(link)
 
     def record_meeting(self, link: Link) -> None:

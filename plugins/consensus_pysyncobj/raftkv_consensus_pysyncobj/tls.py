@@ -67,7 +67,8 @@ class TlsSession:
         parts = []
         try:
             while self._incoming.pending:
-                if not (part := self._tls.read(RECORD_BYTES_MAX)):
+                part = self._tls.read(RECORD_BYTES_MAX)
+                if not part:
                     raise TlsError("the peer closed the TLS session")
                 parts.append(part)
         except ssl.SSLWantReadError:

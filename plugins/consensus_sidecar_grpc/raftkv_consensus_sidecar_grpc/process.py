@@ -124,7 +124,8 @@ class Child:
                 continue
             if not line:
                 return
-            if text := line.decode("utf-8", "replace").strip():
+            text = line.decode("utf-8", "replace").strip()
+            if text:
                 self._forward_log_line(text)
 
     def _forward_log_line(self, text: str) -> None:

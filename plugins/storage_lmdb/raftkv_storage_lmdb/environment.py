@@ -88,7 +88,8 @@ def extend_short_file(env: lmdb.Environment, folder: Path) -> None:
     A short file alone proves no corruption: LMDB need not write pages that are free.
     """
     size = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
-    if (missing := size - _file_bytes(folder)) > _UNWRITTEN_BYTES_MAX:
+    missing = size - _file_bytes(folder)
+    if missing > _UNWRITTEN_BYTES_MAX:
         raise _too_short(folder)
     if missing > 0:
         os.truncate(folder / DATA_NAME, size)

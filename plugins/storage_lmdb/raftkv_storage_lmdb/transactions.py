@@ -118,7 +118,8 @@ class LmdbRead(_BaseTransaction):
             value = txn.get(key, None, db) if len(key) < BRANCH_BYTES else txn.get(split(table, key)[1])
             if value is None:
                 return None
-            if (size := len(value)) > LARGE_VALUE_BYTES:  # too late for this one, but more are likely to follow
+            size = len(value)
+            if size > LARGE_VALUE_BYTES:  # too late for this one, but more are likely to follow
                 self._owner.read_ahead.begin()
             return value if size != POINTER_BYTES else reassemble(txn, value)
         except lmdb.Error as error:
@@ -158,7 +159,8 @@ class LmdbRead(_BaseTransaction):
         The cursor is also used if the store has long keys, which are not rows of their table, and outside Linux: on
         Windows a second map would keep the file from growing.
         """
-        if len(keys := self.scan_keys(table, start, end, LONG_SCAN_ROWS)) < LONG_SCAN_ROWS:
+        keys = self.scan_keys(table, start, end, LONG_SCAN_ROWS)
+        if len(keys) < LONG_SCAN_ROWS:
             return iter([len(keys)])
         btree = self._owner.btree(self, table, 0) if IS_LINUX and not self._has_long_keys() else None
         if btree is None:
@@ -375,7 +377,8 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         """
         txn = weakref.ref(self._require_txn())
         self._txn = None
-        if (held := txn()) is not None:
+        held = txn()
+        if held is not None:
             held.abort()
 
     # ---------------------------------------------------------------- long keys

@@ -105,7 +105,8 @@ def describe_rules(holder: dict[str, Any]) -> list[str]:
 
 
 def require_confirmed(done: dict[str, Any]) -> None:
-    if late := done["unconfirmed"]:
+    late = done["unconfirmed"]
+    if late:
         raise OutcomeUnknown(
             f"the change is stored, but not confirmed by {', '.join(late)}; they may allow the old access until they "
             "catch up. Check them with `raftkv members`"
@@ -113,7 +114,8 @@ def require_confirmed(done: dict[str, Any]) -> None:
 
 
 def note_unconfirmed(done: dict[str, Any]) -> None:
-    if late := done["unconfirmed"]:
+    late = done["unconfirmed"]
+    if late:
         typer.echo(f"not confirmed yet by {printable(', '.join(late))}; it works there once they catch up", err=True)
 
 

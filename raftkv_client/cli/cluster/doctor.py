@@ -57,7 +57,8 @@ def doctor(
                 db.ask("POST", "/v1/scrub", read=lambda _answer: None)
         _wait_for_scrubs(lambda: ask()[0])
     survey, more = _poll_until_checked(ask)
-    if (key_file := os.environ.get("RAFTKV_BACKUP_KEY_FILE")) and (backups := find_backups()):
+    key_file = os.environ.get("RAFTKV_BACKUP_KEY_FILE")
+    if key_file and (backups := find_backups()):
         more += backups.findings(survey, Path(key_file))
     found = report(survey, more, needs_all=True)
     use_folder(found)
@@ -85,7 +86,8 @@ def _wait_for_scrubs(ask: Callable[[], Survey]) -> None:
             typer.echo(printable(f"scrubbing: {', '.join(running)}"), err=True)
             said = running
         time.sleep(0.5)
-    if older := sorted(name for name, state in states.items() if state is None):
+    older = sorted(name for name, state in states.items() if state is None)
+    if older:
         typer.echo(printable(f"not scrubbed, as that needs release 0.1.5: {', '.join(older)}"), err=True)
 
 

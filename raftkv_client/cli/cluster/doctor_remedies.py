@@ -37,7 +37,8 @@ def use_folder(report: dict[str, Any]) -> None:
             finding[field] = re.sub(r"(raftkv \w+) FOLDER", lambda found: f"{found[1]} {name}", finding[field])
         command = finding["command"]
         then = deploy
-        if change := re.match(r"raftkv members (?:add|replace) (\S+)", command):
+        change = re.match(r"raftkv members (?:add|replace) (\S+)", command)
+        if change:
             command = f"raftkv init {name} --add {shlex.quote(hosts.get(change[1]) or 'HOST')}"
             then = install
         elif finding["check"] == "observer_away" and not is_trial:

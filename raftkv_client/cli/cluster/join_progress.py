@@ -87,7 +87,8 @@ class Newcomer:
             self.say("log", f"{node_id}: {member['lag']:,} entries behind")
             return
         self._survey()
-        if (copy := self._snapshot_progress) is not None:
+        copy = self._snapshot_progress
+        if copy is not None:
             self._record_progress(copy["done_bytes"], self._lag)
         if self._failure:
             self.say("failure", self._failure + (f"; now {copy_text(copy)}" if copy else ""))

@@ -119,7 +119,8 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
         survey = Survey(own["node_id"], {own["node_id"]: own}, own["members"], has_asked_all=False)
     merged = dict(survey.statuses)
     for url, status in statuses.items():
-        if stranger := _check_membership(url, status, survey):
+        stranger = _check_membership(url, status, survey)
+        if stranger:
             findings.append(stranger)
         elif not merged.get(status["node_id"]):
             merged[status["node_id"]] = status

@@ -47,7 +47,8 @@ def status(
         rows = [_row(member, member["node_id"] in survey.unreachable) for member in found["members"]]
         print_table(rows, ("member", "address", "role", "state", "lag", "release", "used", "free"))
     for member in found["members"]:
-        if copy := member["copy"]:
+        copy = member["copy"]
+        if copy:
             typer.echo(printable(f"{member['node_id']}: {copy_text(copy)}"))
     if found["state"] != "ok":
         typer.echo()
@@ -77,9 +78,11 @@ def _summary_rows(own: Mapping[str, Any]) -> list[tuple[str, str]]:
     ]
     if "format" in own:
         facts.append(("format", str(own["format"])))
-    if scrub := own.get("scrub"):
+    scrub = own.get("scrub")
+    if scrub:
         facts.append(("scrub", _describe_scrub(scrub)))
-    if python := own.get("python"):  # missing from nodes of the first release
+    python = own.get("python")
+    if python:  # missing from nodes of the first release
         facts.append(("python", f"{python['version']}, {'' if python['optimised'] else 'un'}optimised build"))
     return facts
 

@@ -102,7 +102,8 @@ def _row(known: dict[str, Any]) -> tuple[str, str, str]:
     permissions = [right for right in ("admin", "metrics", "backup") if known.get(right)]
     permissions += describe_rules(known)
     permissions += [f"role {shlex.quote(role)}" for role in known.get("roles", ())]
-    if limits := known.get("limits"):
+    limits = known.get("limits")
+    if limits:
         permissions.append(f"at most {describe_limits(limits)}")
     tokens = [*map(_describe_token, known["tokens"])]
     if known["subject"]:
@@ -217,7 +218,8 @@ def limit(
     print_result(done, f"{name} may use {limits}" if limits else f"{name} has no limits", as_json=as_json)
     if done["admin"] and limits:
         typer.echo(f"warning: {name} is an admin, and admins are never limited", err=True)
-    if late := done["unconfirmed"]:
+    late = done["unconfirmed"]
+    if late:
         typer.echo(f"not confirmed yet by {printable(', '.join(late))}; it works there once they catch up", err=True)
 
 

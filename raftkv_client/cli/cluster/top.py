@@ -79,7 +79,8 @@ def _show(found: Mapping[str, Any], rows_max: int) -> None:
     if callers:
         print_table([*map(_caller_row, callers)], ("caller", *_RATES, "watches", "leases", "refused/s"))
         for each in callers:
-            if (debt_s := each.get("scan_debt_s", 0)) >= 1:
+            debt_s = each.get("scan_debt_s", 0)
+            if debt_s >= 1:
                 typer.echo(printable(f"{each['name']} must wait {debt_s:,.0f} s for its next read of a range"))
     else:
         typer.echo("no requests")

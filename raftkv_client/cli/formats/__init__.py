@@ -64,7 +64,8 @@ def write(rows: Sequence[Row], chosen: Format, *, typed: bool = False) -> bytes:
 
     Raises Unfit if the format cannot represent one of the rows.
     """
-    if (text := _write_exactly(rows, chosen, typed=typed)) is not None:
+    text = _write_exactly(rows, chosen, typed=typed)
+    if text is not None:
         return text.encode()
     row = next((row for row in rows if _write_exactly([row], chosen, typed=typed) is None), rows[0])
     raise Unfit(row.key, "this format cannot represent the key or its value; it would change on import")

@@ -42,7 +42,8 @@ def read(text: str, delimiter: str) -> Contents:
     """Parse CSV or TSV text. The delimiter is detected, trying `delimiter` first."""
     csv.field_size_limit(max(csv.field_size_limit(), len(text)))
     delimiters = delimiter + _DELIMITERS
-    if hint := re.match(r'"?sep=(.)"?(?=[\r\n])', text):  # Excel's way to name it
+    hint = re.match(r'"?sep=(.)"?(?=[\r\n])', text)
+    if hint:  # Excel's way to name it
         delimiters = hint[1]
         text = text[hint.end() :]
     contents = Contents(Format.csv, [])
@@ -55,7 +56,8 @@ def read(text: str, delimiter: str) -> Contents:
     if contents.rows and not layout.header_line:
         first = key_name(contents.rows[0].key)
         contents.notes.append(f"it has no header `key,value`, so the first row was read as the key {first}")
-    if others := [name for at, name in enumerate(layout.headings) if name and at not in (layout.key, layout.value)]:
+    others = [name for at, name in enumerate(layout.headings) if name and at not in (layout.key, layout.value)]
+    if others:
         contents.notes.append(f"these columns were ignored: {', '.join(others)}")
     for row in contents.rows:
         if row.key.lower() == b"key" and row.value.lower() == b"value":

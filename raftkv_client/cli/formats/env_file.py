@@ -37,13 +37,15 @@ def write(rows: Sequence[Row]) -> str:
 
 def warn_of_readers(rows: Sequence[Row]) -> Iterator[str]:
     """Yield warnings about names and values that a shell or python-dotenv would misread, however they are quoted."""
-    if names := [row.key for row in rows if re.search(rb"[.-]", row.key)]:
+    names = [row.key for row in rows if re.search(rb"[.-]", row.key)]
+    if names:
         yield f"a shell cannot set a name with a dot or dash, such as {key_name(names[0])}; use `raftkv run --env`"
     for pattern, what in (
         (rb"\$\{[^}]*\}", "python-dotenv replaces ${...} even in quotes, unless you pass interpolate=False"),
         (rb"\r", "a shell does not read \\r as a carriage return"),
     ):
-        if keys := [row.key for row in rows if re.search(pattern, row.value)]:
+        keys = [row.key for row in rows if re.search(pattern, row.value)]
+        if keys:
             others = f" and {len(keys) - 1:,} more" if keys[1:] else ""
             yield f"{what}; that changes the value of {key_name(keys[0])}{others}"
 

@@ -42,7 +42,8 @@ def read(text: str) -> Contents:
 
 
 def _row(fields: dict[str, Any], line: int) -> Row:
-    if unknown := fields.keys() - FIELDS:
+    unknown = fields.keys() - FIELDS
+    if unknown:
         raise BadFile(f"unknown field {min(unknown)!r}; a row needs key and value, one object per line", line)
     options = {"content_type": fields.get("content_type") or ""}
     if "ttl_s" in fields:

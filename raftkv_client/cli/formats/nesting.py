@@ -117,7 +117,8 @@ def nest(rows: Sequence[Row], *, typed: bool) -> dict[str, Any]:
         *folders, name = key.split("/")
         branch = tree
         for depth, folder in enumerate(folders, 1):
-            if (above := "/".join(folders[:depth]).encode()) in keys:
+            above = "/".join(folders[:depth]).encode()
+            if above in keys:
                 raise Unfit(above, "the key has a value and is also the parent of other keys")
             branch = branch.setdefault(folder, {})
         branch[name] = _parsed(row.key, value) if typed else _guessed(value)

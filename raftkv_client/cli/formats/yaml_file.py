@@ -47,7 +47,8 @@ def read(text: str, *, typed: bool) -> Contents:
         raise BadFile("the file has several YAML documents; import each from a file of its own", _line(documents[1]))
     converter = _Converter(_GROWTH_MAX * max(len(text), 5_000))
     contents = Contents(Format.yaml, flatten(converter.convert(documents[0]), typed=typed) if documents else [])
-    if found := re.search(r"(?m)^ *[\w.-]+:\xa0", text):
+    found = re.search(r"(?m)^ *[\w.-]+:\xa0", text)
+    if found:
         line = text.count("\n", 0, found.start()) + 1
         contents.notes.append(f"line {line} has a no-break space after its colon, so YAML does not see a name there")
     return contents

@@ -132,7 +132,8 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
             "destination"
         )
     stored, revision = syncing.read_keys(db, sources)
-    if leased := [entry for entry in (*sources.values(), *stored.values()) if entry.lease]:
+    leased = [entry for entry in (*sources.values(), *stored.values()) if entry.lease]
+    if leased:
         raise ClientError(
             f"{_format_subject(leased)} a lease or a time to live, so nothing was changed. Wait until it expires, "
             "or put the key again without one"
@@ -159,10 +160,12 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
 
 def _read_sources(db: CliClient, names: _Names) -> list[Entry]:
     if names.is_prefix:
-        if entries := list(db.range(names.source)):
+        entries = list(db.range(names.source))
+        if entries:
             return entries
         raise ClientError(f"no key begins with {key_name(names.source)}; nothing was changed")
-    if entry := db.get(names.source):
+    entry = db.get(names.source)
+    if entry:
         return [entry]
     raise ClientError(f"{key_name(names.source)}: the key does not exist; for a prefix, end both names with /")
 

@@ -99,7 +99,8 @@ def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: For
     write(data)
     for warning in formats.warn_of_readers(rows, chosen):
         _note(warning)
-    if leased := len(entries) - len(rows):
+    leased = len(entries) - len(rows)
+    if leased:
         _note(f"keys with a time to live or a lease were left out: {leased:,}. --format ndjson includes them")
     return len(entries)
 

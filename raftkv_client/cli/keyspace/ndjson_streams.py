@@ -87,7 +87,8 @@ def stream_import(db: CliClient, parts: Iterable[bytes], size: int, *, as_json: 
     except RequestError as error:
         if (error.code, error.details.get("line")) == ("malformed_body", 1):
             error.args = (f"{error} (read as ndjson; --format chooses another format)",)
-        if not (written := error.details.get("written")):
+        written = error.details.get("written")
+        if not written:
             raise
         # other error classes imply that nothing changed
         kind = OutcomeUnknown if error.outcome == "unknown" else ClientError
@@ -96,7 +97,8 @@ def stream_import(db: CliClient, parts: Iterable[bytes], size: int, *, as_json: 
     print_result(
         answer, f"{answer['written']:,} keys written{unchanged}, revision {answer['revision']}", as_json=as_json
     )
-    if skipped := answer.get("skipped"):
+    skipped = answer.get("skipped")
+    if skipped:
         typer.echo(
             f'{skipped:,} keys with a time to live or a lease were skipped; to import them anyway, remove "lease" '
             "from their lines",

@@ -81,7 +81,8 @@ def revert(
     revision = None
     with connect(if_missing=IfMissing.READ_EMPTY) as db, ExitStack() as stack:
         if from_backups:
-            if (backups := find_backups()) is None:
+            backups = find_backups()
+            if backups is None:
                 raise InvalidRequest(
                     "--from-backups needs the server; in its checkout, run `pip install '.[backup]'`, "
                     "or the same with `uv tool install --force`"
@@ -145,7 +146,8 @@ def _compare(
     for key, old, now in _pairs((each for each in older if not exact or octets(each.key) == prefix), current):
         if old and now and (old.value, old.content_type) == (now.value, now.content_type):
             continue
-        if held := next((each for each in (old, now) if each and each.lease), None):
+        held = next((each for each in (old, now) if each and each.lease), None)
+        if held:
             _note_leased(held.key)
             leased += 1
             continue

@@ -121,7 +121,8 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
             raise BadFile(
                 f"the value of {key_name(key)} has more than {LARGE_VALUE_BYTES_MAX:,} bytes; split it", row.line
             )
-        if (first := rows.setdefault(key, row)).value != row.value:
+        first = rows.setdefault(key, row)
+        if first.value != row.value:
             where = f" on line {first.line}" if first.line else ""
             raise BadFile(f"{key_name(row.key)} already has another value{where}; remove one", row.line)
     return rows

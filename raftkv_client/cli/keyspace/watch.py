@@ -84,7 +84,8 @@ def _follow_state(db: CliClient, prefix: bytes, command: list[str] | None, limit
             snapshot = view.snapshot()
             document = json.dumps(dict(snapshot), sort_keys=True).encode() + b"\n"
             if document != delivered:
-                if status := _deliver_state(command, document, snapshot.revision):
+                status = _deliver_state(command, document, snapshot.revision)
+                if status:
                     delivered, backoff_s = b"", min(2 * backoff_s or _STATE_INTERVAL_S, _BACKOFF_MAX_S)
                     typer.echo(f"raftkv watch: the command failed with {status}; retrying", err=True)
                 else:

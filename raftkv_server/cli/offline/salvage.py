@@ -72,7 +72,8 @@ class Salvage:
                         start, end = (start, KEY_PREFIX + key) if reverse else (KEY_PREFIX + key + b"\0", end)
                     break
             else:
-                if middle := _find_readable(open_engine, start, end):
+                middle = _find_readable(open_engine, start, end)
+                if middle:
                     ranges += (middle, end), (start, middle)
                 else:
                     self.gaps.append((start[1:-1], user_key(end or b"")))

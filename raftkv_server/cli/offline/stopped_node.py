@@ -76,7 +76,8 @@ def _copy(
     source: SnapshotSource, copy: Restore, data: DataDirectory, progress: Callable[[int, int], None] | None
 ) -> None:
     remedy = "nothing was changed. Free some space, or replace this node"
-    if (missing := source.length_bytes - free_bytes(data.storage)) > 0:
+    missing = source.length_bytes - free_bytes(data.storage)
+    if missing > 0:
         raise DataDirectoryError(f"{data.storage} lacks at least {missing:,} bytes for a copy of the store; {remedy}")
     try:
         install(source.chunks(), copy, progress)

@@ -79,7 +79,8 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
     """
     conditional: list[int] = []
     puts = _plain_puts(commands, start, buffer, state, settings, idempotency, principals, conditional)
-    if (put := next(puts, None)) is None:
+    put = next(puts, None)
+    if put is None:
         return []
     first = state.revision + 1
     _put_keys(chain((put,), puts), buffer, state, leases, bound, settings, quotas)
@@ -110,14 +111,16 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
         if data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
             inner = PRINCIPAL_OFFSET + data[3]
             sender = data[PRINCIPAL_OFFSET:inner]
-            if principal := principals.get(sender) or principals.get(split_principal(data[:inner])[0]):
+            principal = principals.get(sender) or principals.get(split_principal(data[:inner])[0])
+            if principal:
                 scope = principal.scope
                 tag = principal.tag
             elif not (state.format_version >= LABELS_FORMAT and is_label(sender)):
                 return
             data = data[inner:]
         if data[:INNER_OFFSET] == SEQUENCED_HEAD and idempotency is not None:
-            if (sequenced := idempotency.next_put(data, state.revision + 1, settings, scope)) is None:
+            sequenced = idempotency.next_put(data, state.revision + 1, settings, scope)
+            if sequenced is None:
                 return
             key, value, client_id, last_write = sequenced
             yield key, value, tag

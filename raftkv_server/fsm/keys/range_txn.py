@@ -148,7 +148,8 @@ class WideExecutor:
     def _decide(self, txn: Transaction) -> Steps[_Plan]:
         succeeded = True
         for compare in txn.compares:
-            if not (succeeded := (yield from self._holds(compare))):
+            succeeded = yield from self._holds(compare)
+            if not succeeded:
                 break
         steps: list[KeyOperation | _Plan] = []
         for part in txn.then if succeeded else txn.otherwise:

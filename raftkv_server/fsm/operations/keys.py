@@ -49,7 +49,8 @@ def _put_keeping(context: ApplyContext, put: keys.PutKeeping) -> bytes | None:
 def _add(context: ApplyContext, add: keys.Add) -> int:
     value = b"0"
     attributes = None
-    if (old := context.keys.get(add.key)) is not None:
+    old = context.keys.get(add.key)
+    if old is not None:
         record = decode_record(old)
         value = record.value
         attributes = record.attributes

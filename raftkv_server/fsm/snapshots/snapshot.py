@@ -137,7 +137,8 @@ class SnapshotSource:
                     yield chunk
                     piece, rows, size, sent_bytes = [], [], 0, sent_bytes + size
             self._check(table, rows, recount)
-        if difference := next(recount.differences(self._meta.state), None):
+        difference = next(recount.differences(self._meta.state), None)
+        if difference:
             raise StorageDamaged(f"the store is damaged: {difference}")
         if sent_bytes + size + END.size != self.length_bytes:
             raise StorageDamaged("the store is damaged: its history size does not match its metadata")
@@ -440,7 +441,8 @@ class _RowWriter:
                 raise _unreadable("changes") from error
             if not 1 <= key_length <= key_bytes_max:
                 raise _unreadable("changes")
-            if has_tombstones := has_tombstones or op == CHANGE_DELETE:
+            has_tombstones = has_tombstones or op == CHANGE_DELETE
+            if has_tombstones:
                 this = encode_pointer(revision, sub) if op == CHANGE_DELETE else None
                 deletions[table_key(changed_key(row))] = this
             if prev_revision > compacted:

@@ -154,7 +154,8 @@ class _PartialRead(ReadTransaction):
         self._unreadable_tables = unreadable_tables
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        if (stored := self._txn.get(table, key)) is None and key != _PROBE:
+        stored = self._txn.get(table, key)
+        if stored is None and key != _PROBE:
             self._require_complete(table)
         return stored
 

@@ -47,7 +47,8 @@ class Census:
         """Verify the checksums of the next few rows."""
         table = self._tables[0]
         try:
-            if not (rows := read_step(txn, table, self._cursor)):
+            rows = read_step(txn, table, self._cursor)
+            if not rows:
                 state = read_state(CheckedRead(txn))
                 self._end_table(is_unreadable=self._count < {"kv": state.keys, "lease": state.leases}.get(table, 0))
         except StorageDamaged:
@@ -79,7 +80,8 @@ class Census:
         number = int.from_bytes(key, "big")
         if 8 * size * (size + len(stored)) <= HASHED_BYTES_MAX:
             similar = ((number ^ 1 << bit).to_bytes(size, "big") for bit in range(8 * size))
-            if true_key := next((each for each in similar if _matches(table, each, stored)), b""):
+            true_key = next((each for each in similar if _matches(table, each, stored)), b"")
+            if true_key:
                 self.unreadable_tables.add(table)
                 key = true_key
         if table in ("kv", "tombstones") and len(self.bad_keys) < BAD_KEYS_MAX:

@@ -101,6 +101,7 @@ def _scan_count(txn: ReadTransaction, start: bytes, end: bytes, enough: float = 
     """Count the keys of a range, but stop once there are `enough`."""
     total = 0
     for keys in txn.count_keys("kv", start, end):
-        if (total := total + keys) >= enough:
+        total = total + keys
+        if total >= enough:
             break
     return total

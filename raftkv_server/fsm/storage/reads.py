@@ -282,7 +282,8 @@ def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Chang
 def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
     """Return the record that the change (revision, sub) wrote: the key's newest one, or the one that the key's next
     change replaced."""
-    if (follower := get_row("next", change_key(revision, sub))) is not None:
+    follower = get_row("next", change_key(revision, sub))
+    if follower is not None:
         following = get_row("changes", change_key(*decode_pointer(follower)))
         row = None if following is None else decode_change(following).preimage
     elif (row := get_row("kv", table_key(key))) is None or change_that_made(row) != (revision, sub):
@@ -300,7 +301,8 @@ def _replaced_later(get_row: Get, key: bytes, revision: int, sub: int) -> bytes 
     """
     while True:
         sub += 1
-        if (row := get_row("changes", change_key(revision, sub))) is None:
+        row = get_row("changes", change_key(revision, sub))
+        if row is None:
             if sub == 0:
                 return None
             revision = revision + 1

@@ -103,10 +103,12 @@ class Scrub:
         table = _ORDER[self._table_index]
         with self._recording_damage(table):
             state = read_state(txn)
-            if rows := self._read(txn, table, state):
+            rows = self._read(txn, table, state)
+            if rows:
                 if table in COUNTED_TABLES:
                     self._recount.add(table, rows)
-                if (check := _ROW_CHECKS.get(table)) and not all(check(txn, state, table, *row) for row in rows):
+                check = _ROW_CHECKS.get(table)
+                if check and not all(check(txn, state, table, *row) for row in rows):
                     raise StorageDamaged(f"a row of table {table} is inconsistent with the rest of the store")
             elif table == _ORDER[-1]:
                 self._finish(txn)
@@ -130,7 +132,8 @@ class Scrub:
 
     def _read(self, txn: ReadTransaction, table: str, state: State) -> list[tuple[bytes, bytes]]:
         self._history_end = self._history_end or change_key(state.revision + 1, 0)
-        if rows := read_step(txn, table, self._cursor, self._history_end if table in ("changes", "next") else None):
+        rows = read_step(txn, table, self._cursor, self._history_end if table in ("changes", "next") else None)
+        if rows:
             self._cursor = rows[-1][0] + b"\0"
         return rows
 
@@ -138,7 +141,8 @@ class Scrub:
         state = read_meta(txn).state
         if state.compacted < state.revision and txn.get("changes", change_key(state.compacted + 1, 0)) is None:
             raise StorageDamaged("the oldest change is missing from the history")
-        if difference := next(self._recount.differences(state), ""):
+        difference = next(self._recount.differences(state), "")
+        if difference:
             self.miscount = self._recount.offsets(state)
             raise StorageDamaged(difference)
         self.is_done = True
@@ -177,7 +181,8 @@ def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, key: 
 
 
 def _is_next_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
-    if (at := CHANGE_KEY.unpack(key))[0] <= state.compacted:
+    at = CHANGE_KEY.unpack(key)
+    if at[0] <= state.compacted:
         return True
     earlier = txn.get("changes", key)
     later = txn.get("changes", change_key(*decode_pointer(row)))
@@ -188,7 +193,8 @@ def _is_next_consistent(txn: ReadTransaction, state: State, _table: str, key: by
 
 
 def _is_tombstone_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
-    if (at := decode_pointer(row))[0] <= state.compacted:
+    at = decode_pointer(row)
+    if at[0] <= state.compacted:
         return True
     change = txn.get("changes", change_key(*at))
     return change is not None and decode_change(change)[:2] == (CHANGE_DELETE, key[1:]) and not txn.get("kv", key)

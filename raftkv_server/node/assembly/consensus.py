@@ -326,7 +326,8 @@ class ConsensusParts:
         return self._log is not None and self._log.full
 
     def resize_log(self) -> None:
-        if (env := self._env).is_embedded:
+        env = self._env
+        if env.is_embedded:
             self._trimmer.fit(env.used_bytes(env.data.path))
             self._log_reserve_bytes = min(env.log_reserve_bytes, self._trimmer.segment_bytes // 2)
             if self._log is not None:

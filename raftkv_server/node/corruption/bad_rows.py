@@ -69,10 +69,12 @@ def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan
         with reader.read() as txn:
             txn.get_many("lease", [*map(lease_key, rows.leases)])
             for key, record in _read_records(txn, rows):
-                if lease := RECORD_HEAD.unpack_from(record)[5]:  # a write takes the key out of its lease
+                lease = RECORD_HEAD.unpack_from(record)[5]
+                if lease:  # a write takes the key out of its lease
                     txn.get("lease", lease_key(lease))
                     txn.get("lease_keys", lease_key(lease) + key[1:])
-                if (left_bytes := left_bytes - ROW_COST_BYTES - len(record)) < 0:
+                left_bytes = left_bytes - ROW_COST_BYTES - len(record)
+                if left_bytes < 0:
                     return False
         return not rows.ended_lease or leases.is_readable(rows.ended_lease)
     except (StorageError, *UNREADABLE):
@@ -81,7 +83,8 @@ def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan
 
 def _read_records(txn: ReadTransaction, rows: NamedRows) -> Iterator[tuple[bytes, bytes]]:
     for key in rows.keys:
-        if (record := txn.get("kv", key)) is None:
+        record = txn.get("kv", key)
+        if record is None:
             txn.get("tombstones", key)  # a put removes it
         else:
             yield key, record

@@ -89,7 +89,8 @@ class Triage:
             self.files.clear_store()
             return
         self.is_unusable = False
-        if len(crashes := read_crashes(self._data.crashes_file, package)) >= FAILURES_MAX:
+        crashes = read_crashes(self._data.crashes_file, package)
+        if len(crashes) >= FAILURES_MAX:
             self._data.crashes_file.write_bytes(b"")
             self.scans_crash = True
             if any(_OPTIONAL_READERS.isdisjoint(files) for files in crashes):
@@ -107,7 +108,8 @@ class Triage:
         if self.repairs_loss(error):
             self._quarantine_store(LOST)
             return True
-        if not (damage := self._find_cause(error)):
+        damage = self._find_cause(error)
+        if not damage:
             return False
         self._failures += 1
         if self._failures < FAILURES_MAX:

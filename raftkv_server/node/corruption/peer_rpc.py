@@ -166,7 +166,8 @@ class MemberService:
         """Handle an encoded peer request. Implements `ConsensusContext.answer_member`."""
         answer = _Answer()
         try:
-            if isinstance(asked := _REQUESTS.decode(request), _Scrub):
+            asked = _REQUESTS.decode(request)
+            if isinstance(asked, _Scrub):
                 self._scrub()
             elif isinstance(asked, _Health):
                 report = await self.health_of(asked.of) if asked.of else self.health()
@@ -207,6 +208,7 @@ class MemberService:
         if self._copy is None or self._copy[0] != asked.copy_id:
             raise Unavailable("the member has abandoned this snapshot transfer")
         self._pulled_at = self._now()
-        if not (chunk := await anext(self._copy[2], b"")):
+        chunk = await anext(self._copy[2], b"")
+        if not chunk:
             await self.drop_snapshot()
         return chunk

@@ -136,7 +136,8 @@ class Repair:
             )
             self._announce("blocked", plan, is_faulty=False)
             return False
-        if not (sources := _sources(others)):
+        sources = _sources(others)
+        if not sources:
             plan = _why_no_source(others, self.damage)
         elif (lacking := self.lacking_bytes()) > 0:
             plan = f"repair starts once the disk has {lacking:,} more bytes for a snapshot"
@@ -163,7 +164,8 @@ class Repair:
         pause_s = POLL_INTERVAL_S
         give_up_at = self.clock.monotonic() + PATIENCE_S
         while self._files.is_set_aside:
-            if why := self._repeat_repair_refusal():
+            why = self._repeat_repair_refusal()
+            if why:
                 self._announce("blocked", why, is_faulty=True)
             elif not (sources := _sources(others := await self._survey())):
                 self._announce("waiting", _why_no_source(others, self.damage), is_faulty=True)
@@ -208,7 +210,8 @@ class Repair:
             await self.clock.sleep(POLL_INTERVAL_S / 10)
 
     async def _install(self, chunks: AsyncIterator[bytes]) -> Position:
-        if why := self._repeat_repair_refusal():
+        why = self._repeat_repair_refusal()
+        if why:
             raise StorageFull(why)  # after this error, leaders wait before they send the next snapshot
         async with self._installing:
             position = await self.machine.restore(chunks)
@@ -273,9 +276,11 @@ def _why_no_source(others: Mapping[str, Status], damage: str) -> str:
     A restore loses writes, so it is advised only if no responding member may be intact.
     """
     for name, status in others.items():
-        if (scrub := status.get("scrub")) and status["history_id"] and not (scrub["passes"] or scrub["damage"]):
+        scrub = status.get("scrub")
+        if scrub and status["history_id"] and not (scrub["passes"] or scrub["damage"]):
             return f"repair starts once {name} has passed its scrub"
-    if older := _older(others):
+    older = _older(others)
+    if older:
         return f"older releases cannot serve a repair: upgrade {older[0]}, or {REPLACE}"
     return f"no other member is known to be intact. Start those that are down. If none is, {last_resort(damage)}"
 

@@ -156,7 +156,8 @@ class Scrubber:
         is_urgent = self._is_suspected
         self._triage.met = ""
         self._is_suspected = False
-        if (scrub := await self._read_store(is_urgent=is_urgent)).damage:
+        scrub = await self._read_store(is_urgent=is_urgent)
+        if scrub.damage:
             self._logger.warning("the store seems damaged, so the integrity check is repeated", damage=scrub.damage)
             scrub = await self._read_store(is_urgent=True)
         # Anybody may read why a node is not ready, and only admins may see its digests.

@@ -62,7 +62,8 @@ class FactCollector:
         now = sample.engine
         facts = self.facts
         self._elapsed_s += POLL_INTERVAL_S
-        if latency_s := _fsync_latency_s(before, now):
+        latency_s = _fsync_latency_s(before, now)
+        if latency_s:
             self._fsyncs.append((self._elapsed_s, latency_s))
 
         def has_changed(figure: str) -> bool:
@@ -105,7 +106,8 @@ def _fsync_latency_s(before: ConsensusStatus, now: ConsensusStatus) -> float:
     """
     (count_before, total_before_s), (count, total_s) = sync_totals(before.figures), sync_totals(now.figures)
     mean_s = (total_s - total_before_s) / (count - count_before) if count > count_before else 0.0
-    if (running_s := now.figures.get("waiting_s", 0.0)) > SLOW_FSYNC_S:
+    running_s = now.figures.get("waiting_s", 0.0)
+    if running_s > SLOW_FSYNC_S:
         return max(mean_s, running_s)
     was_counted_running = count == count_before + 1 and before.figures.get("waiting_s", 0.0) > SLOW_FSYNC_S
     return 0.0 if was_counted_running else mean_s

@@ -112,7 +112,8 @@ class WatchRegistry:
 
     def raise_floor(self, revision: int) -> int:
         """Raise the minimum revision that stale reads must see, and return it. Implements `Store.raise_floor`."""
-        if (revision := min(revision, self._applied())) > self.floor:
+        revision = min(revision, self._applied())
+        if revision > self.floor:
             self.floor = revision
             self.on_floor(revision)
         return self.floor
@@ -156,7 +157,8 @@ class WatchRegistry:
 
     def leave(self, watcher: Watcher) -> None:
         """Remove all ranges of a watcher that is gone."""
-        if (subscriber := self._subscribers.pop(watcher, None)) is not None:
+        subscriber = self._subscribers.pop(watcher, None)
+        if subscriber is not None:
             self._remove_in_steps(watcher, subscriber)
 
     def _remove_in_steps(self, watcher: Watcher, subscriber: _Subscriber) -> None:
@@ -197,7 +199,8 @@ class WatchRegistry:
                 spans = {
                     wanted: spans_of(wanted, [changes[place][0] for place in some]) for wanted, some in places.items()
                 }
-                if pages := fast_path_pages(changes, places, read):
+                pages = fast_path_pages(changes, places, read)
+                if pages:
                     self.raise_floor(changes[-1][0])
                 self._record_changes(spans, pages)
         except Exception:

@@ -169,12 +169,14 @@ class DigestCheck:
 
         async def collect_digests(member: str) -> None:
             with suppress(Unavailable):
-                if (digests := await ask(member, machine.history_id, position)) is not None:
+                digests = await ask(member, machine.history_id, position)
+                if digests is not None:
                     reported[member] = digests
 
         while True:
             await clock.sleep(ASK_INTERVAL_S)
-            if not (asked := others()) or (own := machine.digests_at(machine.history_id, machine.applied)) is None:
+            asked = others()
+            if not asked or (own := machine.digests_at(machine.history_id, machine.applied)) is None:
                 continue
             agreeing = [each for each in reported if reported[each] == own and position == machine.applied]
             position, reported = machine.applied, dict.fromkeys([self._node_id, *agreeing], own)
@@ -208,7 +210,8 @@ class DigestCheck:
         members = self._members()
         heard = {member: reports[member] for member in members if member in reports}
         self._compare(check.index, heard, len(members))
-        if (own := self._machine.digests().get(check.index)) is not None:
+        own = self._machine.digests().get(check.index)
+        if own is not None:
             self._compare_observer(check.index, own, heard, members)
 
     def _compare_observer(
@@ -254,7 +257,8 @@ class DigestCheck:
         """Clear the alarm for members whose digests match a majority, even while another member is down."""
         if len(reported) == members:
             self.agreed_index = max(self.agreed_index, index)
-        if (left := [each for each in self._differing if each not in reported]) != self._differing:
+        left = [each for each in self._differing if each not in reported]
+        if left != self._differing:
             self._found = _Difference(self._found.index if left else index, self._found.majority, left)
 
     def _become_faulty(self, index: int) -> None:

@@ -64,10 +64,12 @@ class HangMonitor:
 
     def refuse(self) -> None:
         """Raise Unavailable if storage hangs, since a read would block."""
-        if reason := self.reason():
+        reason = self.reason()
+        if reason:
             raise Unavailable(f"this node cannot read, as {reason}; use another member")
 
     def findings(self) -> Iterator[Finding]:
-        if reason := self.reason():
+        reason = self.reason()
+        if reason:
             remedy = "Check its disk. Unless the node is restarted by its supervisor soon, restart it"
             yield Finding("hung_storage", "critical", reason, remedy)

@@ -83,12 +83,14 @@ class SnapshotReceiver:
             self._failures = 0
         head = b""
         async for chunk in chunks:
-            if len(head := head + chunk) >= HEAD.size:
+            head = head + chunk
+            if len(head) >= HEAD.size:
                 break
         self._done_bytes, self._total_bytes = 0, read_header(head).length_bytes
         floor_bytes = self._floor_bytes()
         began_bytes = self._used()
-        if (lacking := self.lacking_bytes(self._total_bytes)) > 0:
+        lacking = self.lacking_bytes(self._total_bytes)
+        if lacking > 0:
             raise self._refuse(lacking)
         self._lacking_bytes = 0
         self._samples.append((self._now(), 0))
@@ -96,11 +98,13 @@ class SnapshotReceiver:
         yield head
         async for chunk in chunks:
             needed = _needed_bytes(self._total_bytes) - int(STORED_FACTOR * self._done_bytes)
-            if (lacking := floor_bytes + needed - self._free()) > 0:
+            lacking = floor_bytes + needed - self._free()
+            if lacking > 0:
                 self._extra_bytes = max(0, self._used() - began_bytes - int(STORED_FACTOR * self._done_bytes))
                 raise self._refuse(lacking)
             self._done_bytes += len(chunk)
-            if (now := self._now()) >= self._samples[-1][0] + 1:
+            now = self._now()
+            if now >= self._samples[-1][0] + 1:
                 self._samples.append((now, self._done_bytes))
             yield chunk
         self._extra_bytes = 0
@@ -170,7 +174,8 @@ class SnapshotReceiver:
 
     def reason(self) -> str:
         """Describe the running or rejected snapshot transfer that keeps the node unready, or return ""."""
-        if (copy := self.status()) is None:
+        copy = self.status()
+        if copy is None:
             return ""
         if copy["lacking_bytes"]:
             return f"{self._refusal()}; give it more space"

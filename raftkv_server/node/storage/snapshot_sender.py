@@ -183,7 +183,8 @@ class SnapshotSender:
 
     def _check(self) -> None:
         """Abort the snapshot if the receiver is too slow, or if it takes disk space that writes need."""
-        if (now := time.monotonic()) < self._check_at:
+        now = time.monotonic()
+        if now < self._check_at:
             return
         self._check_at, limits = now + CHECK_INTERVAL_S, self._limits
         since, sent_bytes = self._window

@@ -43,7 +43,8 @@ class Durations:
 
     def note(self, total_count: float, total_s: float) -> None:
         before_count, before_s = self._seen if total_count >= self._seen[0] else (0, 0.0)
-        if count := int(total_count - before_count):
+        count = int(total_count - before_count)
+        if count:
             self._counts[bisect_left(_BOUNDS_S, (total_s - before_s) / count)] += count
             self._sum_s += total_s - before_s
         self._seen = total_count, total_s

@@ -153,7 +153,8 @@ class Admission:
 
         The details (person, audit label) only serve the audit log. `on_unlabelled` is called when one is removed.
         """
-        if person := person_of(data):
+        person = person_of(data)
+        if person:
             self.on_unlabelled(data := without_person(data), person)
         if self._machine.state.format_version >= LABELS_FORMAT:
             return data
@@ -246,7 +247,8 @@ class Admission:
         """
         principal_id, command = split_user(data)
         decoded = decode_command(command)
-        if (key := decoded.idempotency_key) is None:
+        key = decoded.idempotency_key
+        if key is None:
             return False
         if principal_id and (principal := self._machine.users.principals.get(principal_id)):
             key = principal.scope + key
@@ -316,15 +318,17 @@ class Admission:
                 f"the value has {largest} bytes; this node accepts at most {self._value_bytes} (limits.value_bytes)",
                 code="value_too_large",
             )
+        growth = operation.growth()
         if (
-            (growth := operation.growth())
+            growth
             and (reason := self._space.growth_refused())
             and (key is None or not self._was_applied(data))
             and not (growth is Growth.CLAIM and self._space.accepts_claims())
             and (self._machine.state.revision or not is_put_then_delete(operation))
         ):
             raise NoSpace(f"{reason}, then retry")
-        if lacking := required_sizes(decoded) & ~self._machine.state.sizes:
+        lacking = required_sizes(decoded) & ~self._machine.state.sizes
+        if lacking:
             self.refuse_if_sealed()
             self._size_gate.check(lacking)
         return principal_id, operation, lacking

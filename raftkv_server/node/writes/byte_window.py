@@ -96,7 +96,8 @@ class ByteWindow:
         `applied_after_s` is None if the entry was not applied, which resets the limit to its minimum.
         """
         self.passing.discard(proposal)
-        if (sent_bytes := self.in_flight.pop(proposal, None)) is None:
+        sent_bytes = self.in_flight.pop(proposal, None)
+        if sent_bytes is None:
             return
         self._used_bytes -= proposal.bytes
         self._ended_at = now

@@ -170,7 +170,8 @@ class Dispatcher:
         window = self.byte_window
         backlog = self._backlog
         in_flight = self._in_flight
-        if hopeless := window.take_expiring(backlog.queue, now):
+        hopeless = window.take_expiring(backlog.queue, now)
+        if hopeless:
             report("overload", "writes were refused, as they could not be replicated before their deadline")
             self._refuse(hopeless, Overloaded("this write cannot be replicated in time; retry later"))
         while len(in_flight.proposals) - in_flight.entries_in_doubt < self._window + len(window.passing) and (
@@ -196,7 +197,8 @@ class Dispatcher:
         This spreads the allowed number of entries in flight over one round trip. There is no delay if so few commands
         are pending that each can have its own entry.
         """
-        if (round_trip_s := min(self._latencies_s)) >= DISTANT_S:
+        round_trip_s = min(self._latencies_s)
+        if round_trip_s >= DISTANT_S:
             delay_s = round_trip_s / self._window if self._backlog.commands > self._window else 0.0
             self._group_timer = self._loop.call_later(delay_s, self._send_small_group)
 

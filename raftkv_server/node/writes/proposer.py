@@ -131,7 +131,8 @@ class Proposer:
             return
         if not always:
             batch.queued_at = now
-            if (fitting := self._backlog.count_fitting(batch)) < len(batch.commands):
+            fitting = self._backlog.count_fitting(batch)
+            if fitting < len(batch.commands):
                 batch, excess = batch.cut(fitting)
                 self._refuse_excess(excess)
                 if not fitting:
@@ -229,7 +230,8 @@ class Proposer:
     def _send(self, history_id: bytes, proposal: Proposal) -> None:
         self._in_flight.add(proposal)
         proposal.sent_at = self._loop.time()
-        if (slow_writes := self._stats.slow_writes) is not None:
+        slow_writes = self._stats.slow_writes
+        if slow_writes is not None:
             proposal.totals = slow_writes.sample(proposal.sent_at)
         origin = new(ProposalId, (self._node_id, self._incarnation, proposal.sequence))
         data = encode_entry(history_id, origin, proposal.commands)
@@ -332,9 +334,11 @@ class Proposer:
         """Fail all commands whose deadline has passed, and set the timer for the next deadline."""
         backlog = self._backlog
         now = self._now()
-        if expired := backlog.take_expired(now):
+        expired = backlog.take_expired(now)
+        if expired:
             self._refuse_queued(expired, _deadline_error())
-        if expired := backlog.costly.take_expired(now):
+        expired = backlog.costly.take_expired(now)
+        if expired:
             self._refuse_queued(expired, _deadline_error())
             self._dispatcher.schedule()  # another costly batch may be next now
         deadlines = [batch.deadline for batch in (*backlog.queue, *backlog.costly)]

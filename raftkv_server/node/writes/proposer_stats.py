@@ -44,7 +44,8 @@ class ProposerStats:
 
     def log_if_slow(self, batches: list[Batch], outcome: str, proposal: Proposal | None = None) -> None:
         """Log one line if any of these completing batches was slow. `proposal` is None if they were never sent."""
-        if (slow_writes := self.slow_writes) is None:
+        slow_writes = self.slow_writes
+        if slow_writes is None:
             return
         now = self._now()
         slow_before = now - slow_writes.threshold_s

@@ -62,7 +62,8 @@ class TokenExpirer:
         if not self.leads or self._commands.in_flight or not self._machine.accepts_commands:
             return
         after_s = self._steady_since_s if monotonic < self._grace_ends else 0
-        if (first := self._machine.users.first_to_expire(after_s)) is None:
+        first = self._machine.users.first_to_expire(after_s)
+        if first is None:
             return
         name, token = first
         if token.expires_s <= now_s:

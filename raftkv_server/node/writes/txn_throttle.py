@@ -69,7 +69,8 @@ def cost_of(
     ranges = _ranges_of(operation)
     costs = dict.fromkeys(ranges, whole := _cost_of_store(state))
     for bounds in costs if whole > COST_MIN and len(costs) <= SCANNED_RANGES_MAX else ():
-        if (keys := count_few(bounds)) is not None:
+        keys = count_few(bounds)
+        if keys is not None:
             costs[bounds] = min(whole, max(COST_MIN, keys * _KEY_COST))
     cost = sum(map(costs.__getitem__, ranges)) + _cost_of_single_keys(operation, len(ranges))
     return cost if cost >= COST_MIN else 0

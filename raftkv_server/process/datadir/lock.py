@@ -100,7 +100,8 @@ class DirectoryLock:
         self.close()
 
     def _restore_ownership(self) -> None:
-        if (owner := self._owner) is None:
+        owner = self._owner
+        if owner is None:
             return
         try:
             owner.restore_ownership()

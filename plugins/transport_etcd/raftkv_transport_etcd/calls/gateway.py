@@ -76,7 +76,8 @@ class Gateway:
         found: list[RequestT] = []
         while len(found) < count_max and exchange.body:
             text = exchange.body[:STREAMED_BYTES_MAX].decode("latin-1")  # one character per byte; no field holds text
-            if blank := len(text) - len(text.lstrip()):
+            blank = len(text) - len(text.lstrip())
+            if blank:
                 exchange.take(blank)
                 continue
             try:

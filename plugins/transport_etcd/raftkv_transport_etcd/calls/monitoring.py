@@ -70,7 +70,8 @@ async def _version(exchange: Exchange) -> None:
 
 async def _health(health: Health, exchange: Exchange) -> None:
     is_local = _query_of(exchange).get("serializable") == ["true"]
-    if reason := await health.failure_of("serializable_read" if is_local else "linearizable_read"):
+    reason = await health.failure_of("serializable_read" if is_local else "linearizable_read")
+    if reason:
         answer_document(exchange, 503, {"health": "false", "reason": reason})
     else:
         answer_document(exchange, 200, {"health": "true"})

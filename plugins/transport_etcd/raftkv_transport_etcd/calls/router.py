@@ -66,7 +66,8 @@ class _Unknown(BaseRoute):
 
     def admit(self, exchange: Exchange) -> NoReturn:
         head = exchange.head
-        if remedy := remedy_for(head.path.decode("latin-1")) if head.method == b"POST" else "":
+        remedy = remedy_for(head.path.decode("latin-1")) if head.method == b"POST" else ""
+        if remedy:
             raise InvalidRequest(remedy, code="unimplemented")
         if head.is_grpc:
             raise InvalidRequest("unknown service or method; this port serves the etcd 3.6 API", code="unimplemented")

@@ -129,7 +129,8 @@ class UnaryRoute(BaseRoute):
         began = perf_counter()
         outcome = "cancelled"
         try:
-            if needs_leader := exchange.head.needs_leader:
+            needs_leader = exchange.head.needs_leader
+            if needs_leader:
                 self._leader.require_leader()
             if method.answer is not None and (method.answer_anonymous is None or self._is_authenticated(exchange)):
                 store, request = self.admit(exchange), codec.request(exchange, method.request)
@@ -164,7 +165,8 @@ class UnaryRoute(BaseRoute):
                 self._count_early_failure(error)
             self.refuse(exchange, error)
         finally:
-            if (duration_s := perf_counter() - began) >= slow_requests.threshold_s and not self.waits:
+            duration_s = perf_counter() - began
+            if duration_s >= slow_requests.threshold_s and not self.waits:
                 slow_requests.log(
                     operation=exchange.head.path.decode("latin-1"),
                     user="" if store is None else store.name,
@@ -239,7 +241,8 @@ class StreamRoute(BaseRoute):
 
     async def run(self, exchange: Exchange) -> None:
         try:
-            if needs_leader := exchange.head.needs_leader:
+            needs_leader = exchange.head.needs_leader
+            if needs_leader:
                 if self._leader.state is LeaderState.ELECTION:
                     await asyncio.sleep(ELECTION_WAIT_S)
                 self._leader.require_leader()

@@ -188,7 +188,8 @@ class ClientSocket(asyncio.Protocol):
         """
         if self._is_stale:
             raise PauseDetector.refusal()
-        if (state := state_of(self.transport)) == ESTABLISHED:
+        state = state_of(self.transport)
+        if state == ESTABLISHED:
             self.checked_until = self.worker.loop.time() + STATE_CACHE_S
         elif state == RESET or not self.eof_received():
             self.close()

@@ -165,7 +165,8 @@ class Exchange(ABC):
     def open(self) -> None:
         worker = self.worker
         worker.requests_total[0] += 1
-        if (counters := self.route.counters) is not None:
+        counters = self.route.counters
+        if counters is not None:
             worker.grpc_counts[counters.started] += 1
         worker.open_count += 1
         self.connection.open_count += 1
@@ -218,7 +219,8 @@ class Exchange(ABC):
             self.body = b""  # a closed connection may stay in memory until the next garbage collection
         if not self.is_answered:
             self.is_answered = True
-            if (counters := self.route.counters) is not None:
+            counters = self.route.counters
+            if counters is not None:
                 self.worker.grpc_counts[counters.cancelled] += 1
             self._interrupt()
         if self._buffered_bytes and self not in self.worker.running:
@@ -307,7 +309,8 @@ class Exchange(ABC):
                     self._check_fresh()
                 if not self.is_answered:
                     await self.route.run(self)
-                if (pause := self.pause) is None:
+                pause = self.pause
+                if pause is None:
                     break
                 self.pause = None
                 await pause()

@@ -41,9 +41,11 @@ class HeaderBlocks:
     def decode(self, block: bytes) -> Head | None:
         """Decode request headers; None if method or path is missing, as in trailers. Raises ProtocolViolation."""
         around = None
-        if (timeout := _TIMEOUT.search(block)) is not None:
+        timeout = _TIMEOUT.search(block)
+        if timeout is not None:
             around = block[: timeout.start(1)], block[timeout.end() + (timeout[1][0] & 127) :]
-            if (head := self._cache_timed.get(around)) is not None:
+            head = self._cache_timed.get(around)
+            if head is not None:
                 return head
         had_table = self._decoder.header_table_size
         headers = self._headers(block)

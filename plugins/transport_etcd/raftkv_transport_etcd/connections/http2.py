@@ -185,7 +185,8 @@ class Http2(Sender):
 
     def _trailers(self, flags: int, stream_id: int) -> None:
         self._spend_credit(1)
-        if (stream := self._streams.get(stream_id)) is None:
+        stream = self._streams.get(stream_id)
+        if stream is None:
             return
         if stream.is_complete:
             stream.reset(Code.STREAM_CLOSED)
@@ -205,7 +206,8 @@ class Http2(Sender):
             self._spend_credit(
                 length < REWARDED_BYTES
             )  # the rest of a large request that was refused early is no flood
-            if (stream := self._stream(stream_id)) is not None:
+            stream = self._stream(stream_id)
+            if stream is not None:
                 stream.reset(Code.STREAM_CLOSED)
             return
         if flags & PADDED:

@@ -78,15 +78,18 @@ class Bolt:
 
     def rows(self, bucket: bytes) -> Iterator[Row]:
         """Yield the rows of a top-level bucket in order; none if it does not exist."""
-        if (found := self._buckets.get(bucket)) is None:
+        found = self._buckets.get(bucket)
+        if found is None:
             return iter(())
-        if root := int.from_bytes(found.value[:8], "little"):
+        root = int.from_bytes(found.value[:8], "little")
+        if root:
             return self._walk(*self._read_page(root))
         return self._walk(found.value[_BUCKET_BYTES:], found.offset + _BUCKET_BYTES)
 
     def read(self, offset: int, length: int) -> bytes:
         self._file.seek(offset)
-        if len(data := self._file.read(length)) != length:
+        data = self._file.read(length)
+        if len(data) != length:
             raise StreamInvalid(f"{self._name} is truncated; copy or save it again")
         return data
 

@@ -130,7 +130,8 @@ def _login(user: str | None) -> tuple[str, str] | None:
     """Return the etcd user and password, prompting if needed. Accepts `user:password` like etcdctl."""
     if not user:
         return None
-    if password := os.environ.get("ETCDCTL_PASSWORD"):
+    password = os.environ.get("ETCDCTL_PASSWORD")
+    if password:
         return user, password
     name, colon, password = user.partition(":")
     if not (colon or sys.stdin.isatty()):

@@ -77,7 +77,8 @@ def cut_over(
     follower.sync_leases(only_adds=True)
     sync_users()
     at = {**ALL_KEYS, "count_only": True, "revision": follower.revision}
-    if (there := etcd.range(**at).count) != (here := raftkv.range(**at).count):
+    there = etcd.range(**at).count
+    if there != (here := raftkv.range(**at).count):
         raise RaftkvError(f"etcd has {there:,} keys at revision {follower.revision}, and RaftKV {here:,}. {_REMEDY}")
     follower.propose([commands.move_end(follower.source, follower.revision)])
 
@@ -106,7 +107,8 @@ def report_later_writes(etcd: Server, revision: int) -> None:
     """Raise RaftkvError if a client has written to etcd after `revision`."""
     writes = 0
     for number, key in _later_writes(etcd, revision):
-        if (writes := writes + 1) <= _WRITES_SHOWN:
+        writes = writes + 1
+        if writes <= _WRITES_SHOWN:
             say(f"only in etcd: revision {number} changes {quoted(key)}")
     if writes:
         raise RaftkvError(

@@ -94,7 +94,8 @@ class Follower:
     def copy(self, snapshot: Snapshot) -> None:
         """Copy a snapshot with its history: load the keys at an earlier revision, then replay the later ones."""
         newest = snapshot.revision
-        if (start := self._find_history_start(snapshot)) < newest:
+        start = self._find_history_start(snapshot)
+        if start < newest:
             try:
                 snapshot.show_revision(start)
                 self._copy_keys(snapshot)
@@ -113,7 +114,8 @@ class Follower:
 
     def step(self, wait_s: float, until: int | None = None) -> None:
         """Apply to RaftKV the next revisions from the watch on etcd, up to `until`; wait `wait_s` for some."""
-        if (revisions := self._take(wait_s)) and until is not None and revisions[-1][0] > until:
+        revisions = self._take(wait_s)
+        if revisions and until is not None and revisions[-1][0] > until:
             revisions = [each for each in revisions if each[0] <= until]
             self.close()
         if revisions:
@@ -209,7 +211,8 @@ class Follower:
             sides = {is_here: key for key, is_here in found}
             there = sides.get(False, MovedKey(name))
             here = sides.get(True)
-            if why := find_obstacle(there):
+            why = find_obstacle(there)
+            if why:
                 raise RaftkvError(
                     f"the key {quoted(name)} cannot be migrated: {why}. Delete it in etcd, and repeat this"
                 )
@@ -234,7 +237,8 @@ class Follower:
                     raise
                 self._copy_again(f"etcd has compacted revision {self.revision}")
                 return []
-        if revisions := self._watch.take(wait_s):
+        revisions = self._watch.take(wait_s)
+        if revisions:
             self._heard_at = time.monotonic()
             self._silence_s = SILENCE_S
         elif not self._watch.is_open:

@@ -99,15 +99,18 @@ def check_snapshot(
         nonlocal count, size_bytes
         for key in snapshot.keys():  # noqa: SIM118 - not a dict
             count, size_bytes = count + 1, size_bytes + len(key.key) + len(key.value or b"")
-            if why := find_obstacle(key, value_bytes_max):
+            why = find_obstacle(key, value_bytes_max)
+            if why:
                 yield f"the key {quoted(key.key)}: {why}"
 
     findings.obstacles = [*islice(found := obstacles(), _KEYS_SHOWN)]
-    if more := sum(1 for _ in found):
+    more = sum(1 for _ in found)
+    if more:
         findings.obstacles.append(f"{more:,} more keys")
     findings.users = plan_users(snapshot, note, with_subjects=with_subjects, with_roles=with_roles)
     leases = [each.ID for each in snapshot.leases()]
-    if negative := sum(each <= 0 for each in leases):
+    negative = sum(each <= 0 for each in leases)
+    if negative:
         note(f"{negative:,} leases have negative ids, and are left out")
     about = f"{count:,} keys, {size_bytes / 1e6:,.1f} MB, {len(leases):,} leases, {len(findings.users.names):,} users"
     say(f"etcd at revision {snapshot.revision}: {about}")

@@ -58,7 +58,8 @@ def compare_ports(etcd: Port, raftkv: Port, etcds_hosts: set[str]) -> Iterator[s
     elif raftkv.has_tls and not etcd.has_tls:
         yield "RaftKV has TLS, and etcd has none; the proxy or the clients must use TLS after the cutover"
     else:
-        if missing := sorted(name for name in etcd.names - etcds_hosts if not _is_covered(name, raftkv.names)):
+        missing = sorted(name for name in etcd.names - etcds_hosts if not _is_covered(name, raftkv.names))
+        if missing:
             yield (
                 f"RaftKV's certificate lacks {', '.join(missing)}, which etcd's has. Add those that clients use with "
                 "`raftkv init FOLDER --renew --extra-hosts HOST,…` or the chart's tls.extraHosts, and deploy"

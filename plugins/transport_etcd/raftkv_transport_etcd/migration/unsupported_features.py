@@ -51,7 +51,8 @@ def check_transactions(snapshot: Snapshot, operations_max: int) -> Iterator[str]
     """
     longest = largest = (0, 0, b"")
     for revision, keys in snapshot.changes(0):
-        if puts := [each for each in keys if each.value is not None]:
+        puts = [each for each in keys if each.value is not None]
+        if puts:
             size_bytes = sum(len(each.key) + len(each.value or b"") for each in puts)
             longest = max(longest, (len(puts), revision, puts[0].key))
             largest = max(largest, (size_bytes, revision, puts[0].key))

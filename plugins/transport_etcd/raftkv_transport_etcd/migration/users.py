@@ -63,7 +63,8 @@ def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_
             read, write = _plan_rules(quoted(user.name), permissions, accept)
             moved = moved._replace(read=read, write=write)
         held = [role for role in user.roles if role in roles]
-        if obstacle := _find_obstacle(moved, [roles[role] for role in held]):
+        obstacle = _find_obstacle(moved, [roles[role] for role in held])
+        if obstacle:
             accept(f"the user {quoted(user.name)} is left out: {obstacle}")
             continue
         if not (moved.password_hash or with_subjects):

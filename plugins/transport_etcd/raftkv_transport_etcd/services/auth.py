@@ -58,10 +58,12 @@ class Auth:
         return await self._sign_in(name, password, address)
 
     async def _sign_in(self, name: str, password: bytes, address: str) -> tuple[str, bytes]:
-        if token := await self._authenticator.log_in(name, password, address):
+        token = await self._authenticator.log_in(name, password, address)
+        if token:
             return name, token
         try:
-            if exchanged := await self._authenticator.exchange(password, address):
+            exchanged = await self._authenticator.exchange(password, address)
+            if exchanged:
                 return exchanged.name, exchanged.token
         except Refused as error:
             _logger.warning(

@@ -78,7 +78,8 @@ class Events:
     def _event(self, change: Change, *, wants_previous: bool) -> bytes:
         revision, sub, key, record, previous = change
         name = revision, sub, key, wants_previous and previous is not None
-        if (encoded := self._cache.get(name)) is not None:
+        encoded = self._cache.get(name)
+        if encoded is not None:
             return encoded
         serialized = Event(
             type=Event.DELETE if record is None else Event.PUT,

@@ -109,7 +109,8 @@ class IdleWatches:
         await self._node.store.progress()
         pacer = Pacer()
         for watch, store in [*self._stores.items()]:
-            if is_at_risk := watch.resumes_after < safe:
+            is_at_risk = watch.resumes_after < safe
+            if is_at_risk:
                 self._notify(watch, store)
             if pacer.is_due(SEND_COST if is_at_risk else 1):
                 await asyncio.sleep(0)

@@ -30,7 +30,8 @@ class Renewals:
 
     async def renew(self, store: LimitedStore, leases: Collection[int]) -> _Renewed:
         """Renew leases in a shared batch. If the batch fails, the other streams retry alone. Raises RequestError."""
-        if (group := self._open_batches.get(store)) is None:
+        group = self._open_batches.get(store)
+        if group is None:
             renewed = await self._run_batch(store, leases)
         elif len(group.leases) + len(leases) <= LEASES_MAX:
             group.leases.update(leases)

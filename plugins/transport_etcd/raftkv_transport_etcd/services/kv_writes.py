@@ -46,7 +46,8 @@ class Keys:
     async def delete_range(self, store: Store, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
         if is_long(request):
             as_txn = pb.TxnRequest(success=[pb.RequestOp(request_delete_range=request)])
-            if (answer := await self._with_short_bounds(store, as_txn)) is not None:
+            answer = await self._with_short_bounds(store, as_txn)
+            if answer is not None:
                 response = answer.responses[0].response_delete_range
                 response.header.CopyFrom(answer.header)
                 return response
@@ -82,7 +83,8 @@ class Keys:
 
         Returns None if that is impossible. Nothing has changed then, and the original request must be proposed.
         """
-        if (guarded := shortened(request)) is None:
+        guarded = shortened(request)
+        if guarded is None:
             return None
         outcome = await transactions.execute(store.propose, commands.txn(*transactions.parts_of(guarded)))
         is_done, results = outcome.payload

@@ -58,7 +58,8 @@ class Leases:
         requests: list[pb.LeaseKeepAliveRequest] = []
         while requests := requests or await call.receive():
             ttls_ms: dict[int, int] = {}
-            if leases := [*{request.ID for request in requests if request.ID > 0}]:
+            leases = [*{request.ID for request in requests if request.ID > 0}]
+            if leases:
                 try:
                     revision, ttls_ms = await self._renewals.renew(store, leases)
                 except RateLimited as refusal:

@@ -72,7 +72,8 @@ class Locks:
 
     async def observe(self, store: LimitedStore, call: Call[pb.LeaderRequest]) -> None:
         """Serve the election's Observe RPC: send the leader, then each new leader and each proclaimed value."""
-        if not (requests := await call.receive()):
+        requests = await call.receive()
+        if not requests:
             raise InvalidRequest("the Observe stream ended before its request was sent", code="malformed")
         name = requests[0].name
         await store.wait_for_rate("reads")

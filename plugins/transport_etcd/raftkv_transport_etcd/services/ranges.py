@@ -49,7 +49,8 @@ class Ranges:
             await self._make_first_revision(request)
         if not is_one_key(request.key, request.range_end):
             selection = self._select(store, request)
-            if (short := await selection.read_if_short()) is None:
+            short = await selection.read_if_short()
+            if short is None:
                 return await self._read_all(selection, request)
             response = self._summary(selection)
             add_rows(response.kvs, short, keys_only=request.keys_only)
@@ -109,7 +110,8 @@ class Ranges:
                         "the range has more than 2 GiB; read it in parts with a limit, or with RangeStream",
                         code="too_large",
                     )
-                if is_kept := is_kept and (size <= SHORT_BYTES or len(part) <= self._free_buffer_bytes):
+                is_kept = is_kept and (size <= SHORT_BYTES or len(part) <= self._free_buffer_bytes)
+                if is_kept:
                     self._free_buffer_bytes -= len(part)
                     kept.append(part)
                 else:

@@ -75,7 +75,8 @@ class Selection:
         try:
             async for rows in self._sorted(left) if is_sorted else self._scan():
                 self.more |= len(rows) > left
-                if chosen := rows[:left]:
+                chosen = rows[:left]
+                if chosen:
                     left -= len(chosen)
                     yield chosen
         except Compacted:

@@ -113,7 +113,8 @@ class Users:
         visible = await store.roles()
         permissions = visible.permissions.get(request.role)
         user = request.role.removeprefix(_VIRTUAL_PREFIX).partition(":")[0]
-        if (own := _virtual_roles(visible, user).get(request.role)) is not None:
+        own = _virtual_roles(visible, user).get(request.role)
+        if own is not None:
             permissions = [*(permissions or ()), *own]  # a real role of this name must not hide them
         if permissions is None:
             store.require("admin")
@@ -155,7 +156,8 @@ class Users:
 
 def _virtual_roles(visible: VisibleRoles, name: str) -> dict[str, list[Permission]]:
     """Return read-only pseudo-roles that show a user's directly granted permissions to etcd clients."""
-    if (own := visible.own.get(name)) is None:
+    own = visible.own.get(name)
+    if own is None:
         return {}
     rules = [Permission.of_rule(rule, writes=rule in own.write) for rule in sorted({*own.read, *own.write})]
     roles = {"rules": rules} if rules else {}

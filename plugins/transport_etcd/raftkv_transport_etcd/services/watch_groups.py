@@ -180,7 +180,8 @@ class WatchGroups:
                 known = 0
                 if watch.after >= first:
                     known = bisect_right(changes, watch.after, key=_revision_of)
-                if (runs := shared.get((watch.options, known))) is not None:
+                runs = shared.get((watch.options, known))
+                if runs is not None:
                     break
                 shared[watch.options, known] = await self._events.runs(changes[known:], watch.options, pacer)
             if watch.is_ended:

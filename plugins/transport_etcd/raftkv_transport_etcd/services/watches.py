@@ -76,7 +76,8 @@ class _Stream:
                             self._progress.request()
                     if self._pacer.is_due(REQUEST_COST):
                         await asyncio.sleep(0)
-            if tasks := [*self._tasks.values(), *filter(None, [self._progress.task])]:
+            tasks = [*self._tasks.values(), *filter(None, [self._progress.task])]
+            if tasks:
                 await asyncio.wait(tasks)  # the client has closed its side and still listens
         finally:
             if self._progress.task is not None:
@@ -108,7 +109,8 @@ class _Stream:
         watch_id = None
         try:
             async with self._progress.holding:
-                if reason := self._refusal(request, *span):
+                reason = self._refusal(request, *span)
+                if reason:
                     self._refuse(revision, reason)
                 else:
                     watch_id = self._begin(request, span, revision)
@@ -182,7 +184,8 @@ class _Stream:
             ended = pb.WatchResponse(watch_id=watch_id, canceled=True, compact_revision=oldest)
             self._send(self._node.newest_sent, ended)
         except Exception as error:  # noqa: BLE001 - clients resume all their watches on a new stream
-            if (reason := _CANCEL_REASONS.get(getattr(error, "code", ""))) is None:
+            reason = _CANCEL_REASONS.get(getattr(error, "code", ""))
+            if reason is None:
                 self._call.fail(error)
             elif not watch.is_ended:
                 self._forget(watch_id)

@@ -152,7 +152,8 @@ class ServerConnection(asyncio.Protocol):
             if not isinstance(exchange, Exchange):
                 continue
             self.shared.bodies_bytes -= exchange.reserved
-            if (task := exchange.abandon()) is not None:
+            task = exchange.abandon()
+            if task is not None:
                 self.shared.tasks.add(task)  # the worker waits for these before it stops
                 task.add_done_callback(self.shared.tasks.discard)
         self._queue.clear()

@@ -92,7 +92,8 @@ class RequestLog:
             return peer
         hops = b",".join(_header_values(scope, b"x-forwarded-for")).decode("latin-1").split(",")
         while hops and any(client in network for network in self._proxies):
-            if (forwarded := _parse_address(hops.pop().strip())) is None:
+            forwarded = _parse_address(hops.pop().strip())
+            if forwarded is None:
                 break
             client = forwarded
         return str(client)
@@ -119,7 +120,8 @@ def _id_of_client(scope: dict[str, Any]) -> str:
 
 
 def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
-    if with_port := _WITH_PORT.fullmatch(text):
+    with_port = _WITH_PORT.fullmatch(text)
+    if with_port:
         text = with_port[1] or with_port[2]
     try:
         address = ip_address(text.partition("%")[0])  # a zone may be any text

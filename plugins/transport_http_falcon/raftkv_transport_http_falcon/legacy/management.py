@@ -78,7 +78,8 @@ class JoinResource(_ChangeResource):
     async def _change(self, req: Request, query: Query, resp: Response) -> None:
         observer_id = query.text("observerID")
         address = query.text("peerAddress")
-        if not (node_id := observer_id or query.text("peerID")) or not address:
+        node_id = observer_id or query.text("peerID")
+        if not node_id or not address:
             raise InvalidRequest("Missing peerAddress or peerID")
         check_member("peerID", node_id, "peerAddress", address)
         cluster_id = await self._check_cluster(req.store, query.text("clusterID"))

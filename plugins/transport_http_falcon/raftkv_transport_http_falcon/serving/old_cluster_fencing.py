@@ -29,9 +29,11 @@ async def announce(store: Store, shared: WorkerState) -> None:
     known = b""
     while True:
         shared.set_header("raftkv-impaired", store.leader_monitor().impairment)
-        if (epoch := store.standing().history_id) != known:
+        epoch = store.standing().history_id
+        if epoch != known:
             with suppress(RequestError):  # the next iteration retries
-                if former := (await store.status()).get("succeeds"):
+                former = (await store.status()).get("succeeds")
+                if former:
                     shared.set_header("raftkv-succeeds", former)
                 known = epoch
         await asyncio.sleep(POLL_INTERVAL_S)
@@ -39,7 +41,8 @@ async def announce(store: Store, shared: WorkerState) -> None:
 
 def check_epoch(store: Store, refused: bytes) -> None:
     """Raise Unavailable if the client's `Raftkv-Refused-Epochs` header marks this cluster as superseded."""
-    if (epoch := store.standing().history_id) and epoch.hex().encode() in refused:
+    epoch = store.standing().history_id
+    if epoch and epoch.hex().encode() in refused:
         raise Unavailable(
             "this node belongs to a cluster that was superseded: the client has already used the cluster recovered "
             "from it. Stop this node; or restart the client, if that recovery was a mistake",

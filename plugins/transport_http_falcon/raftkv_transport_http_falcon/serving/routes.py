@@ -293,7 +293,8 @@ class Router:
         req.limits, req.uri_template, scope[ROUTE] = handler.limits, handler.template, handler.number
         if REFUSED_EPOCHS in req.fields:
             check_epoch(self._service.node, req.fields[REFUSED_EPOCHS])
-        if (store := self.access_control.admit(req.fields, scope, handler.right, handler.changes)) is not None:
+        store = self.access_control.admit(req.fields, scope, handler.right, handler.changes)
+        if store is not None:
             req.store = store
         if b"%" in raw_path:
             parameters = {name: decode_key(raw) for name, raw in parameters.items()}
@@ -321,7 +322,8 @@ class Router:
         if not req.path.startswith("/v1/"):
             await legacy_keys.not_found(req, resp)
             return
-        if other := next((route.listener for route in ROUTES if _matches(route.path, req.path)), None):
+        other = next((route.listener for route in ROUTES if _matches(route.path, req.path)), None)
+        if other:
             key = "bind" if other == "http" else "management_bind"
             hint = f"it is on the listener at [transport.http] {key}"
         else:

@@ -88,7 +88,8 @@ class RevisionResource(Resource):
         right="admin",
     )
     async def on_post(self, req: Request, resp: Response) -> None:
-        if (revision := req.query().number("revision")) is None:
+        revision = req.query().number("revision")
+        if revision is None:
             raise Problem(400, "bad_parameter", "missing parameter `revision`: the revision the store should skip to")
         outcome = await req.store.propose(commands.skip_revisions(revision), timeout_s=req.timeout_s)
         respond(req, resp, {"revision": raise_for_status(outcome).revision})

@@ -69,7 +69,8 @@ class LocksResource(Resource):
         last = max([key for key, _record in page.rows[-1:]] + found[-1:], default=root)
         read = partial(req.store.range, level="stale", min_revision=page.info.revision, bytes_max=PIECE_BYTES)
         for folder in found:
-            if (name := name_of(self.ONE.KIND, folder)) is None:
+            name = name_of(self.ONE.KIND, folder)
+            if name is None:
                 continue
             claims = await read(folder, above_prefix(folder), limit=QUICK_ROWS)
             if claims.more:

@@ -103,7 +103,8 @@ def _prefix(query: Query) -> bytes:
 
     Raises Problem 400 if it is missing, so that an oversight cannot put a quota on the whole store.
     """
-    if (prefix := query.get("prefix")) is None:
+    prefix = query.get("prefix")
+    if prefix is None:
         raise Problem(400, "bad_parameter", "missing parameter `prefix`, such as red/; empty means all keys")
     return prefix
 

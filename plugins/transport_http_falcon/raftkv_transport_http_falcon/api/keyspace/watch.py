@@ -71,7 +71,8 @@ class WatchResource(Resource):
         query = req.query()
         start, end = read_range(query)
         after = query.number("after")
-        if last := req.text_field(b"last-event-id"):
+        last = req.text_field(b"last-event-id")
+        if last:
             after = _parse_last_event_id(last)  # an EventSource reconnects with the same URL and this header
         store = req.store
         await req.scope[CONNECTION].require_room_to_wait()
@@ -199,7 +200,8 @@ async def _wait(page: ChangesPage, pages: AsyncIterator[ChangesPage], wait_s: fl
 
 
 async def _close(pages: AsyncIterator[ChangesPage]) -> None:
-    if (close := getattr(pages, "aclose", None)) is not None:
+    close = getattr(pages, "aclose", None)
+    if close is not None:
         await close()
 
 

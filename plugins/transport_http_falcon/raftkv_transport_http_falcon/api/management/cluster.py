@@ -75,14 +75,17 @@ class MembersAdminResource(MembersResource):
         node_id = query.text("node_id")
         address = query.text("address")
         timeout_s = _timeout_s(query, ADD_S)
-        if (role := query.text("role")) not in ("", "voter", "observer"):
+        role = query.text("role")
+        if role not in ("", "voter", "observer"):
             raise InvalidRequest("role must be voter or observer", code="bad_parameter")
-        if old := query.text("replaces"):
+        old = query.text("replaces")
+        if old:
             await self._replace(req.store, old, node_id, address, role, timeout_s=timeout_s)
         else:
             if role and not address:
                 known = _addresses(await _members(req.store))
-                if not (address := known.get(node_id, "")):
+                address = known.get(node_id, "")
+                if not address:
                     raise _no_member(node_id, known)
             check_member("node_id", node_id, "address", address)
             await _wait_for_leader(req.store)
@@ -117,7 +120,8 @@ class MembersAdminResource(MembersResource):
         await _check_demotion(store, successor)
         await store.add_member(successor, timeout_s=timeout_s)
         if old in _addresses(await _members(store)):  # a repeated request may have removed it already
-            if too_few := await _quorum_error_without(old, store):
+            too_few = await _quorum_error_without(old, store)
+            if too_few:
                 raise Unavailable(
                     f"{node_id} was added, but {old} was not removed: {too_few}. Restart them, then retry"
                 )

@@ -93,7 +93,8 @@ class LiveResource(Resource):
     @reports("whether the node can do without a restart", text(), text(503), right="open")
     async def on_get(self, _req: Request, resp: Response) -> None:
         resp.content_type = TEXT
-        if failure := liveness_failure():
+        failure = liveness_failure()
+        if failure:
             resp.status = HTTP_503
         resp.text = f"{failure or 'ok'}\n"
 

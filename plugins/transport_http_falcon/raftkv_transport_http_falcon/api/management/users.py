@@ -187,7 +187,8 @@ class ExchangeResource(Resource):
     async def on_post(self, req: Request, resp: Response) -> None:
         req.query()
         credential = req.fields.get(b"authorization", b"")[len(b"bearer ") :].strip()
-        if (made := await self._service.authenticator.exchange(credential, req.scope[ADDRESS])) is None:
+        made = await self._service.authenticator.exchange(credential, req.scope[ADDRESS])
+        if made is None:
             raise Problem(409, "no_exchange", "token exchange needs a JWT whose issuer has exchange_s configured")
         respond(req, resp, {"name": made.name, "token": made.token.decode(), "expires": made.expires_s})
 
@@ -202,7 +203,8 @@ async def _read_fields(req: Request, schema: type[msgspec.Struct]) -> dict[str, 
 
 
 def _role_in_query(req: Request) -> str:
-    if not (role := req.query().get("role")):
+    role = req.query().get("role")
+    if not role:
         raise Problem(400, "bad_parameter", "missing parameter `role`, as in ?role=readers")
     return _text(role)
 

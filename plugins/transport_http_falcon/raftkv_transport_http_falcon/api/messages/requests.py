@@ -211,15 +211,19 @@ class Query:
 def read_options(query: Query) -> dict[str, Any]:
     """Read the arguments of `Store.get` and `Store.range` that a client may set. Raises Problem 400."""
     options: dict[str, Any] = {}
-    if (level := query.choice("level", ("linearizable", "lease", "stale"))) is not None:
+    level = query.choice("level", ("linearizable", "lease", "stale"))
+    if level is not None:
         options["level"] = level
     for name in ("revision", "min_revision"):
-        if (number := query.number(name)) is not None:
+        number = query.number(name)
+        if number is not None:
             options[name] = number
-    if (max_lag_ms := query.number("max_lag_ms")) is not None:
+    max_lag_ms = query.number("max_lag_ms")
+    if max_lag_ms is not None:
         if options.get("level") != "stale":
             raise Problem(400, "bad_parameter", "max_lag_ms requires level=stale; the other levels are never behind")
         options["max_lag_s"] = max_lag_ms / 1_000
-    if (timeout_s := query.seconds("timeout_s")) is not None:
+    timeout_s = query.seconds("timeout_s")
+    if timeout_s is not None:
         options["timeout_s"] = timeout_s
     return options

@@ -114,7 +114,8 @@ def row_of(key: bytes, record: Record, *, binary: bool, with_value: bool = True)
     if record.attributes:
         if CONTENT_TYPE in record.attributes:
             row["content_type"] = record.attributes[CONTENT_TYPE]
-        if writer := record.writer:
+        writer = record.writer
+        if writer:
             row["writer"] = writer
     return row
 
