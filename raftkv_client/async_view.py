@@ -46,6 +46,7 @@ class AsyncView(BaseView[V]):
         self._notice_fork()
         if self._is_starting or (self._is_closed and self._is_following):
             raise RuntimeError("another task is starting or closing the view")
+
         if self._is_closed or not self._is_started:
             self._is_closed = self._is_started = False
             pool = AsyncPool()
@@ -55,9 +56,11 @@ class AsyncView(BaseView[V]):
             finally:
                 self._is_starting = False
                 pool.close()
+
             self._is_started = True
             if self._task is None:  # only a restart has changes to announce
                 self._announced = self._follower.state
+
         self._resume()
         return self
 

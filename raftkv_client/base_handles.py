@@ -114,11 +114,13 @@ class Handle(Generic[F]):
             )
             warnings.warn(message, RuntimeWarning, stacklevel=5 if TASK_RECORD.get() else 4)
             return []
+
         if not ended and self._ledger.unassigned_exits:
             self._log_once(
                 "%s stays held until all its blocks have ended, as it is unclear which one called `__exit__`; "
                 "write the wrapper with `contextlib.contextmanager` and `with`"
             )
+
         return ended
 
 

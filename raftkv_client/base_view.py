@@ -160,6 +160,7 @@ class BaseView(Mapping[str, V]):
             raise TypeError(f"expected a revision, not {revision!r}; for a delete, pass return_revision=True")
         if is_in_callback:
             raise RuntimeError("a callback cannot wait for its view, which is not updated until the callback returns")
+
         began = clock()
 
         def is_reached() -> bool:

@@ -67,6 +67,7 @@ class Client:
         )
         if namespace:  # a subclass may lack this parameter
             self._recreate = partial(self._recreate, namespace=namespace)
+
         self._operations = Operations(nodes, timeout, namespace)
         self._pool = BlockingPool()
         self._renewers = Renewers(self._operations, partial(renew_on_thread, self._pool), THREAD_LIFE_MIN_S)

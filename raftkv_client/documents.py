@@ -46,6 +46,7 @@ def _from_object(value: Any) -> Any:
         if '"**********"' in text and "Secret" in repr(value.model_dump()):
             raise ValueError(f"{type(value).__name__} masks its secrets in JSON; give them a `field_serializer`")
         return json.loads(text)
+
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: to_plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
     if isinstance(value, date | time):
@@ -54,6 +55,7 @@ def _from_object(value: Any) -> Any:
         return str(value)
     if isinstance(value, Enum):
         return to_plain(value.value)
+
     raise TypeError(
         f"json= cannot store a {type(value).__name__}; convert it to text, a number, a list, a dict, a dataclass or "
         "a pydantic 2 model"
@@ -68,10 +70,12 @@ def from_plain(plain: Any, kind: Any, place: str = "the value") -> Any:
         return _to_union_member(plain, kind, place)
     if origin in (Any, object) or (origin is Literal and plain in arguments):
         return plain
+
     if hasattr(kind, "model_validate_json"):
         model = kind.model_validate_json(json.dumps(plain))
         _refuse_skipped_fields(model, plain)
         return model
+
     if isinstance(origin, type) and dataclasses.is_dataclass(origin):
         return _to_dataclass(_expect(plain, dict, place), origin, place)
     if origin in (list, tuple, dict, Sequence, Mapping):
@@ -100,6 +104,7 @@ def _to_union_member(plain: Any, union: Any, place: str) -> Any:
                 return value
             kept = _count_kept(plain, again)
         fitting.append((kept, value))
+
     if not fitting:
         raise _type_mismatch_error(plain, union, place)
     return max(fitting, key=lambda each: each[0])[1]
@@ -123,6 +128,7 @@ def _to_dataclass(plain: dict[str, Any], kind: Any, place: str) -> Any:
             (given if field.init else later)[field.name] = value
         elif field.init and field.default is field.default_factory is dataclasses.MISSING:
             raise ValueError(f"{place} lacks the field {field.name!r} of {kind.__name__}")
+
     made = kind(**given)
     for name, value in later.items():
         object.__setattr__(made, name, value)  # it may be frozen
@@ -157,11 +163,13 @@ def _to_container(plain: Any, origin: Any, arguments: Sequence[Any], place: str)
             _to_key(name, keys, place): from_plain(each, values, f"{place}[{name!r}]")
             for name, each in _expect(plain, dict, place).items()
         }
+
     items = _expect(plain, list, place)
     is_fixed = origin is tuple and arguments and ... not in arguments
     kinds = arguments if is_fixed else [*(arguments or [Any])[:1]] * len(items)
     if len(kinds) != len(items):
         raise ValueError(f"{place} has {len(items)} items, not {len(kinds)}")
+
     converted = [from_plain(each, kinds[at], f"{place}[{at}]") for at, each in enumerate(items)]
     return tuple(converted) if origin is tuple else converted
 
@@ -187,6 +195,7 @@ def _to_leaf(plain: Any, kind: Any) -> Any:
         return kind(plain)
     elif isinstance(plain, str):  # Python 3.10 does not know the suffix Z
         return kind(plain) if issubclass(kind, UUID) else kind.fromisoformat(plain.replace("Z", "+00:00"))
+
     raise ValueError(plain)
 
 

@@ -178,6 +178,7 @@ def error_of(status: int, body: bytes) -> RequestError:
         retryable = bool(problem["retryable"])
     except (ValueError, KeyError, TypeError):  # a proxy's own page
         return _proxy_error(status)
+
     kind = OutcomeUnknown if outcome == "unknown" else _BY_CODE.get(code) or _BY_STATUS.get(status, InvalidRequest)
     error = kind(detail, code=code, outcome=outcome, retryable=retryable)
     error.details = problem

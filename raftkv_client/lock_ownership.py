@@ -203,6 +203,7 @@ class Ledger(Generic[F]):
         own = self._find_for_release(bound)
         if own is None:
             return release
+
         was_granted = own.state is _State.GRANTED
         is_owner = own.caller == _identify_caller()
 
@@ -236,9 +237,11 @@ class Ledger(Generic[F]):
         record = self._read_task_record()
         if record and record not in self._read_context() and find_running_task() is None:
             attempt.executor_task = record.caller
+
         self.register(attempt)
         if attempt.hold.places > 1 and not attempt.is_for_block:  # a producer takes semaphore slots for its workers
             return
+
         for each in self._read_context():
             if each.executor_task and attempt.executor_task not in (None, each.executor_task):
                 continue  # two tasks use the same pooled thread
@@ -302,9 +305,11 @@ class Ledger(Generic[F]):
                 return self._remove(own)
             if own and not bound and own.hold.is_exclusive:
                 raise self._not_held_error()
+
             candidates = self._list_releasable(bound)
             if not candidates:
                 raise self._not_held_error()
+
             for successor in candidates[1:]:
                 successor.may_be_orphaned = successor.is_exclusive_claim
             return self._remove(candidates[0])
@@ -321,9 +326,11 @@ class Ledger(Generic[F]):
             unpaired = [each for each in self._unpaired if not each.hold.is_inherited]
             if not unpaired or (own and not own.is_for_block and own.state is not _State.RELEASED):
                 return self.release(bound)  # as after `acquire()` and `ExitStack.push`
+
             ended = [each for each in unpaired if each.current is own]
             if not ended:
                 self.unassigned_exits += 1
+
             if len(ended) + self.unassigned_exits >= len(unpaired):  # only now is none of them running
                 ended = unpaired
                 self.unassigned_exits = 0
@@ -368,10 +375,12 @@ class Ledger(Generic[F]):
         if not (own and own.state is _State.GRANTED and own.caller == _identify_caller()):
             record = self._read_task_record()  # a pooled thread's own history may be that of other tasks
             own = record.current if record else own
+
         if own and own.is_for_block:
             return self._unused if not bound and self._has_acquire_failed() else own
         if own and own.state is _State.GRANTED:
             return own
+
         error = sys.exc_info()[1]
         if isinstance(error, RequestError) and error in self._errors:
             return self._unused
@@ -390,11 +399,13 @@ class Ledger(Generic[F]):
             attempts = [each for each in attempts if each.through == ref(bound)]
             if not attempts or (bound.current.state is _State.GRANTED and bound.caller == caller):
                 return bound.current
+
         if not attempts:
             return None
         own = [each for each in attempts if caller in (each.caller, each.runner)]
         if not own:  # a subtask acts for the nearest of its parents that has made an attempt
             own = [each for each in attempts if each.caller == attempts[-1].caller]
+
         granted = [each for each in reversed(own) if each.state is _State.GRANTED]
         return min(granted, key=lambda each: (each.hold.is_inherited, each.is_for_block), default=own[-1])
 

@@ -183,6 +183,7 @@ def value_of(value: Data | None, document: Any) -> bytes:
                 f"a value must be text or bytes, not {type(value).__name__}: use str(), or put(key, json=value)"
             )
         return octets(value)
+
     with suppress(TypeError):  # it has the program's own types
         return _dump_json(document)
     from raftkv_client.documents import to_plain  # noqa: PLC0415 - its imports would slow down every start

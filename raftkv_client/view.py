@@ -164,6 +164,7 @@ class View(BaseView[V]):
                 self._log_failure(callback, error)
             if os.getpid() != process:  # it has forked, and the child has a new thread
                 raise Stopped
+
         with self._mutex:
             self._announced = state
             self._progress.notify_all()

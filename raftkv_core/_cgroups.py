@@ -25,6 +25,7 @@ def _find_folders(process: Path) -> Iterator[Path]:
             groups["cgroup2"] = Path(name)
         elif "cpu" in controllers.split(","):
             groups["cgroup"] = Path(name)
+
     for line in (process / "mountinfo").read_text(errors="surrogateescape").splitlines():
         mount, _, filesystem = line.partition(" - ")
         root, mount_point = mount.split()[3:5]

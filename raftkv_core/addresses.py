@@ -25,6 +25,7 @@ class Address(NamedTuple):
             raise ValueError(f"expected host:port with a port from 0 to 65535, not {text!r}")
         if (":" in host and not bracketed) or any(letter.isspace() for letter in host):
             raise ValueError(f"expected host:port, an IPv6 address in brackets ([::1]:8080), not {text!r}")
+
         host = host.strip("[]")
         try:
             host.encode("idna")  # as a DNS lookup would
@@ -33,6 +34,7 @@ class Address(NamedTuple):
                 f"{host!r} is not a valid host name: each label needs 1 to 63 letters; correct it, or use an IP "
                 "address"
             ) from None
+
         return cls(host, int(port))
 
     @property

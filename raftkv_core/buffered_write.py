@@ -95,6 +95,7 @@ class BufferedWrite(WriteTransaction):
         changed = self._changed.get(table)
         if not changed:
             return self._snapshot.scan(table, start, end, reverse=reverse, limit=limit)
+
         pending = sorted(
             (
                 (key, row)

@@ -122,13 +122,16 @@ class Generations:
                     create(self.begin())
                     self.finish()
                 self.switch()
+
             folder = _folder(self._directory, self.number)
             if not folder.is_dir():
                 raise _missing(folder, self._name)
+
             for unfinished in self._directory.glob(f"{_CURRENT}*.new"):
                 unfinished.unlink()
             self.discard()
             self.tidy()
+
         return folder
 
     def begin(self) -> Path:
@@ -226,6 +229,7 @@ class HeldGeneration:
                 current = _read_current(directory, name)
                 if current is None:
                     raise StorageError(f"{name}: there is no store in {directory} yet: start its node first")
+
                 _check_engine(current, directory, name, engine)
                 self.number = current.generation
                 self.folder = _folder(directory, self.number)
@@ -236,6 +240,7 @@ class HeldGeneration:
                     if _read_current(directory, name) == current:
                         raise _missing(self.folder, name) from error
                     continue  # the store was replaced between the two steps: try again
+
                 if _read_current(directory, name) == current:
                     return
                 os.close(self._descriptor)

@@ -152,10 +152,12 @@ else:
         if flags & os.O_CREAT:
             with suppress(FileExistsError):
                 path.touch(exist_ok=False)
+
         access = ctypes.c_uint32(_READ | (_WRITE if flags & (os.O_WRONLY | os.O_RDWR) else 0))
         handle = _kernel.CreateFileW(str(path), access, _SHARE_ALL, None, _OPEN_EXISTING, _ALSO_FOLDERS, None)
         if handle == -1:
             raise OSError(0, ctypes.FormatError(code := ctypes.get_last_error()), str(path), code)
+
         descriptor = msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
         if flags & os.O_TRUNC:
             os.ftruncate(descriptor, 0)

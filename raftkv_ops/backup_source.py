@@ -67,6 +67,7 @@ class BackupSource:
             if file.is_file() and (at, epoch) != (None, None):
                 raise ConfigError(f"--at and --epoch need a backup target; the file {text!r} holds a single backup")
             return cls(file)
+
         from raftkv_backup import cli_operations  # noqa: PLC0415 - it would slow down every `raftkv up`
 
         address = cli_operations.check_address(text)
@@ -76,6 +77,7 @@ class BackupSource:
                 f"the backups at {address} are encrypted; pass --key-file with their key, which `raftkv init "
                 "--backup` wrote as backup.key"
             )
+
         return cls(None, address, at, epoch, key_file, credentials_file or _path_in(CREDENTIALS_VARIABLE))
 
     def fetch(self, folder: Path) -> Path:
@@ -87,6 +89,7 @@ class BackupSource:
             if not self.file.is_file():  # no ConfigError: a missing file has exit status 1 in all commands
                 raise RaftkvError(f"{self.file} is neither a backup file, nor a directory or URL of backups")
             return _as_backup(self.file, folder)
+
         from raftkv_backup import cli_operations  # noqa: PLC0415
 
         assert self.key_file is not None

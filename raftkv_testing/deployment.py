@@ -94,6 +94,7 @@ class Deployment:
         """Prefix for commands that must see the same files and network as the node."""
         if netns is not None:
             self.enter += ("nsenter", f"--net={netns}")
+
         self.config = folder / "raftkv.toml"
         self.port, self.management_port, raft_port = free_ports(3)
         self.raft = raft or f"127.0.0.1:{raft_port}"
@@ -130,6 +131,7 @@ management_bind = "127.0.0.1:{self.management_port}"
         for name, value in (REQUEST_TIMEOUT, SMALL_LOG):
             if f"\n{name.rpartition('__')[2].lower()}" not in configured:
                 environ.setdefault(name, value)
+
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(  # noqa: S603 - our own command
                 [*self.enter, sys.executable, "-m", "raftkv_server.cli", "serve", str(self.config)],
@@ -138,6 +140,7 @@ management_bind = "127.0.0.1:{self.management_port}"
                 stdin=subprocess.DEVNULL,
                 env=environ,
             )
+
         if wait:
             self.wait_ready()
 

@@ -78,9 +78,11 @@ class HttpApp:
         except Exception as error:  # noqa: BLE001 - `falcon.testing` raises an error with this message
             await send({"type": "lifespan.startup.failed", "message": repr(error)})
             return
+
         await send({"type": "lifespan.startup.complete"})
         while (await receive())["type"] != "lifespan.shutdown":
             pass  # `falcon.testing` also sends an event that applications must ignore
+
         try:
             await self._site.close()
         except PluginError as error:
@@ -93,6 +95,7 @@ class HttpApp:
         events = [await receive()]
         while events[-1].get("more_body"):
             events.append(await receive())
+
         body = b"".join(event.get("body") or b"" for event in events)
         unread = [{"type": "http.request", "body": body}]
 

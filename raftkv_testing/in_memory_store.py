@@ -225,6 +225,7 @@ class MachineStore:
             lacking = required_sizes(decoded) & ~self._machine.state.sizes
             if lacking:
                 self.apply(commands.raise_limits(lacking))
+
         epoch = b"\x00" * 16 if self.index == 0 else _EPOCH
         self.index += 1
         data = encode_entry(epoch, ProposalId("test", 1, self.index), [command])
@@ -442,11 +443,13 @@ class MachineStore:
                 after = page.revision
                 yield page
                 continue
+
             waiting = asyncio.ensure_future(moved.wait())
             try:  # before Python 3.12, wait_for loses a cancellation that comes with the change
                 done, _pending = await asyncio.wait([waiting], timeout=heartbeat_s)
             finally:
                 waiting.cancel()
+
             if not done:
                 yield page
 

@@ -58,9 +58,11 @@ def linearizable(history: Sequence[Operation], initial: bytes | None = None, *, 
             return True
         if (done, held) in tried:
             continue
+
         tried.add((done, held))
         if len(tried) > steps_max:
             raise Undecided(f"no linearization of {len(operations)} operations found in {steps_max} steps")
+
         latest = math.inf  # an operation that begins after the end of another must follow it
         for place, operation in enumerate(operations):
             if operation.begin > latest:
@@ -71,6 +73,7 @@ def linearizable(history: Sequence[Operation], initial: bytes | None = None, *, 
             if possible:
                 stack.append((done | 1 << place, then))
             latest = min(latest, ends[place])
+
     return False
 
 

@@ -83,6 +83,7 @@ class LocalCluster:
         except BaseException:
             self._supervisor.close()
             raise
+
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -51,6 +51,7 @@ class Image:
         self.path.mkdir(parents=True)
         with self.file.open("wb") as file:
             file.truncate(size_bytes)
+
         # Reserve no blocks for root, so that the disk is full for every user who runs the tests.
         _run("mkfs.ext4", "-q", "-m", "0", str(self.file))
         self.mount()

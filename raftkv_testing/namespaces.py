@@ -132,6 +132,7 @@ class Network:
                 self._plug_in(host)
                 self.hosts[name] = host
             self._stack = stack.pop_all()
+
         return self
 
     def __exit__(

@@ -86,6 +86,7 @@ def _described(contract: Any, where: str) -> list[str]:
         if name not in claimed:
             count = len(_tests_of(contract, name))
             lines.append(f"  not claimed  {name}: {count} {'test does' if count == 1 else 'tests do'} not apply")
+
     lines += [f"  NOT CHECKED  {promise}" for promise in _unchecked_promises(contract)]
     if hasattr(contract, "own_operations"):
         names = ", ".join(operation.name for operation in contract.own_operations)

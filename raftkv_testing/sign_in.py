@@ -100,6 +100,7 @@ class SignInContract(ExtensionKit):
                 await asyncio.sleep(0)
                 for task in tasks[:1]:
                     task.cancel()
+
                 await self.until(lambda: all(task.done() for task in tasks), "the concurrent calls of identify")
                 assert all(not task.cancelled() and task.result() for task in tasks[1:]), (
                     "cancelling one call of identify makes concurrent calls fail"

@@ -24,6 +24,7 @@ def main(count: int) -> None:
         require_linux("a cluster")
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
+
     registry = Registry.discover()
     with TemporaryDirectory(prefix="raftkv-test-") as folder:
         config = memory_config(folder, registry, port)

@@ -63,9 +63,11 @@ class Redirection:
         if not self._targets:  # otherwise the variable names a fixture
             with suppress(ValueError, OSError):  # no client was made from it either
                 self._real |= _addresses(Nodes(os.environ.get("RAFTKV_URL") or DEFAULT_URL, "-", None, None))
+
         if self._is_guarding:
             yield
             return
+
         self._is_guarding = True
         nodes = property(self._choose, lambda operations, own: vars(operations).update(nodes=own))
         try:

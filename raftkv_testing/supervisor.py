@@ -94,6 +94,7 @@ class ClusterSupervisor:
                 if self._pending is not None:  # the client was interrupted and no longer waits
                     _reply(None)
                 self._begin(*command.split())
+
         if self._pending is not None and (answer := self._outcome(*self._pending)) is not None:
             self._pending = None
             _reply(answer or None)

@@ -47,16 +47,19 @@ def _history(txn: ReadTransaction) -> Iterator[str]:
         at = CHANGE_KEY.unpack(key)
         if at not in (expected, (expected[0] + 1, 0)):
             yield f"change {at} follows where {expected} was expected"
+
         expected = (at[0], at[1] + 1)
         change = decode_change(row)
         if change.total_before != total:
             yield f"change {at} says {change.total_before} history bytes lie before it, the rows say {total}"
+
         total += change_bytes(row)
         if change.prev[0] > state.compacted:
             pointer = txn.get("next", change_key(*change.prev))
             if pointer != encode_pointer(*at):
                 yield f"change {change.prev} does not name {at} as its key's next"
         newest[change.key] = (at, change.op)
+
     if total != state.history_total:
         yield f"the state says {state.history_total} history bytes were made, the rows say {total}"
     for user, (at, op) in newest.items():

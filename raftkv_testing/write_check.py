@@ -91,6 +91,7 @@ class WriteCheckContract(ExtensionKit):
                     is_seen = put[0].startswith((*check.prefixes, check.rules_prefix))
                     is_refused = is_seen and bool(await check.check("", *put))
                     assert is_refused == (put in self.refused), f"after a bad rule, {put!r} gets a different result"
+
             await check.close()
 
         self.run(scenario())

@@ -68,6 +68,7 @@ def release_later(hold: Hold) -> Latch:
             with suppress(RuntimeError):  # the program is ending, and the claim will expire
                 start_daemon(partial(_run_worker, lane, queue))
                 _QUEUES[lane] = queue
+
     return release.done
 
 
@@ -110,6 +111,7 @@ def _run_worker(lane: _WorkerKey, queue: deque[_Release]) -> None:
                 pool.run(hold.release(hold.operations.timeout))
                 if hold.needs_release:
                     time.sleep(_BACKOFF_S)
+
             release.done.set()
             with process_mutex():
                 queue.popleft()

@@ -73,9 +73,11 @@ class _Heartbeat:
         ttl = self._renewer.ttl
         if stall_s < ttl / 2 or self._loop.is_closed():
             return
+
         holds = self._renewer.holds
         for hold in holds:
             hold.stall_s = stall_s
+
         if holds and stall_s > ttl and not self._has_warned:
             self._has_warned = True
             # On a thread of its own: the loop may be stuck in a log handler, whose mutex would stop the renewals.

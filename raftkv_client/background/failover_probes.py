@@ -37,6 +37,7 @@ def _check(nodes: Nodes, node: Node) -> None:
     with suppress(OSError), closing(BlockingPool()) as pool:
         response = pool.exchange(node, Request("GET", "/readyz").encode(node.head), CHECK_INTERVAL_S)
         is_healthy = response.status == 200 and "raftkv-impaired" not in response.headers
+
     if nodes.all.index(node) >= nodes.all.index(nodes.current):
         nodes.avoided.pop(node, None)
     elif not is_healthy:

@@ -22,6 +22,7 @@ def main() -> int:
     for server in ("raftkv_server", "raftkv_core"):  # up to release 0.1.2, the server was in the second
         if find_spec(server):
             return int(import_module(f"{server}.cli").main())
+
     try:
         import typer.core  # noqa: PLC0415 - an optional dependency
     except ModuleNotFoundError:
@@ -49,6 +50,7 @@ def main() -> int:
     words = sys.argv[1:]
     if words[:1] == ["help"]:  # followed by a command and its subcommand, at most
         words = [*takewhile(lambda word: not word.startswith("-"), words[1:3]), "--help"]
+
     named = [command for command in COMMANDS if [command[0]] == words[:1]]
     for name, load, summary in named or COMMANDS:
         module, _, attribute = load.partition(":")
@@ -57,6 +59,7 @@ def main() -> int:
             app.add_typer(command, name=name, short_help=summary)
         else:
             app.command(name, short_help=summary)(command)
+
     app(words, prog_name="raftkv")  # on Windows, typer would expand `*` and `~` in keys and values
     return 0
 

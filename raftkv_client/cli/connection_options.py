@@ -175,9 +175,11 @@ class CliClient(Client):
             super().__init__(chosen, token_file=tokens, ca_file=authorities, timeout=timeout)
         except (OSError, ValueError) as error:
             raise client.InvalidRequest(str(error)) from error
+
         local = self._operations.nodes.local
         if local and local.is_memory and chosen == url:
             raise client.InvalidRequest(f"{url} loses its data when the command ends; use file:FOLDER, or {SERVE_IT}")
+
         self._operations.nodes.is_patient = timeout == TIMEOUT_S
         self._operations.nodes.outage_log.grace_s = math.inf  # a command reports its failures itself
         self._example = example
@@ -213,6 +215,7 @@ class CliClient(Client):
             why = diagnose(nodes.current, error)
             if why:
                 raise client.InvalidRequest(why) from error
+
             where = " or ".join(self.urls)
             is_chosen = where not in (DEFAULT_URL, MANAGEMENT_URL) or any(
                 os.environ.get(name) for name in ("RAFTKV_URL", "RAFTKV_MANAGEMENT_URL")
@@ -222,6 +225,7 @@ class CliClient(Client):
                 f"nothing answers at {where} ({error}); a node that is starting needs a few seconds. Otherwise "
                 + ("check that it runs, and that the address is right" if is_chosen else remedy)
             ) from error
+
         return self
 
     def __exit__(self, *raised: object) -> None:
@@ -352,9 +356,11 @@ def _with_remedy(error: client.RequestError, url: str, token_file: str | None) -
         return client.InvalidRequest(str(error), code=error.code)
     if error.code == "foreign_answer" and not error.retryable and error.outcome == "not_applied":
         return client.ClientError(f"{url}: {error}")
+
     if error.code == "not_found":
         remedy = "give the right address with --url, or upgrade the node if it is older than this command"
         return client.InvalidRequest(f"{url}: {error}; {remedy}", code=error.code)
+
     if error.code == "compacted" and "backups" not in str(error):
         return client.Compacted(f"{error}. Older data is only in backups", code=error.code)
     if error.code == "unauthorized":

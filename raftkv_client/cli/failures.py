@@ -47,11 +47,13 @@ def report(error: ClientError | OSError) -> int:
         return 1  # the reader closed the pipe, as `head` does
     if os.environ.get("RAFTKV_DEBUG", "") not in {"", "0", "false"}:
         sys.excepthook(type(error), error, error.__traceback__)
+
     text = str(error)
     if isinstance(error, OSError) and error.strerror:
         text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
     if isinstance(error, Forbidden) and (line := _grant_command(error)):
         text += f"; an admin can allow it: {line}"
+
     typer.echo(f"raftkv: {printable(text)}", err=True)  # it may quote other clients' keys and names
     return exit_code_of(error)
 

@@ -34,17 +34,21 @@ def choose_store(url: str, if_missing: IfMissing) -> str:
     address = url.strip().rstrip("/")
     if if_missing is IfMissing.CREATE or not (address.startswith("file:") and is_local(address)) or "," in url:
         return url
+
     folder = folder_of(address)
     if not lacks_store(folder):
         return url
+
     problem = f"there is no store in {folder}"
     if if_missing is IfMissing.REFUSE:
         raise InvalidRequest(f"{problem}; check the path in --url or RAFTKV_URL, and make it absolute for cron")
     if not _can_create(Path(folder)):  # opening it reports the reason
         return url
+
     if if_missing is IfMissing.READ_EMPTY:
         typer.echo(printable(f"raftkv: {problem}, so it reads as empty; check the path"), err=True)
         return "memory:missing-store"
+
     typer.echo(printable(f"raftkv: {problem}; creating an empty one"), err=True)
     return url
 

@@ -63,6 +63,7 @@ def parse_time(text: str, now: datetime) -> datetime:
             f'{text!r} is not a time; write it like "10 min ago", "14:05", "yesterday 18:00", '
             '"2030-01-31 14:05:30" or "2030-01-31T13:05:30Z"'
         ) from None
+
     if time.replace(microsecond=0) > now + timedelta(minutes=1):  # the node's clock may be a little ahead
         raise InvalidRequest(f"{format_time(time)} is in the future; give an earlier time, with its date")
     return time
@@ -77,12 +78,14 @@ def _parse_date(words: str, now: datetime) -> datetime:
     found = re.fullmatch(_DATE, words)
     if found is None or not (found["date"] or found["clock"]):
         raise ValueError(words)
+
     second = found["second"] or ":00.0"
     second = f"{second:0<10.10}" if "." in second else f"{second}.999999"
     clock = f"{found['clock'] or '00:00':0>5}{second}"
     zone = {"z": "+00:00", "utc": "+00:00", None: ""}.get(found["zone"])
     if zone is None:
         zone = f"{found['zone'][:3]}:{found['zone'][-2:]}"
+
     today = now.astimezone(datetime.fromisoformat(f"2000-01-01T00:00{zone}").tzinfo).date()
     date = {None: today, "today": today, "yesterday": today - timedelta(days=1)}.get(found["date"], found["date"])
     return datetime.fromisoformat(f"{date}T{clock}{zone}")

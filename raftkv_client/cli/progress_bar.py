@@ -34,6 +34,7 @@ def progress_bar(title: str, *, unit: str = "bytes", is_shown: bool = True) -> I
     if not (is_shown and sys.stderr.isatty()):
         yield lambda _done, _total, _title="": None
         return
+
     from rich.console import Console  # noqa: PLC0415 - slow to import, and scripts do not need it
     from rich.progress import BarColumn, Progress, TextColumn  # noqa: PLC0415
 

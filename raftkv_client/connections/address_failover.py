@@ -81,6 +81,7 @@ class MoveBudget:
         if now - self._asked_at > BACKOFF_MAX_S:  # the last impairment is over
             self._left = self._burst
             self._backoff_s = BACKOFF_S
+
         self._asked_at = now
         if self._left > 0:
             self._left -= 1
@@ -88,5 +89,6 @@ class MoveBudget:
             self._backoff_s = min(2 * self._backoff_s, BACKOFF_MAX_S)
         else:
             return False
+
         self._moved_at = now
         return True

@@ -67,6 +67,7 @@ class AsyncConnection(asyncio.Protocol):
         if data:
             self.answer = Response(self.route)
             self._is_complete = False
+
         self._response_future = over = asyncio.get_running_loop().create_future()
         if self._is_complete:
             over.set_result(self.answer)
@@ -74,6 +75,7 @@ class AsyncConnection(asyncio.Protocol):
             self.fail(BrokenAnswer("the connection was closed"))
         else:
             self.transport.write(data)
+
         return over
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -166,6 +168,7 @@ class AsyncPool:
                     await asyncio.sleep(step.seconds)
                     step = next(steps)
                     continue
+
                 try:
                     overdue = step[3].overdue
                     answer = await (self._race(step, overdue) if overdue else self._exchange(*step))
@@ -198,16 +201,19 @@ class AsyncPool:
         home = (os.getpid(), asyncio.get_running_loop())
         if home not in self._pools_by_loop:
             self._add_loop(home)
+
         until = time.monotonic() + timeout
         semaphore, idle = self._pools_by_loop[home][node]
         if not await semaphore.acquire(timeout):
             raise NotSent(f"all {self._maximum} connections to the node were in use")
+
         try:
             if rivals.resumed:
                 connection = cast("AsyncConnection", rivals.resumed)
             else:
                 kept = None if node.local and node.local.is_removed() else _take(node, idle)
                 connection = kept or await _connect(node, until - time.monotonic(), rivals)
+
             try:
                 answer = await self._send_request(connection, data, until - time.monotonic(), rivals)
             except Silent:
@@ -218,6 +224,7 @@ class AsyncPool:
                 if may_want_tls and await in_own_thread(node, speaks_tls, node, timeout):
                     raise SpeaksTls from error
                 raise
+
             if answer.is_reusable:
                 connection.since = time.monotonic()
                 idle.append(connection)
@@ -225,6 +232,7 @@ class AsyncPool:
                 connection.close()
         finally:
             semaphore.release()
+
         return answer
 
     async def _send_request(
@@ -258,6 +266,7 @@ async def in_own_thread(node: Node, function: Callable[..., T], *arguments: obje
     threads = _THREADS.setdefault((asyncio.get_running_loop(), node), FifoSemaphore(THREADS_MAX))
     if not await threads.acquire(ATTEMPT_MAX_S):
         raise TimeoutError("timed out")
+
     try:
         result = _start_thread(function, *arguments)
         return await asyncio.wrap_future(result)
@@ -315,6 +324,7 @@ async def _connect(node: Node, timeout: float, rivals: Rivals) -> AsyncConnectio
         if isinstance(error, (OSError, UnicodeError)) and not isinstance(error, NotSent):
             raise NotSent(str(error) or type(error).__name__) from error
         raise
+
     return made
 
 
@@ -325,6 +335,7 @@ async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals:
         local = await in_own_thread(node, node.local.connect, timeout)
         await loop.create_connection(lambda: connection, sock=local)
         return
+
     timeout = min(timeout, rivals.silence_s)  # a slow look-up has the whole time, as a retry would be no faster
     with Race(node, await _look_up(node), timeout, rivals) as race:
         while (sock := race.winner()) is None:
@@ -333,6 +344,7 @@ async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals:
                     race.join(rival, await _look_up(rival))
             wait = race.advance()
             await _writable(list(race.pending), wait)
+
     connection.route = node.routes.identify(sock)
     context, name = (node.tls.context(), node.host) if node.tls else (None, None)
     handshake_s = max(timeout, 0.001) if node.tls else None

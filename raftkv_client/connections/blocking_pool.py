@@ -46,6 +46,7 @@ def connect(node: Node, timeout: float, rivals: Rivals) -> BlockingConnection:
         pair = node.local.connect(timeout)
         set_socket_options(pair)
         return BlockingConnection(pair)
+
     route = NO_ROUTE
     try:
         with Race(node, _look_up(node), timeout, rivals) as race:
@@ -53,6 +54,7 @@ def connect(node: Node, timeout: float, rivals: Rivals) -> BlockingConnection:
                 for rival in race.due_rivals():
                     with suppress(OSError, UnicodeError):  # reported when that node is tried first
                         race.join(rival, _look_up(rival))
+
         route = node.routes.identify(sock)
         sock.settimeout(timeout)
         set_socket_options(sock)
@@ -81,6 +83,7 @@ def _connect_with_retries(node: Node, timeout: float) -> BlockingConnection:
                 raise
         left_s -= attempt_s
         attempt_s *= 2  # a single node may just be slow
+
     return connect(node, left_s, NO_RIVALS)
 
 
@@ -188,6 +191,7 @@ class BlockingPool:
                     sleep(step.seconds)
                     step = next(steps)
                     continue
+
                 try:
                     answer = self.exchange(*step)
                 except OSError as error:
@@ -224,11 +228,13 @@ class BlockingPool:
         overdue = rivals.overdue
         if overdue and (result := overdue.poll()):
             return result
+
         if rivals.resumed:
             connection = cast("BlockingConnection", rivals.resumed)
         else:
             kept = None if node.local and node.local.is_removed() else self._take(node)
             connection = kept or connect(node, min(timeout, rivals.silence_s), rivals)
+
         self._used.add(connection)
         answer = Response(connection.route)
         try:
@@ -247,9 +253,11 @@ class BlockingPool:
             raise
         finally:
             self._used.discard(connection)
+
         if overdue and overdue.result:
             connection.close()
             return overdue.result
+
         if answer.is_reusable:
             self._keep(node, connection)
         else:
@@ -273,9 +281,11 @@ class BlockingPool:
         wait_s = POLL_INTERVAL_S if rivals.overdue else rivals.silence_s
         if wait_s > timeout:  # noqa: PLR1730 - `min` would slow down every request
             wait_s = timeout
+
         send_s = timeout if rivals.overdue or len(data) > PART_BYTES else wait_s
         if connection.timeout != send_s:
             connection.limit(send_s)
+
         connection.send(data)
         is_silent = True
         while True:
@@ -293,6 +303,7 @@ class BlockingPool:
                         raise Silent(connection) from None
                 elif not rivals.overdue:
                     raise
+
             if rivals.overdue and rivals.overdue.poll():
                 return
             left_s = until - time.monotonic()

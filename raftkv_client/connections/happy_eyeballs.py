@@ -103,6 +103,7 @@ class Race:
                 return sock
             else:
                 raise Overtaken(node)
+
         return None
 
     def _fail(self, number: int, code: int) -> None:

@@ -89,16 +89,19 @@ class Response:
             if self.status and self._left == _UNTIL_CLOSE:
                 return True
             raise BrokenAnswer("the connection was closed before the response was complete")
+
         self._rest += data
         while not self.status:
             if not self._read_head():
                 return False
+
         if self._is_chunked:
             return self._read_chunks()
         if self._left != _UNTIL_CLOSE:
             if len(self._rest) > self._left:
                 raise BrokenAnswer("more data arrived than the response announced")
             self._left -= len(self._rest)
+
         self.body += self._rest
         self._rest.clear()
         return self._left == 0
@@ -110,6 +113,7 @@ class Response:
             if len(self._rest) > HEAD_BYTES_MAX or not b"HTTP/1.".startswith(self._rest[:7]):
                 raise NoHttp("the server does not speak HTTP")
             return False
+
         first, *lines = self._rest[:end].decode("latin-1").split("\r\n")
         del self._rest[: end + 4]
         version = first[:9]
@@ -118,10 +122,12 @@ class Response:
             raise NoHttp("the server does not speak HTTP")
         if status[0] == "1":  # a 1xx response; the final response follows
             return True
+
         headers = self.headers
         for line in lines:  # no comprehension: until Python 3.12, each costs a function call
             name, _, text = line.partition(":")
             headers[name.lower()] = text.strip(" \t")
+
         self.status = int(status)
         self.is_reusable = version == "HTTP/1.1 " and headers.get("connection", "").lower() != "close"
         if self.status in (204, 304):
@@ -133,6 +139,7 @@ class Response:
         else:
             self._left = _UNTIL_CLOSE
             self.is_reusable = False
+
         return True
 
     def _read_chunks(self) -> bool:
@@ -146,12 +153,15 @@ class Response:
                 self._left -= part
                 if self._left:
                     return False
+
             end = rest.find(b"\r\n")
             if end < 0:
                 return False
+
             size = _number(rest[:end].partition(b";")[0].decode("latin-1").strip(), 16)
             if size == 0:
                 return rest.find(b"\r\n\r\n", end) >= 0  # trailers may come first; they are ignored
+
             del rest[: end + 2]
             self._left = size + 2
 

@@ -248,6 +248,7 @@ def folder_of(url: str) -> str:
         path = url2pathname(path[2:])
     elif not path or path.startswith("//"):
         raise ValueError(f"expected a folder, as in file:./store or file:///var/store, not {url!r}")
+
     folder = Path(path).expanduser().resolve()
     if is_like_sqlite and not (folder / "node1").exists():  # release 0.1.5 made such folders
         raise ValueError(
@@ -263,6 +264,7 @@ def _load(scheme: str, name: str) -> Store:
         library = patched.__module__.partition(".")[0]
         if library in ("gevent", "eventlet"):
             raise ValueError(f"{scheme}: needs real threads and sockets, which {library} has replaced; {SERVE_IT}")
+
     _import_thread_pools()
     for entry in entry_points(group=ENTRY_POINTS, name=scheme):
         store: Store = entry.load()(name)

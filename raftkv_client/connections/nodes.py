@@ -110,6 +110,7 @@ class Nodes:
         given = mask_passwords(urls).split(",") if isinstance(urls, str) else urls
         if isinstance(given, os.PathLike):
             raise TypeError(f"expected URLs, not a path; for a store in that folder, write {f'file:{given}'!r}")
+
         self._token = None if token is None else _to_header_value(token)
         self._token_file = None if token else token_file or os.environ.get("RAFTKV_TOKEN_FILE")
         self._ca_file = ca_file or os.environ.get("RAFTKV_CA_FILE") or None
@@ -121,6 +122,7 @@ class Nodes:
             raise ValueError(
                 f"a file: or memory: URL cannot be combined with others; give only one address, not {self}"
             )
+
         self.current = self.all[0]
         self.local = self.current.local
         self.rivals = Rivals(self.all)
@@ -186,11 +188,13 @@ class Nodes:
             except (OSError, UnicodeDecodeError) as error:
                 why = (error.strerror if isinstance(error, OSError) else "") or "it is not UTF-8 text"
                 raise OSError(f"token file {self._token_file} cannot be read: {why}") from error
+
             lines = (line.strip() for line in text.splitlines())
             tokens = [line for line in lines if line and not line.startswith("#")]
             if not tokens:
                 raise ValueError(f"token file {self._token_file} contains no token")
             self._token = _to_header_value(tokens[0])
+
         self.send_token(self._token or "")
 
     def send_token(self, token: str) -> None:
@@ -217,19 +221,23 @@ class Nodes:
         if is_local(given):
             local = LocalStore(given)
             return Node(given, local.address, 0, None, local)
+
         url = given
         if "://" not in given and given.rpartition(":")[2].isdigit():
             # A client that is set up for TLS must not send its token in the clear.
             url = f"{'https' if self._ca_file or os.environ.get(CERTIFICATE_FILE) else 'http'}://{given}"
+
         parts = urlsplit(url)
         try:
             port = parts.port
         except ValueError:
             port = 0
+
         is_odd = port == 0 or parts.path or parts.query or parts.username
         if parts.scheme not in ("http", "https") or not parts.hostname or is_odd:
             local_hint = "" if "://" in given else "; for a store without a server, write file:FOLDER or memory:"
             raise ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {given!r}{local_hint}")
+
         is_safe = parts.scheme == "https"
         return Node(url, parts.hostname, port or (443 if is_safe else 80), self._tls_files() if is_safe else None)
 

@@ -63,10 +63,12 @@ class OutageLog:
         if not self.is_failing:
             self._began_at = now
             self.is_failing = True
+
         if now - self._began_at < self.grace_s or now - self._logged_at < REMINDER_S:
             return
         if self._is_reported:
             message += f" (for {now - self._began_at:.0f} s now)"
+
         self._logged_at = now
         self._is_reported = True
         _logger().warning(message, *arguments)

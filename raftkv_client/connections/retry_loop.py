@@ -162,6 +162,7 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
         yield from settle(nodes, until - began, clock)
     if nodes.avoided:
         nodes.check_avoided(nodes)
+
     progress = _RetryState(nodes, call, clock, began, until)
     try:
         while True:
@@ -190,6 +191,7 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
                 refusal, progress.error = answer, error_of(answer.status, bytes(answer.body))
                 if progress.error.code in call.absent:
                     return call.absent[progress.error.code]
+
             yield from progress.prepare_retry(refusal)
     except GeneratorExit:  # it was cancelled
         progress.abandon()
@@ -239,12 +241,14 @@ class _RetryState:
         left_s = self._until - call.sent
         if not 0.001 <= left_s <= ATTEMPT_MAX_S:
             left_s = min(ATTEMPT_MAX_S, max(left_s, 0.001))
+
         timeout_s, rivals = self._allot_time(left_s)
         self._refused_epochs = self._nodes.refused_epochs
         self._is_in_flight = True
         self._node, self._head, self.request = node, node.head, call.request
         if timeout_s < REFUSAL_S and call.needs_outcome:
             self.request = with_deadline(call.request, timeout_s)
+
         head = self._head + self.sequence.head if self.sequence else self._head
         return node, self.request.encode(head), timeout_s, rivals
 
@@ -254,6 +258,7 @@ class _RetryState:
         nodes = self._nodes
         if nodes.local:
             return left_s, self._rivals
+
         has_one_address = len(nodes.all) == 1
         share_s = ATTEMPT_S * (1 + self._timeouts) if has_one_address else ATTEMPT_S
         patience = PATIENCE if call.needs_outcome else 1.0
@@ -263,12 +268,14 @@ class _RetryState:
             share_s = min(left_s, call.waits + max(self._response_s, min(share_s, left_s / 2) * patience))
         else:  # the same result, but `min` and `max` would slow down every request
             share_s *= patience
+
         if not has_one_address:
             return share_s, self._rivals
         if call.repeat == "replace":  # it is cut off only when even a slow node would have responded
             share_s = min(left_s, max(share_s, call.waits + REFUSAL_S))
             if call.waits > PROBE_INTERVAL_S:  # its probes use the silence timer
                 return share_s, self._rivals
+
         if self.overdue and self.overdue.is_open:
             return share_s, Rivals((), overdue=self.overdue)
         return left_s, nodes.limit_silence(share_s if share_s < left_s else math.inf, call.repeat)
@@ -321,6 +328,7 @@ class _RetryState:
             nodes.repeats.note_refusal()
             if answer.status in _NODE_FAILURES:
                 self._node.routes.retire(answer.route)
+
         if "raftkv-impaired" in answer.headers:
             nodes.leave_impaired(self._node, answer.route, self._clock())
         if "raftkv-succeeds" in answer.headers:
@@ -343,6 +351,7 @@ class _RetryState:
             verdict = decide_retry(self._gather_facts(answer))
             if verdict is Verdict.HELD:
                 raise self.error
+
             if verdict is Verdict.NEW_CLIENT_ID:
                 if self.overdue:
                     self.overdue.close()
@@ -377,11 +386,13 @@ class _RetryState:
             self._rivals = self._rivals.without(self._node)  # a hung node still accepts connections
         elif call.needs_outcome:
             self._response_s = max(self._response_s, retry_needs_s(self.request, self._clock() - call.sent))
+
         if error.outcome == "unknown" and call.only_reads:  # a proxy's page; a read changes nothing
             kind = InvalidRequest if error.code == "foreign_answer" and not error.retryable else Unavailable
             self.error = kind(str(error), code=error.code, retryable=error.retryable)
         elif error.outcome == "unknown" and self._is_in_flight:  # otherwise it has become `overdue`
             self._has_unknown_attempt = True
+
         self._is_in_flight = False
 
     def _rate_limit_backoff_s(self) -> float:
@@ -409,6 +420,7 @@ class _RetryState:
         has_tried_all = self.error.code == "unreachable" and call.tried >= len(nodes.all)
         if self._timeouts and len(nodes.all) == 1:  # the address may lead to other members than the hung one
             has_tried_all = False
+
         finds_no_node = has_tried_all and call.timeout is None and not nodes.have_answered
         timeout_s = self._until - self._began
         window_s = retry_window_s(
@@ -422,6 +434,7 @@ class _RetryState:
             if finds_no_node and window_s < timeout_s:
                 self.error.args = (f"{self.error}; {_NO_NODE_HINT}",)
             self._give_up()
+
         if pause_s:
             yield Pause(pause_s)
         if call.with_wait is not None:
@@ -459,6 +472,7 @@ def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
     if call.probe is None or call.waits <= PROBE_INTERVAL_S:
         answer: Response = yield exchange
         return answer
+
     until = clock() + timeout_s
     connection = None
     while True:
@@ -469,15 +483,18 @@ def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
             connection = silent.connection
         else:
             return answer
+
         is_waiting = False
         try:
             is_waiting = yield from call.probe()
         finally:
             if not is_waiting:
                 connection.close()
+
         if not is_waiting:
             node.routes.retire(connection.route)
             raise TimeoutError("timed out")
+
         data = b""
         timeout_s = max(until - clock(), 0.001)
 
@@ -569,6 +586,7 @@ def no_answer_error(node: Node, raised: OSError, call: Call[Any]) -> RequestErro
     why = diagnose(node, raised)
     if why:
         return Unavailable(why, code="wrong_address")
+
     reason = str(raised) or type(raised).__name__
     if isinstance(raised, NotSent):
         # An untrusted certificate is a ValueError too, and retrying does not make it trusted.
@@ -579,6 +597,7 @@ def no_answer_error(node: Node, raised: OSError, call: Call[Any]) -> RequestErro
         )
     if call.only_reads:
         return Unavailable(f"{node.url} did not answer ({reason})", code="no_answer", retryable=True)
+
     return OutcomeUnknown(
         f"{node.url} did not answer ({reason}); the change may have been made, or may still be; "
         "repeat it only if making it twice does no harm, or with a condition",

@@ -56,10 +56,12 @@ def decide_retry(failure: Failure) -> Verdict:
         return Verdict.HELD
     if failure.code == "unauthorized" and failure.has_new_token:
         return Verdict.NEW_TOKEN
+
     if failure.code == "turn_passed":  # the store has forgotten the client's id
         would_remember_an_attempt = failure.age_s < failure.remembered_s
         if would_remember_an_attempt or not failure.may_be_applied:
             return Verdict.NEW_CLIENT_ID
+
     if not failure.is_retryable:
         return Verdict.GIVE_UP
     if failure.code == "rate_limited":

@@ -24,6 +24,7 @@ class FifoSemaphore:
         if self._free:
             self._free -= 1
             return True
+
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[bool] = loop.create_future()
         self._waiting.append(waiter)

@@ -60,12 +60,14 @@ class Transfer(BlockingPool):
             what = f"the connection to {node.url} broke ({error or type(error).__name__})"
             if self._parts is None:
                 raise Unavailable(what, code="no_answer", retryable=True) from error
+
             raise OutcomeUnknown(
                 f"{what}; the data may have been written in part or in full",
                 code="no_answer",
                 outcome="unknown",
                 retryable=True,
             ) from error
+
         if self.has_begun and answer.status >= 300:
             raise error_of(answer.status, bytes(answer.body))
         return answer
@@ -85,6 +87,7 @@ class Transfer(BlockingPool):
         connection.send(data)
         if self._parts is not None:
             self._send(connection, self._parts)
+
         is_over = False
         while not is_over:
             is_over = answer.feed(connection.sock.recv(PART_BYTES))

@@ -62,9 +62,11 @@ def _load(ca_file: str | Path | None, certificate_file: str | Path | None) -> ss
         context = ssl.create_default_context(cafile=ca_file)
     except OSError as error:
         raise OSError(f"{ca_file}: {error}; expected PEM certificates") from error
+
     if ca_file:  # it must work alike on every Python; see `raftkv_core.authorities`, which the client cannot import
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+
     if certificate_file:
         try:
             context.load_cert_chain(certificate_file, password="")
@@ -73,4 +75,5 @@ def _load(ca_file: str | Path | None, certificate_file: str | Path | None) -> ss
                 f"{CERTIFICATE_FILE} {certificate_file}: {error}; expected a certificate and its key, unencrypted, "
                 "as PEM"
             ) from error
+
     return context

@@ -52,6 +52,7 @@ def trace_attempt(
     )
     if number > 1:
         span.set_attribute("http.request.resend_count", number - 1)
+
     headers: dict[str, str] = {}
     TraceContextTextMapPropagator().inject(headers, trace.set_span_in_context(span))  # baggage may hold secrets
     lines = "".join(f"\r\n{name}: {value}" for name, value in headers.items())

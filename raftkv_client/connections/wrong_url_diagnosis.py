@@ -72,4 +72,5 @@ def _explain_tls_error(node: Node, error: BaseException | None) -> str:
             f"{node.url} refused the TLS connection ({reason}); if it requires a client certificate, set "
             f"{CERTIFICATE_FILE} to a PEM file with the certificate and its key"
         )
+
     return f"{node.url} does not speak TLS; try {node.url.replace('https:', 'http:', 1)}. {LISTENERS}"

@@ -119,6 +119,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         if not self._is_running():
             self._step_down()
             return
+
         until = monotonic() + _TIME_SLICE_S
         is_on_loop = isinstance(self._scheduler, AsyncIOScheduler)
         try:
@@ -258,12 +259,14 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
                 raise JobLookupError(job.id)
             if entry is not None:
                 self._keep_next_run(job, entry)
+
             summary = read_summary(entry.value) if entry else None
             value = encode(job, summary.last_run if summary else None)
             try:
                 self._client.put(self._prefix + job.id, value, if_revision=entry.revision if entry else 0)
             except PreconditionFailed:
                 continue
+
             self._conflicting = self._looked_up = None
             return
 

@@ -94,6 +94,7 @@ class Runs:
         except Exception:  # noqa: BLE001 - it would end the scheduler's thread
             log.exception("unexpected error in the scheduler of %r; no jobs start for now", self._prefix)
             self.step_down()
+
         self._has_more = False
 
     def next_turn_s(self) -> float:
@@ -126,6 +127,7 @@ class Runs:
         if self._timetable is None:
             self._timetable = Timetable(self._client.view(self._prefix, decode=self._read_next_run_s), self._wake)
             self._offered = None
+
         timetable = self._timetable
         now_s = now.timestamp()
         self._future_runs.warn(time(), self._read_last_runs())
@@ -138,6 +140,7 @@ class Runs:
             timetable.move(name, self._unrunnable.get(name, now_s + POLL_INTERVAL_S))
             if job is not None:
                 yield job
+
         self._offer(timetable, now_s)
 
     def _read_next_run_s(self, value: bytes) -> float:
@@ -191,6 +194,7 @@ class Runs:
         entry = self._client.get(key)
         if entry is None:
             return None
+
         try:
             job = self._load(entry)
             if job:
@@ -207,6 +211,7 @@ class Runs:
             raise
         except Exception:  # noqa: BLE001 - a trigger may raise anything, and the other jobs must start
             log.exception("the next run of the job %r is unknown, so it does not start", key)
+
         self._unrunnable[name] = now.timestamp() + _SKIP_S
         return None
 
@@ -216,6 +221,7 @@ class Runs:
         while next_run_s(following) <= now.timestamp():
             job.run_times.append(following.next_run_time)
             following.next_run_time = _following_run_time(following, now)
+
         if not job.run_times:
             return None
         change = put(entry.key, encode(following, now)) if following.next_run_time else delete(entry.key)

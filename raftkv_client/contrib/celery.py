@@ -91,6 +91,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 "tasks. Name it, as in Celery('shop'), or set `raftkv_prefix`; stop all its beats for that deploy",
                 self._prefix,
             )
+
         super().__init__(app, *arguments, **options)
 
     @property
@@ -178,6 +179,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 connection.ensure_connection(max_retries=2 * len(connection.alt), interval_start=0, interval_step=0)
             except Exception as error:  # each transport has errors of its own
                 raise _CannotLead(f"the broker is unreachable, so another host may take over: {error}") from error
+
         self._broker_trusted_until = monotonic() + _BROKER_TRUSTED_S
 
     def _load(self) -> None:
@@ -207,15 +209,18 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         except (KeyError, TypeError, ValueError) as error:
             log.error("key %s holds no valid last run time (%r); resetting it", stored.key, error)
             return False
+
         local = last.astimezone(now.tzinfo) if now.tzinfo else last
         # A record of 0.1.4 shows its zone only by the offset.
         is_same_zone = record["zone"] == self._zone() if "zone" in record else local.utcoffset() == last.utcoffset()
         if not is_same_zone:
             log.warning("the time zone has changed, so the last run time stored in %s is reset", stored.key)
             return False
+
         if is_restored:  # the runs before this process started are not made up for
             local = datetime.fromtimestamp(max(last.timestamp(), self._started_s), now.tzinfo)
             count = 0
+
         entry.last_run_at = local
         entry.total_run_count = count
         self._future_runs.note(local)
@@ -259,6 +264,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 raise
             log.error("a proxy error prevents recording the task %.200r, so it is not sent: %s", name, error)
             return False
+
         return True
 
 

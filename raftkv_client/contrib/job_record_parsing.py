@@ -48,6 +48,7 @@ def read_summary(value: bytes) -> Summary | None:
             return Summary("celery", record.get("schedule"), last, _time(record.get("next_run_at")))
     except (KeyError, TypeError, ValueError, OverflowError, OSError):
         return None
+
     return None
 
 

@@ -48,6 +48,7 @@ class Leadership:
         if self.term is not None and self.term.lost:
             log.warning("lost the election %r", self._name)
             self.resign()
+
         if self.term is None and self._is_vacant():
             check()
             term = self._client.elect(self._name, f"{gethostname()}:{os.getpid()}", ttl=self._ttl)
@@ -55,6 +56,7 @@ class Leadership:
                 self.term = term
                 atexit.register(self.resign)
                 log.info("won the election %r", self._name)
+
         return self.term
 
     def _is_vacant(self) -> bool:

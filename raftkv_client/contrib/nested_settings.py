@@ -103,6 +103,7 @@ class TypedDocument:
                         return inner
             enums = [kind for kind in kinds if isinstance(kind, EnumMeta) and value in kind.__members__]
             return enums[0][value] if enums and self._config.get("env_parse_enums") else value
+
         takes_only_text = all(map(_is_text, kinds)) or (_Undecoded in kinds and not isinstance(value, list | dict))
         return text if takes_only_text and value is not None else value
 

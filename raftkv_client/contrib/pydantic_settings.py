@@ -83,6 +83,7 @@ class SettingsSource(EnvSettingsSource):
         unused = tuple(self._document.unused(fields))
         if unused:
             _warn_once(self.settings_cls.__name__, self._prefix, unused)
+
         try:
             return super().__call__()
         except SettingsError as error:
@@ -227,6 +228,7 @@ class LiveSettings(Generic[S]):
             self._view = (client or Client()).view(prefix, decode=bytes)
             self._prefix = full_prefix
             self._view.on_change(self._rebuild)
+
         if full_prefix != self._prefix:
             raise TypeError(f"live settings follow one prefix, not both {self._prefix!r} and {full_prefix!r}")
         if self._snapshot is None:
@@ -237,6 +239,7 @@ class LiveSettings(Generic[S]):
         self._has_begun.wait()
         if self._built is None:
             return
+
         last = self._built.settings
         try:
             settings = self._build_from_view()
@@ -244,6 +247,7 @@ class LiveSettings(Generic[S]):
             self._built = _Built(last, error)
             log.error("keeping the last valid settings of %r: %s", self._prefix, _in_one_line(error))
             return
+
         self._built = _Built(settings, None)
         for callback in self._callbacks if settings != last else ():
             try:

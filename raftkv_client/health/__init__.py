@@ -35,6 +35,7 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
         survey = cluster_checks.without_settled_alarms(add_findings(survey))
         made = [each for part in (cluster_checks, node_checks, config_drift) for each in part.findings(survey)]
         findings[:0] = [*made, *node_findings.findings(survey, made)]
+
     if needs_all:
         findings = [each._replace(severity="warning") if each.check == "not_checked" else each for each in findings]
     checks = list(dict.fromkeys(finding.check for finding in findings))

@@ -40,11 +40,13 @@ def _quorum(survey: Survey) -> Iterator[Finding]:
             remedy = "Follow the warnings below: a node with other data, which may be newer, answered for a member"
         else:
             remedy = f"Start {listed(away)}, or repair the network. Nothing acknowledged is lost"
+
         noun = "members"
         last_resort = "stop a surviving node and run `raftkv recover` there"
         if survey.observers:
             noun = "voters"
             last_resort = f"run `raftkv deploy FOLDER --take-over ZONE`; or without a folder, {last_resort}"
+
         yield Finding(
             "quorum",
             "critical",
@@ -222,6 +224,7 @@ def _digests(survey: Survey) -> Iterator[Finding]:
     for node_id, status in survey.answers.items():
         if status.get("digest") and not status.get("scrub", {}).get("damage"):
             at_index[status["history_id"], status["applied_index"]][node_id] = status["digest"]
+
     for (_history, index), digests in at_index.items():
         counted = Counter(digest for node_id, digest in digests.items() if node_id not in observers)
         for commonest, count in counted.most_common(1):
@@ -234,6 +237,7 @@ def _digests(survey: Survey) -> Iterator[Finding]:
             found.append(
                 (f"the data of {' and '.join(odd)} differs at index {index}", odd[0] if len(odd) == 1 else "")
             )
+
     for summary, member in found:
         if member in (*survey.voters, *observers):
             remedy = (
@@ -242,6 +246,7 @@ def _digests(survey: Survey) -> Iterator[Finding]:
             )
             yield Finding("digests", "critical", member, summary, remedy, f"raftkv members replace {member} NEW_ID")
             return
+
         if not member:
             remedy = (
                 "Start all members and check again. Replace those that differ from the majority; without one, "
@@ -279,6 +284,7 @@ def _releases(survey: Survey) -> Iterator[Finding]:
             running[status["version"]].append(node_id)
         elif node_id in older:
             running["0.1.2 or older"].append(node_id)
+
     if len(running) > 1:
         releases = sorted(running, key=lambda release: [*map(int, re.findall(r"\d+", release))])
         summary = "; ".join(f"{release} on {listed(running[release])}" for release in releases)

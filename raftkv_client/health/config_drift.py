@@ -41,6 +41,7 @@ def findings(survey: Survey) -> Iterator[Finding]:
                 if (services := _services(status)) or status.get("uptime_s", 0) > STARTING_S
             }
         )
+
     yield from _compare({node_id: tables for node_id, tables in told.items() if tables}, compared)
 
 
@@ -68,6 +69,7 @@ def _compare(members: Mapping[str, Tables], skipped: tuple[str, ...] = ()) -> It
             summary = f"{subject} does not run on {listed(lacking)}{effect}"
             remedy = f"Add {name!r} to [{kind}] use there, and restart"
             yield Finding(check.format(name), severity, None, summary, remedy)
+
         known = set.intersection(*map(set, having.values()))  # a newer release may have more options
         keys = sorted(key for key in known if len({options[key] for options in having.values()}) > 1)
         if keys:

@@ -58,6 +58,7 @@ def _sync_times(node_id: str, status: Status) -> Iterator[Finding]:
     when = "in the last five minutes"
     if syncs is None:  # release 0.1.2
         (syncs, seconds), when = log_syncs(status), "since its start"
+
     remedy = "Writes wait for these syncs. Find what else writes to that disk, or use a faster one"
     waiting_s = figure(status, "consensus", "waiting_s") or 0
     if waiting_s > WAITING_S_MAX:
@@ -75,6 +76,7 @@ def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
     for name in dict.fromkeys([*no_credential, *status.get("insecure_listeners", ())]):
         summary = f"{node_id} allows unauthenticated network access at {name}"
         yield Finding("open_listener", "critical", node_id, summary, *_listener_remedy(name))
+
     for name, each in exposed.items():
         if each["is_encrypted"] is False:
             remedy = "Set tls_cert_file and tls_key_file for the transport, restart the node, and use https:// URLs"
@@ -95,6 +97,7 @@ def _listener_remedy(listener: str) -> tuple[str, str]:
             "together, which is a short outage: nodes with and without a secret refuse each other",
             "raftkv config secret",
         )
+
     return (
         'Make a token for an admin, and one for each client. Then set access = "names" for every transport, and '
         "restart the nodes one at a time",
@@ -107,14 +110,17 @@ def _skipped_checks(survey: Survey) -> Iterator[Finding]:
     if survey.own.get("digest") == "":
         summary = "digests, listeners and the configuration were not checked"
         yield Finding("not_checked", "note", None, summary, "Only an admin may see them; use an admin's token")
+
     older = [node_id for node_id, status in survey.answers.items() if "restart_check" not in status]
     if older and len(survey.voters) > 1:
         summary = f"whether {listed(older)} can restart was not checked"
         remedy = "That needs 0.1.4 or newer. Until the upgrade, run `raftkv config check` there before a restart"
         yield Finding("not_checked", "note", None, summary, remedy)
+
     if survey.checking:
         summary = f"whether {listed(survey.checking)} can restart is still being checked"
         yield Finding("not_checked", "note", None, summary, "Check again in a few seconds")
+
     without_status = [each for each in survey.voters if each not in survey.away and not survey.statuses.get(each)]
     mute = [each for each in without_status if each in survey.statuses or not survey.has_asked_all]
     if mute:

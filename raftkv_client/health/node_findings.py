@@ -28,6 +28,7 @@ def findings(survey: Survey, made: Iterable[Finding]) -> Iterator[Finding]:
                 reporters[finding].append(node_id)
             if finding.check == "disk_space" and each.get("listed_in") == "alarms":
                 space_alarms.add(finding)
+
     for finding, nodes in reporters.items():
         summary = f"{listed(nodes)}: {finding.summary}"
         if finding in space_alarms:  # healthy members raise this alarm too

@@ -97,6 +97,7 @@ def in_parts(
                         raise
                     maximum = len(part) // 2
                     continue
+
                 revision = done.revision
                 has_written = has_written or not transactions.only_reads({"then": part})
                 results.extend(done.results)
@@ -105,6 +106,7 @@ def in_parts(
         if has_written:
             error.outcome = "unknown"  # "not applied" is true only of the last part
         raise
+
     return revision
 
 
@@ -123,5 +125,6 @@ def _split(changes: Iterable[Operation]) -> Iterator[list[Operation]]:
             yield waiting
             waiting = []
             size = 0
+
     if waiting:
         yield waiting

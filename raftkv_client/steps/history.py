@@ -108,6 +108,7 @@ def revision_at(operations: Operations, time: Time, *, timeout: Seconds | None) 
         time = datetime.now(timezone.utc) - time
     elif not isinstance(time, datetime):
         raise TypeError(f"the time must be a datetime, or a timedelta for how long ago, not {time!r}")
+
     answer = yield from _get(
         operations, f"/v1/revision{query(time=time.astimezone(timezone.utc).isoformat())}", timeout
     )
@@ -120,6 +121,7 @@ def revision_at(operations: Operations, time: Time, *, timeout: Seconds | None) 
             time.astimezone().isoformat(" ", "seconds"),
             answer["revision"],
         )
+
     return int(answer["revision"])
 
 
@@ -142,6 +144,7 @@ def plan_revert(
         target = part.get("next")
         if not target:
             break
+
     missing = {  # `to` is no longer needed once the last transaction is built
         f"history_{unit}": amount
         for unit, room in part["history_room"].items()
@@ -185,10 +188,12 @@ def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout:
     _check_namespace(plan, operations.namespace.prefix)
     if plan.transactions > 1 and not in_parts:
         raise ValueError(f"this revert needs {plan.transactions} transactions; pass in_parts=True to allow that")
+
     check_room(plan)
     if plan.transactions > 1:
         changes = [each._replace(key=operations.namespace.prefix + each.key) for each in plan.changes]
         check_quotas(plan._replace(changes=changes), (yield from known_quotas(operations, timeout=timeout)))
+
     revision = plan.revision
     written = 0
     prefix = operations.namespace.expand_prefix(plan.prefix)
@@ -203,9 +208,11 @@ def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout:
                 error.args = (f"the first {written:,} of {len(plan.changes):,} keys were reverted, then: {error}",)
                 error.outcome = "unknown"  # "not applied" is true only of the last part
             raise
+
         revision = done["revision"]
         written = written + done["changed"]
         target = done.get("next")
+
     return revision
 
 

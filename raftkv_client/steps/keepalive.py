@@ -82,6 +82,7 @@ class Renewer:
         if self._linger_s:
             yield Pause(self._linger_s)
             self._linger_s = 0.0
+
         while holds := self._list_live_holds():
             first = min(hold.until for hold in holds)
             due = first - self.ttl + self._interval_s

@@ -163,6 +163,7 @@ class Hold:
         self.end()
         if not self._unreleased:
             return True
+
         timeout = timeout or min(self.ttl, self.operations.timeout)
         call = Call(self._removal(self._unreleased), lambda _answer: True, timeout=timeout, needs_outcome=False)
         call.absent = {"lease_not_found": False, "claim_not_found": False}
@@ -177,6 +178,7 @@ class Hold:
             was_there = True
         else:
             self.operations.nodes.release_log.note_success("locks and leases can be released again")
+
         self._unreleased = ""
         # An earlier attempt may have released it, or it may have expired after the holder had finished.
         return was_there or call.tried > 1 or clock() >= self._unreleased_until
@@ -193,6 +195,7 @@ def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
     leases = {hold.lease: hold for hold in holds if hold.lease}  # some may just have been released
     if not leases:
         return
+
     body = json.dumps({"leases": list(leases)}).encode()
     request = Request("POST", "/v1/leases/keepalive", {"content-type": "application/json"}, body)
     left = min(hold.until for hold in leases.values()) - clock()
@@ -203,6 +206,7 @@ def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
         for hold in leases.values():
             hold.refusal = f". Its renewal was refused: {error}"
         raise
+
     for lease, hold in leases.items():
         hold.refusal = ""
         if hold.lease == lease and not hold.has_ended():  # once reported as lost, it stays lost
@@ -269,6 +273,7 @@ class Claim(Hold):
         super().__init__(operations, ttl)
         if name and operations.namespace.prefix:  # the store refuses an empty name
             name = operations.namespace.prefix + name
+
         self.what = repr(name)
         self.places = int(holders or 1)
         self.is_exclusive = self.places == 1 and not shared
@@ -312,6 +317,7 @@ class Claim(Hold):
                 yield from self._acquire(wait)
         else:
             yield from self._acquire(wait)
+
         self.task, self.block = task, block  # a retry has cleared them
         self._thread_claims = claims
         claims.add(self)
@@ -343,11 +349,13 @@ class Claim(Hold):
                     "waits; in tasks, use the locks of an AsyncClient",
                     code="held",
                 ) from None
+
         if not holders or self.places > 1:  # a producer waits for its workers
             return
         message = f"{self.what} is held by the same thread or task that asks for it again"
         if wait == math.inf and any(_is_running(each.block) for each in holders):
             raise Held(f"{message}, which would wait for ever; locks are not reentrant", code="held") from None
+
         import logging  # noqa: PLC0415 - it would slow down every start
 
         logging.getLogger("raftkv_client").warning("%s; possible deadlock, as locks are not reentrant", message)
@@ -370,6 +378,7 @@ class Claim(Hold):
             except RequestError as error:
                 if not error.retryable or not nodes.have_answered or clock() >= until:
                     raise
+
             yield from self.release()  # otherwise the next claim would wait for this one
             yield Pause(0.1)
 

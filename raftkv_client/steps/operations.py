@@ -91,6 +91,7 @@ class Operations:
             )
         if not reads:
             return []
+
         done = yield from self.txn(then=reads, timeout=timeout)
         return [entries[0] if entries else None for entries in done.results]
 
@@ -121,9 +122,11 @@ class Operations:
             headers["content-type"] = content_type
         elif json is not ...:
             headers["content-type"] = "application/json"
+
         target = f"/v1/kv/{self.quote_key(key)}"
         if ttl is not None or lease is not None:
             target += query(ttl_s=None if ttl is None else seconds(ttl), lease=lease_id(lease))
+
         request = Request("PUT", target, headers, value_of(value, json))
         call = Call(request, _revision, timeout=timeout, is_sequenced=True)
         return attempts(self.nodes, call, self.timeout)

@@ -91,6 +91,7 @@ class Pages:
             first = self._first
             self._first = None
             return first
+
         if self._target is None or (self._left == 0 and self.has_begun):
             return None
         target = self._target or f"/v1/kv{query(**self._options, limit=min(self._left or PAGE, PAGE))}"
@@ -164,7 +165,9 @@ class WatchBatches:
                 if not self._may_retry(error):
                     raise
                 yield Pause(max(0.0, min(RETRY_INTERVAL_S, until - clock())))
+
             left = until - clock()
+
         return []
 
     def _may_retry(self, error: RequestError) -> bool:
@@ -205,6 +208,7 @@ class WatchBatches:
                     self._keys[change.key] = change.revision
                 else:
                     self._keys.pop(change.key, None)
+
         self._next = page["revision"]
         return changes
 

@@ -102,12 +102,14 @@ def require_room(
             for prefix in by_prefix.keys() & {key[:length] for length in lengths}:
                 its[prefix, "keys"] += keys
                 its[prefix, "bytes"] += keys * len(key) + len(after or b"") - len(before or b"")
+
         growth.update(its)
         for prefix, unit in +its:  # a write that does not increase usage always passes
             used = getattr(by_prefix[prefix], unit)
             most = getattr(by_prefix[prefix], f"{unit}_max")
             if most is not None and (over := used + growth[prefix, unit] - most) > lacking[prefix, unit]:
                 lacking[prefix, unit] = over
+
     for (prefix, unit), amount in lacking.items():
         raise QuotaExceeded(
             f"the quota on {by_prefix[prefix].prefix!r} lacks room for {amount:,} {unit}, so nothing was changed; "

@@ -68,6 +68,7 @@ class Follower(Generic[V]):
         self.interval = seconds(interval)
         if not 0.001 <= self.interval <= WAIT_S:
             raise ValueError(f"interval must be between 0.001 and {WAIT_S:g} seconds, not {interval}")
+
         self._operations = operations
         self._decode = decode
         self._bounds = bounds(operations.namespace, prefix, None, None)
@@ -116,9 +117,11 @@ class Follower(Generic[V]):
             self.must_list = True
             if not was_listing and (isinstance(error, Compacted) or error.code == "future_revision"):
                 return
+
             if self.error is None:
                 revision = self.state.snapshot.revision
                 log.warning("view of %r is disconnected and stays at revision %d: %s", self.prefix, revision, error)
+
             self.error = error
             may_pass = error.retryable or isinstance(error, Compacted)
             longest = min(self.interval, RETRY_INTERVAL_S) if may_pass else REFUSED_RETRY_S
@@ -134,6 +137,7 @@ class Follower(Generic[V]):
                 name = self._name(entry.key)
                 gone.discard(name)
                 draft.put(name, entry.value)
+
         for name in gone:
             draft.delete(name)
         self._checks.clear()
@@ -157,18 +161,22 @@ class Follower(Generic[V]):
             self._check_at = clock() + self.interval
             if page.revision > snapshot.revision:
                 page = yield from self._read_changes(None)
+
         self._check_continues(page)
         while self._checks and self._checks[0][0] <= page.revision:
             fresh_at = self._checks.popleft()[1]
+
         if not page.changes:
             self.state = State(snapshot._at(page.revision), epoch or page.epoch, fresh_at, frozenset())
             return
+
         draft = Draft(snapshot, self._decode, in_place=self.changes_in_place)
         for change in self._operations.namespace.strip_keys(page.changes):  # a page ends with a whole revision
             if change.type == "put":
                 draft.put(self._name(change.key), change.value)
             else:
                 draft.delete(self._name(change.key))
+
         self._publish(State(draft.finish(page.revision), epoch or page.epoch, fresh_at, frozenset(draft.changed)))
 
     def _check_continues(self, page: _Page) -> None:

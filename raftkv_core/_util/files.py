@@ -77,6 +77,7 @@ def saving(path: Path, *, replace: bool = True, mode: int = 0o600) -> Iterator[B
     finally:
         with suppress(OSError):  # the file was renamed, or never created
             unfinished.unlink()
+
     _sync_parent_directory(path)
 
 

@@ -82,6 +82,7 @@ def fields(schema: type[msgspec.Struct]) -> Mapping[str, Field]:
         default = info.default
         if info.default_factory is not msgspec.NODEFAULT:
             default = info.default_factory()
+
         result[info.encode_name] = Field(
             key=info.encode_name,
             annotation=info.type,
@@ -89,6 +90,7 @@ def fields(schema: type[msgspec.Struct]) -> Mapping[str, Field]:
             default=default,
             table=plain.cls if isinstance(plain, inspect.StructType) else None,
         )
+
     return result
 
 
@@ -156,11 +158,13 @@ def convert_value(field: Field, value: Any, *, text: bool = False, base: Path | 
         value = _size(field, value)
     elif text and isinstance(value, str):
         value = _split(kind, value)
+
     try:
         value = to_plain(to_typed(value, field.annotation, strict=not text))
     except msgspec.ValidationError as error:
         place = re.search(r"`\$(.+)`$", str(error))
         raise ValueError(f"expected {expected(field)}" + (f" (see {place[1]})" if place else "")) from None
+
     return value if base is None else with_absolute_paths(field, value, base)
 
 
@@ -189,6 +193,7 @@ def map_paths(field: Field, value: Any, change: Callable[[str], object], *, by_n
             return type(value)(visit(kind.item_type, item) for item in value)
         if isinstance(kind, inspect.DictType):
             return {key: visit(kind.value_type, item) for key, item in value.items()}
+
         if isinstance(kind, inspect.StructType) and not kind.array_like:
             present = [each for each in fields(kind.cls).values() if each.key in value]
             return value | {each.key: visit(type_of(each), value[each.key]) for each in present}
@@ -259,6 +264,7 @@ def _describe_type(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: P
     if isinstance(kind, inspect.IntType | inspect.FloatType):
         what = "a number" if isinstance(kind, inspect.FloatType) else 'a size like "64MiB"' if size else "an integer"
         return what + _range(kind, size)
+
     if isinstance(kind, inspect.BoolType):
         return "true or false"
     if isinstance(kind, inspect.StrType):

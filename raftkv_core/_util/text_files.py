@@ -31,9 +31,11 @@ def read_text(path: Path) -> str:
         data = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
+
     for mark, encoding in _BYTE_ORDER_MARKS:
         if data.startswith(mark):
             raise ConfigError(f"{path} is {encoding}, not UTF-8 text; save it as UTF-8")
+
     if b"\0" in data:
         raise ConfigError(f"{path} is not UTF-8 text but binary, or UTF-16 without a BOM; save it as UTF-8")
     try:
@@ -42,6 +44,7 @@ def read_text(path: Path) -> str:
         raise ConfigError(
             f"{path} is not UTF-8 text: byte {error.start} cannot be decoded; save it as UTF-8"
         ) from None
+
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 

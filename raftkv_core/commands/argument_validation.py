@@ -129,10 +129,12 @@ def check_attributes(attributes: dict[str, str] | None) -> None:
         type(name) is str and type(text) is str for name, text in attributes.items()
     ):
         raise InvalidRequest("attributes must map strings to strings", code="bad_attributes")
+
     try:
         size = len(_pack(attributes))
     except ValueError as error:  # unpaired UTF-16 surrogates, or too many entries
         raise InvalidRequest(f"the attributes cannot be encoded: {error}", code="bad_attributes") from error
+
     if size > limits.ATTRIBUTES_BYTES_MAX:
         raise InvalidRequest(
             f"the attributes have more than {limits.ATTRIBUTES_BYTES_MAX} bytes", code="attributes_too_large"

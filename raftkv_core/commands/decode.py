@@ -61,6 +61,7 @@ def decode_command(data: bytes, amend: Amend | None = None) -> DecodedCommand:
         operation.check()
     except InvalidRequest as error:
         raise BadCommand(str(error)) from error
+
     if len(inner) == len(data):
         return DecodedCommand(operation, key, data, 0, operation.format_version)
     sequence = split_sequence_number(key or b"")[1]
@@ -80,14 +81,17 @@ def _parse(data: bytes, amend: Amend | None) -> tuple[TypedOperation, bytes | No
         array = msgpack.unpackb(data, use_list=False)  # tuples take less memory, which matters with many operations
     except (ValueError, TypeError, RecursionError, msgpack.exceptions.UnpackException) as error:
         raise BadCommand("the command is not well-formed msgpack") from error
+
     if type(array) is not tuple or len(array) < 2:
         raise BadCommand("a command must be an array of operation, idempotency key and arguments")
     op, key, *arguments = array if amend is None else amend(array)
     if type(op) is not int:
         raise BadCommand("an operation code must be an integer")
+
     kind = COMMANDS.get(op)
     if kind is None:
         raise BadCommand(f"unknown operation {safe_repr(op)}")
+
     try:
         return kind.parse(arguments), key
     except InvalidRequest as error:

@@ -131,6 +131,7 @@ def decode_record(row: bytes) -> Record:
         if format_version == CHECKSUM_MARK:  # a storage plugin decodes a row that it holds
             return decode_record(row[CHECKSUM_BYTES:])
         raise _unknown("record", format_version, flags)
+
     start = RECORD_HEAD.size
     attributes = None
     if flags:
@@ -138,6 +139,7 @@ def decode_record(row: bytes) -> Record:
         start += KEY_LENGTH.size
         attributes = msgpack.unpackb(row[start : start + length])
         start += length
+
     return new(Record, (create, mod, version, lease, row[start:], attributes))
 
 
@@ -162,6 +164,7 @@ def decode_change(row: bytes) -> ChangeRow:
     format_version, flags, op, length, prev_revision, prev_sub, total = CHANGE_HEAD.unpack_from(row)
     if format_version != FORMAT or flags not in (0, HAS_PREIMAGE, HAS_PREIMAGE | HAS_WRITER):
         raise _unknown("change", format_version, flags)
+
     end = CHANGE_HEAD.size + length
     key = row[CHANGE_HEAD.size : end]
     writer = ""

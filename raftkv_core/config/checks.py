@@ -83,6 +83,7 @@ def _guess_protection(listener: Listener, settings: Mapping[str, Any]) -> Listen
         keys = ["token_file", "tls_client_ca_file", *(["join_token_file"] if listener.name == "management" else [])]
         asks = settings["access"] == "names" or any(map(settings.get, keys))
         is_encrypted = bool(settings.get("tls_cert_file"))
+
     return replace(
         listener,
         asks_for_credential=asks if listener.asks_for_credential is None else listener.asks_for_credential,
@@ -120,6 +121,7 @@ def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
         raise ConfigError(
             "cluster.previous_secret_file is set without cluster.secret_file; name the new secret there"
         )
+
     for kind, chosen in {"storage": [config.storage], "transport": config.transports, **config.extensions}.items():
         for selected in chosen:
             plugin: Any = registry.plugin(kind, selected.name)
@@ -129,6 +131,7 @@ def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
                 plugin.check(registry.settings(plugin, selected.settings))
             except ConfigError as error:
                 raise ConfigError(f"[{kind}.{selected.name}] {error}") from error
+
     consensus = registry.consensus(config.consensus.name)
     settings = registry.settings(consensus, config.consensus.settings)
     if prepare:
@@ -188,6 +191,7 @@ def _membership(config: Config, replicated: bool, where: Where) -> str:
             f"node.join_addr{where('node.join_addr')} is set, but consensus {engine!r} does not replicate, so the "
             "node cannot join a cluster; choose an engine that does (`raftkv plugins`), or remove node.join_addr"
         )
+
     return ""
 
 
@@ -223,6 +227,7 @@ def _members(config: Config, where: Where) -> str:
                 f"cluster.members{where('cluster.members')}: {member!r} is not a valid node id; use 1 to "
                 f"{NODE_ID_BYTES_MAX} letters, digits, dots, dashes and underscores"
             )
+
     if members and config.node.id not in members and not config.node.join_addr:
         return (
             f"node.id = {config.node.id!r}{where('node.id')} is not in cluster.members"
@@ -230,6 +235,7 @@ def _members(config: Config, where: Where) -> str:
             "If this node is a member already, add it with its address. "
             "To join a running cluster or replace a member, leave cluster.members out"
         )
+
     for first, second in combinations(sorted(members), 2):
         if members[first] == members[second]:
             here = f"cluster.members{where('cluster.members')}"
@@ -255,6 +261,7 @@ def _addresses(config: Config, where: Where) -> str:
     for key, texts in named.items():
         for fault in filter(None, map(_address_error, texts)):
             return f"{key}{where(key)}: {fault}"
+
     for member, text in config.cluster.members.items():
         fault = _address_error(text)
         if fault:
@@ -287,6 +294,7 @@ def _ports(config: Config, registry: Registry, replicated: bool) -> str:
             Address.parse(listener.advertise or listener.bind)
         except ValueError as error:
             return f"{name}: {error}"
+
     for listener in _engine_listeners(config, registry):
         bound.append((f"consensus.{config.consensus.name} listener {listener.name!r}", Address.parse(listener.bind)))
     for (first, one), (second, other) in combinations(bound, 2):
@@ -311,9 +319,11 @@ def _bypasses_users(config: Config, registry: Registry) -> str:
                 f'transport.{named[0]}.access = "names", but transport.{other.name} gives every client admin access; '
                 f'set transport.{other.name}.access = "names" too'
             )
+
     open_ones = [listener.bind for listener in _engine_listeners(config, registry) if not listener.protected]
     if not (named and open_ones):
         return ""
+
     engine = f"consensus.{config.consensus.name}"
     return (
         f'transport.{named[0]}.access = "names", but {engine} accepts writes without a token at '
@@ -331,6 +341,7 @@ def _bypasses_write_checks(config: Config, registry: Registry) -> str:
             f"{fault} transport {name!r} runs in the node's process, where write checks do not run; remove it from "
             "transport.use, or have it run in workers (`raftkv_server.frontend.in_workers`)"
         )
+
     binds = " and ".join(listener.bind for listener in _engine_listeners(config, registry))
     engine = f"consensus.{config.consensus.name}"
     return binds and f"{fault} {engine} accepts unchecked writes at {binds}; turn those listeners off in [{engine}]"
@@ -353,6 +364,7 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
             f"without a credential. Set {secret} (`raftkv config secret` creates one), "
             f"bind it to 127.0.0.1, or set {insecure} to true if the network is trusted"
         )
+
     for transport, listener in listeners(config, registry):
         if not (listener.protected or listener.insecure or Address.parse(listener.bind).is_loopback):
             fields = registry.transport(transport).settings.__struct_fields__
@@ -369,6 +381,7 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
                 f"transport.{transport} listener {listener.name!r} on {listener.bind} accepts clients from other "
                 f"machines without a credential: {', or '.join(['bind it to 127.0.0.1', *remedies])}"
             )
+
     if len(faults) < 2:
         return "".join(faults)
     node = config.node
@@ -380,6 +393,7 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
             f"A new node waits until a member adds it; to bootstrap a cluster, set {bootstrap} to true"
             + (f", and {advertise} to an address that other nodes can reach" if _advertises_wildcard(config) else "")
         )
+
     return " ".join(f"({number}) {fault}." for number, fault in enumerate(faults, 1))
 
 
@@ -413,6 +427,7 @@ def _unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[s
                 f"{table} gives EVERYBODY admin access at {' and '.join(addresses)}, although {closed[0]} requires a "
                 f"credential; {remedy}, or turn it off"
             )
+
     if "sign_in" in config.extensions and open_at and not closed:
         yield 'sign_in.use has no effect: EVERYBODY has admin access; set access = "names" for each transport'
 
@@ -428,6 +443,7 @@ def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
     yield from _unauthenticated_listeners(config, registry)
     for listener in insecure_listeners(config, registry):
         yield f"listener {listener} is open to the network without a credential (insecure = true)"
+
     node = config.node
     members = config.cluster.members
     if "replicated" in capabilities(config, registry):
@@ -437,6 +453,7 @@ def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
         for member, at in members.items():
             if Address.parse(at).is_wildcard:
                 yield f"other members cannot connect to {at}; give {member} a reachable address in cluster.members"
+
     if not config.log.sync:
         yield "log.sync = false: a power loss loses the newest acknowledged writes"
     for warning in settings_warnings(config.cluster.settings):

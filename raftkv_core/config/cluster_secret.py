@@ -52,6 +52,7 @@ def read_secret(file: str, key: str = "secret_file") -> bytes:
         secret = read_text(Path(file)).strip().encode()
     except ConfigError as error:
         raise ConfigError(f"cluster.{key}: {error}; {remedy}") from error
+
     if len(secret) < _BYTES_MIN:
         raise ConfigError(
             f"cluster.{key} {file} has {len(secret)} bytes; at least {_BYTES_MIN} are required: {remedy}"

@@ -49,6 +49,7 @@ def _describe_kind(kind: str, registry: Registry) -> Schema:
             keys[name] = {"type": "object", "description": str(error)}
         else:
             keys[name] = _describe_table(plugin.settings, f"#/properties/{kind}/properties/{name}")
+
     if names:
         keys["use"].get("items", keys["use"])["enum"] = names
     return table
@@ -89,6 +90,7 @@ def _describe_type(field: Field, pointer: str) -> Schema:
         )
     except TypeError:  # msgspec cannot encode a `Path` as the default of an inner table; allow any value
         return {}
+
     _translate_patterns([schema, definitions])
     return {"allOf": [schema], "definitions": definitions} if definitions else schema
 

@@ -59,6 +59,7 @@ class Loader:
         for section in self._file.table if self._file else ():
             if section not in sections:
                 raise ConfigError(f"{self._at((section,))}: unknown table {section}; {choices(section, sections)}")
+
         for option in options:
             if option.split(".")[0] not in sections:
                 raise ConfigError(f"option {option} is not known; {choices(option, sections)}")
@@ -82,13 +83,16 @@ class Loader:
                 if section == "security":
                     self._resolve_audit_file(Path(tables["node"]["data_dir"]))
                 tables[section] = self._table((section,), schema)
+
         node = tables["node"]
         if node["auto_join"] and self._origins["node.id"] == "default":
             node["id"] = find_node_id(Path(node["data_dir"]), node["raft_advertise"] or node["raft_bind"])
+
         plugins = self.choose_plugins()
         for row in self._registry.rows:  # a broken file is an error; an installed plugin may go unused
             if row.status == "broken" and row.distribution in plugins["plugin_files"]:
                 raise PluginError(f"{self._at(('plugins', 'files'))}: plugin {row.distribution}: {row.reason}")
+
         self._warnings += [
             f"[plugins] disabled names {name!r}, which is not installed" for name in self._registry.unknown_disabled
         ]
@@ -132,6 +136,7 @@ class Loader:
                 _put(values, path[len(prefix) :], _convert(given))
             elif field.is_path and isinstance(field.default, str | Path) and field.default:
                 _put(values, path[len(prefix) :], with_absolute_paths(field, field.default, self._base))
+
         try:
             plain: dict[str, Any] = to_plain(to_typed(values, schema))
         except msgspec.ValidationError as error:
@@ -148,10 +153,12 @@ class Loader:
             row = self._registry.find(kind, "lmdb")
             if row is not None and row.status != "disabled":
                 self._warnings.append(f"storage 'lmdb' is unusable, so memory is used instead: {row.reason}")
+
         names: list[str] = [chosen] if isinstance(chosen, str) else chosen
         for name in names:
             if names.count(name) > 1:
                 raise ConfigError(f"{self._at((kind, 'use'))}: {kind}.use names {name!r} twice; once is enough")
+
         selected = []
         for name in names:
             try:
@@ -160,11 +167,13 @@ class Loader:
             except PluginError as error:
                 raise PluginError(f"{given.origin}: {error}" if given else str(error)) from None
             selected.append(Selected(name=name, settings=self._table((kind, name), plugin.settings)))
+
         for name in self._registry.names(kind):
             if name not in names and tree[name] is not None and any(path[:2] == (kind, name) for path in self._given):
                 origins = dict(self._origins)
                 self._table((kind, name), self._registry.plugin(kind, name).settings)
                 self._origins = origins
+
         return selected
 
     def _plugin_tree(self, kind: str) -> Tree:
@@ -181,12 +190,15 @@ class Loader:
                     continue
                 except PluginError as error:
                     reason = str(error)
+
             tree[row.name] = None
             if row.name in in_file or row.name in in_environment:
                 self._warnings.append(f"[{kind}.{row.name}] is ignored: {row.distribution}: {reason}")
+
         for name, value in in_file.items() if isinstance(in_file, dict) else ():
             if name not in tree and isinstance(value, dict):
                 raise PluginError(f"{self._at((kind, name))}: [{kind}.{name}]: {self._registry.unknown(kind, name)}")
+
         for name, source in in_environment.items():
             if not any(variable((key,)) == variable((name,)) for key in tree):
                 raise PluginError(f"environment {source}: {self._registry.unknown(kind, name)}")

@@ -124,10 +124,12 @@ class File:
             if isinstance(error.__cause__, FileNotFoundError):
                 raise ConfigError(f"{path} does not exist; `raftkv config new {path}` creates it") from None
             raise
+
         try:
             self.table: dict[str, Any] = toml.loads(self._text)
         except toml.TOMLDecodeError as error:
             raise ConfigError(f"{path} is not valid TOML: {error}{_remedy(self._text, str(error))}") from None
+
         if isinstance(self.table.get("plugins"), list):  # short for `[plugins] files`
             self.table["plugins"] = {"files": self.table["plugins"]}
 
@@ -210,6 +212,7 @@ class Environment:
                 f"environment variable {name} is not a raftkv option. Kubernetes sets it for a service called "
                 "raftkv: set enableServiceLinks: false, or rename the service"
             )
+
         section, _, rest = name.partition("__")
         wanted = "" if rest else "; options have the form RAFTKV_<SECTION>__<KEY>, with two underscores"
         near = did_you_mean(name, known)
@@ -271,4 +274,5 @@ def _lines(text: str) -> dict[KeyPath, int]:
         path = table if match["table"] else table + parts
         for length in range(1, len(path) + 1):
             found.setdefault(path[:length], number)
+
     return found

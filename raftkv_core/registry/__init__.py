@@ -192,12 +192,14 @@ class Registry:
                     rows.append(replace(base, status="outdated", reason=_outdated(entry)))
             else:
                 rows += self._rows_of(entry, base)
+
         return sorted(_with_conflicts(rows), key=lambda row: (_KINDS.index(row.kind), row.name, row.distribution))
 
     def _rows_of(self, entry: PluginEntryPoint, base: PluginRow) -> list[PluginRow]:
         descriptors, fault = load_entry_point(entry)
         if fault:
             base = replace(base, status="broken", reason=fault)
+
         rows = [
             replace(
                 base,
@@ -264,6 +266,7 @@ def _with_conflicts(rows: list[PluginRow]) -> list[PluginRow]:
     runs = [row for row in rows if (row.kind, row.name, row.status) == ("command", "run", "ok")]
     if len(runs) > 1:  # plugins could use this name before RaftKV did, so their command replaces ours
         rows = [row for row in rows if row not in runs or row.package != "raftkv_transport_http_falcon"]
+
     result = []
     for row in rows:
         rivals = [other for other in rows if (other.kind, other.name, other.status) == (row.kind, row.name, "ok")]
@@ -275,4 +278,5 @@ def _with_conflicts(rows: list[PluginRow]) -> list[PluginRow]:
             result.append(replace(row, status="conflict", reason=reason))
         else:
             result.append(row)
+
     return result

@@ -36,12 +36,15 @@ def import_file(path: str) -> object:
         )
     if not Path(path).is_file():
         raise PluginError("the plugin file does not exist; correct the path")
+
     spec = spec_from_file_location(name, path)
     if spec is None or spec.loader is None or not (path.endswith(".py") and name.isidentifier()) or "," in path:
         raise PluginError("a plugin file needs a module name, such as my_plugin.py, in a path without commas")
+
     other = find_spec(name)
     if other is not None and other.origin and Path(other.origin).resolve() != Path(path).resolve():
         raise PluginError(f"the file would shadow the module {name!r} ({other.origin}); rename it")
+
     if other is None or name not in sys.modules:
         module = sys.modules[name] = module_from_spec(spec)
         try:
@@ -49,4 +52,5 @@ def import_file(path: str) -> object:
         except BaseException:
             del sys.modules[name]
             raise
+
     return sys.modules[name]

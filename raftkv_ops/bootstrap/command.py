@@ -52,6 +52,7 @@ def begin(
         raise ConfigError(
             f"{own.id} already belongs to a cluster; nothing was changed. If quorum is lost, use `raftkv recover`"
         )
+
     address = asyncio.run(find_member(own))
     if address:
         raise ConfigError(
@@ -63,6 +64,7 @@ def begin(
             f"{backups}; nothing was changed. Restore it with `raftkv backups fetch` and `raftkv restore`, or pass "
             "--anew to start without its data"
         )
+
     typer.echo("If an earlier cluster is only down, its members and this one will never merge.", err=True)
     confirm_by_name(resolved.cluster.name, yes=yes)
     layout.request_bootstrap()

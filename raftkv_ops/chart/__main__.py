@@ -55,6 +55,7 @@ def main() -> int:
     for command, action in ((secrets, _make_secrets), (rollout, _roll_out)):
         command.add_argument("name")
         command.set_defaults(action=action)
+
     secrets.add_argument("--credentials", action="store_true")
     secrets.add_argument("--tls", action="store_true")
     secrets.add_argument("--host", action="append", default=[])
@@ -68,6 +69,7 @@ def main() -> int:
         # Kubernetes merges stdout and stderr out of order, and this must be the last line
         with redirect_stderr(sys.stdout):
             return report(error)
+
     return 0
 
 

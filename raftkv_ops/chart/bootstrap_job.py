@@ -47,6 +47,7 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
             if not pod.status:
                 pod.give_up()
                 raise RaftkvError(f"bootstrap waits until every pod responds. {pod.place}: {pod.describe_trouble()}")
+
         first = pods[0]
         if recorded is None:
             objection = find_objection()
@@ -54,16 +55,19 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
                 record()  # the admin may bootstrap or restore a cluster now, without a Job
                 raise RaftkvError(f"{objection}, so the pods wait. {_remedy(workload)}")
             recorded = record(**{_FIRST: first.id})
+
         if recorded.get(_FIRST) != first.id:
             raise RaftkvError(
                 f"all volumes are empty, but the ConfigMap {name} records an earlier cluster, so the pods wait. "
                 f"{_remedy(workload)}"
             )
+
         say(f"{first.id} bootstraps the cluster")
         first.apply()
         if not wait_until(lambda: [first.ask()], lambda: bool(first.status.get("history_id"))):
             first.give_up()
             raise RaftkvError(f"{first.id} has not bootstrapped the cluster: {first.describe_trouble()}")
+
     if recorded is None:
         record()
     elif _FIRST in recorded:

@@ -80,10 +80,12 @@ class OwnNamespace(Namespace):
                 status, body = self._send(method, path, document, media_type)
             except (OSError, HTTPException) as error:
                 status, body = HTTPStatus.SERVICE_UNAVAILABLE, repr(error).encode()
+
             if status < HTTPStatus.MULTIPLE_CHOICES:
                 return body
             if status == HTTPStatus.NOT_FOUND and document is None:
                 return b""
+
             may_pass = status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
             if not may_pass or time.monotonic() > deadline:
                 raise CommandFailed(f"Kubernetes refuses {method} {path}: {body.decode(errors='replace')}")

@@ -122,10 +122,12 @@ class ChartPod(Pod):
         except ClientError as error:
             self._error = str(error)
             raise CommandFailed(self._error) from error
+
         said = json.loads(status)
         if any(each["node_id"] == said["node_id"] and each["address"] != self.address for each in said["members"]):
             self._error = f"{said['node_id']} answers there"  # DNS still has an address that another pod got
             raise CommandFailed(self._error)
+
         self.id = said["node_id"]
         self._error = ""
         return status

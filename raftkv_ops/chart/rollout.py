@@ -34,6 +34,7 @@ def roll_out(workload: StatefulSet, replicas: int, find_objection: Callable[[], 
     if not any(pod.has_cluster for pod in pods):  # nothing serves, and the last template may be the cause
         on_all(ChartPod.apply, [pod for pod in pods if pod.changes])
         on_all(ChartPod.wait_started, pods[:replicas])
+
     begin_once(workload, pods, find_objection)
     # after an uninstall or `kubectl scale`, some members have no pod
     workload.grow(_pods_with_members(workload, pods))

@@ -54,12 +54,14 @@ class Secrets:
                 f"the Secret {self._name}-tls cannot be renewed without its CA. Create the Secret "
                 f"{self._name}-authority with {ROOT} and {ROOT_KEY}, or name a certificate in tls.existingSecret"
             )
+
         authority = self._load_authority(signer) if signer else self._make_authority()
         hosts = [*certified_hosts(self._name, self._namespace.name), *more_hosts]
         if not tls:
             key = new_key()
             self._create("tls", {ROOT: authority.root, CHAIN: authority.issue(self._name, hosts, key), KEY: key})
             return
+
         roots = authority.updated_in(tls[ROOT])
         if roots is None:
             raise RaftkvError(

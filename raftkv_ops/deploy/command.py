@@ -65,9 +65,11 @@ def deploy(
             f"a loopback cluster needs no deploy; run `raftkv init {cluster.argument('')} --update`, and restart its "
             "nodes"
         )
+
     unknown = sorted({*(start or ())} - cluster.current.keys())
     if unknown:
         raise ConfigError(f"--start {unknown[0]}: no such node; the nodes are {', '.join(cluster.current)}")
+
     try:
         if cluster.choices.namespace:
             deploy_pods(cluster, reinstate or [], dry_run=dry_run, yes=yes)

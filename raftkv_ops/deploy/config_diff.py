@@ -63,6 +63,7 @@ def check_peers(node_id: str, new: Files, peer: Files) -> None:
         recipe = "another CA. First append the new root to ca.pem, run `raftkv init --renew`, and deploy that"
     else:
         return
+
     raise ConfigError(f"nothing was changed. The other members would refuse {node_id}, as it would use {recipe}")
 
 

@@ -36,6 +36,7 @@ def check_options(texts: Mapping[str, bytes], *, has_plugins: bool) -> None:
                 own = [name for name in names if (kind, str(name)) not in foreign]
                 if own:
                     options[kind, "use"] = own if isinstance(used, list) else used
+
         with NamedTemporaryFile(suffix=".toml") as file:
             Path(file.name).write_bytes(dump(options))
             try:
@@ -43,5 +44,6 @@ def check_options(texts: Mapping[str, bytes], *, has_plugins: bool) -> None:
             except ConfigError as error:
                 reason = str(error).removeprefix(file.name).lstrip("0123456789: ")
                 raise ConfigError(f"{node_id} would refuse its options: {reason}") from None
+
     if skipped:
         say(f"not checked, as this machine lacks the plugin: {', '.join(sorted(map('.'.join, skipped)))}")

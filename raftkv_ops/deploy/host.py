@@ -81,9 +81,11 @@ class Host(Node):
                 files[CONFIGURATION] = text.replace(
                     b'\naudit_file = "/var/log/raftkv/audit.jsonl"', b'\naudit_file = "audit.jsonl"'
                 )
+
         self.options = parse(self.files.get(CONFIGURATION, b""), self.place)
         if self.installed == self.id:
             data_dir = options.get(("node", "data_dir"), data_dir)
+
         facts = self.ssh.run(_FACTS.format(data=shlex.quote(own if data_dir == "data" else data_dir)))
         self.processor, state, is_switching, has_data, python, *wheels = facts.decode().splitlines()
         self.is_switching, self.has_data = is_switching == "yes", has_data == "yes"

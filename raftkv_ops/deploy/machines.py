@@ -53,6 +53,7 @@ def deploy_machines(
     for node_id in cluster.current:
         if draft.get(f"{node_id}/{CONFIGURATION}") is None:
             raise ConfigError(f"{cluster.folder / node_id} is missing; put it back, or use `raftkv init --remove`")
+
     cluster.check_observers()
     machines.update(draft)
     hosts, login = make_hosts(draft, user)
@@ -64,21 +65,26 @@ def deploy_machines(
                     host.ssh.lock()
             except CommandFailed as error:
                 host.obstacle = f"it cannot be reached as root ({error}); fix that, or use `raftkv init --remove`"
+
         reached = [host for host in hosts if not host.obstacle]
         if reached:
             draft.changes[_USER] = login.encode() or None
+
         on_all(lambda host: _inspect_or_skip(draft, host), reached)
         reached = [host for host in reached if not host.obstacle]
         for host in reached:
             if host.installed == host.id:
                 adopt_edits(draft, host, machines.generated(host.id))
+
         machines.update(draft, [host.id for host in reached if host.installed != host.id])
         refuse_retired_keys(draft)
         if any(host.has_data and not (host.deployment or _has_begun(draft, host.id)) for host in reached):
             _record_founders(draft)  # the cluster was bootstrapped by running `install.sh` manually
+
         rollout = Rollout(cluster.choices.name, hosts, cluster.former)
         for host in reached:
             host.obstacle = _obstacle(draft, host, hosts, rollout.admitted, start)
+
         history = _plan(draft, hosts, wheels, reinstated) if reached else None  # only hosts may have its key
         draft.print_notes()
         with rollout.reporting_interruption():
@@ -216,6 +222,7 @@ def _obstacle(  # noqa: PLR0911 - one for each reason
             f"its data is gone; replace it with `{init} --add {host.place}`, or after a total loss use `{init} "
             f"--restore`. If it has never run, {consent}"
         )
+
     if not (host.has_data or host.may_join or all(each.processor for each in hosts)):
         return "a cluster is bootstrapped only when all its hosts are reachable"
     if host.may_join and not any(each.has_data and not each.may_join for each in hosts):
@@ -253,9 +260,11 @@ def _compare(draft: Draft, host: Host, hosts: Sequence[Host], files: Files) -> N
         host.changes = [
             f"in place of {host.installed}, whose files and data stay" if host.installed else "a new node"
         ]
+
     peers = [each for each in hosts if each is not host and each.status.get("ready")]
     if peers:
         check_peers(host.id, files, peers[0].files)
+
     host.needs_start = not {*host.changes} <= {*CERTIFICATES}
     host.store_format = max(each.status.get("format", 0) for each in hosts)
     files = (
@@ -274,6 +283,7 @@ def _compare_release(draft: Draft, host: Host, wheels: Sequence[Path]) -> None:
     own = {path.name: path.read_bytes() for path in fitting if path.name.startswith("raftkv-")}
     if len(own) != 1 and (wheels or not (host.installed or host.wheels)):
         raise ConfigError(f"{host.place} needs --wheel with exactly one wheel for {host.processor}; see `make dist`")
+
     plugins = _read(draft, host, [name for name in draft.plugins(f"{host.id}/") if name.endswith(endings)])
     wanted = {Path(name).name: sha256(content).hexdigest() for name, content in (own | plugins).items()}
     changes = [name for name, checksum in wanted.items() if host.wheels.get(name) != checksum]
@@ -297,9 +307,11 @@ def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str,
     for host in changing:
         say(f"{host.id}: checking")
         host.uploads[f"{host.id}/deployment"] = deployment
+
     failed = [host for host, is_good in zip(changing, on_all(Host.check, changing), strict=True) if not is_good]
     if failed and (failed == changing or any(host.id not in rollout.observers for host in failed)):
         raise ConfigError("the pre-deployment check failed, so no node was stopped or changed")
+
     for host in failed:  # the other hosts succeeded, so the cause is probably local, such as a full disk
         host.obstacle = "its check failed, as shown above"
     _record_secrets(history, hosts)

@@ -34,12 +34,14 @@ def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
             continue
         if name == KEY and ours is None:
             continue
+
         where = f"{host.place}:{PLACES.get(name, ETC + name)}"
         if ours != recorded:
             raise ConfigError(
                 f"{where} differs from {draft.cluster.folder / path}, and may have been edited; nothing was changed. "
                 "Copy the right one over the other"
             )
+
         draft.changes[path] = content
         draft.notes.append(f"{where} was edited, so it is copied to {path}")
 
@@ -54,12 +56,14 @@ def choose_key(draft: Draft, host: Host) -> bytes:
         its = host.files.get(KEY, b"")
         if load_pem_private_key(its, None).public_key() == x509.load_pem_x509_certificate(chain).public_key():
             return its
+
     if not ours:
         raise ConfigError(
             f"neither the cluster directory nor {host.place} has the private key of {host.id}/{CHAIN}; nothing was "
             "changed. Let the admin who made it deploy, or make new keys with `raftkv init "
             f"{draft.cluster.argument('')} --renew`"
         )
+
     return ours
 
 
@@ -78,6 +82,7 @@ def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:
                 f"{describe(key, ours.get(key))}; nothing was changed. Make them equal"
             )
         draft.notes.append(f"{host.place} has {describe(key, value)} from an edit there, so it is copied to {path}")
+
     lines = [line for line in host.files[CONFIGURATION].splitlines() if line.lstrip().startswith(b"#")]
     comments = b"".join(b"\n" + line for line in lines if line not in text and line not in recorded)
     draft.changes[path] = edit(text, edits) + (comments and comments + b"\n")
@@ -92,6 +97,7 @@ def _is_renewal(old: bytes, new: bytes) -> bool:
         before, after = map(x509.load_pem_x509_certificates, (old, new))
     except ValueError:
         return False
+
     return all(
         any(
             (each.issuer, each.public_key()) == (former.issuer, former.public_key())

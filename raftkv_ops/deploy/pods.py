@@ -100,6 +100,7 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
     on_all(Node.ask, pods)
     for pod in pods:
         _compare(pod, old, new, (stamp, live.get("status", {}).get("updateRevision")))
+
     rollout = Rollout(cluster.choices.name, pods, cluster.former)
     draft.print_notes()
     with rollout.reporting_interruption():
@@ -112,9 +113,11 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
             kubectl("apply", document=_list([kept, *objects]))
             kubectl.wait_observed(name)
             rollout.carry_out()
+
         if dry_run:
             check_options({pod.id: new[f"{pod.place}.toml"] for pod in pods if pod.changes}, has_plugins=True)
             return
+
         rollout.finish()
         draft.changes[NODES] = _BOOTSTRAP.sub(b"", draft.get(NODES) or b"")
         objects, workload = _read_manifests(draft)
@@ -185,12 +188,14 @@ def _read_manifests(draft: Draft) -> tuple[list[Any], Any]:
         (workload,) = (each for each in objects if each["kind"] == "StatefulSet")
     except (yaml.YAMLError, KeyError, TypeError, ValueError) as error:
         raise ConfigError(f"{path.parent} must hold manifests with one StatefulSet: {error}") from None
+
     if workload["spec"].get("updateStrategy", {}).get("type") != "OnDelete":
         raise ConfigError(
             f"{path} does not set updateStrategy.type to OnDelete, so Kubernetes could restart pods and lose quorum. "
             f"Move the file out of its directory, write a new one with `raftkv init {draft.cluster.argument('')} "
             "--update --image IMAGE`, and repeat your edits"
         )
+
     return objects, workload
 
 
@@ -220,6 +225,7 @@ def _live_files(kubectl: Kubectl, objects: Sequence[Any]) -> Files:
             f"{', '.join(edited)} was edited in Kubernetes; nothing was changed. Make the same edit in the cluster "
             "directory, or drop it with `kubectl apply`"
         )
+
     return old
 
 
@@ -237,12 +243,14 @@ def _compare(pod: Pod, old: Files, new: Files, newest: tuple[str, str | None]) -
     pod.may_join = ("cluster", "members", pod.id) not in parse(after[CONFIGURATION], pod.place)
     if pod.status or is_ready(pod.found):
         pod.running = str(former)
+
     if former == pod.id:
         check_rolling(pod.id, before, after)
         check_peers(pod.id, after, before)
         pod.changes = [*describe_changes(before, after)]
     elif former and not pod.may_join:
         raise ConfigError("the volumes must be restored first; follow the steps of `raftkv init --restore`")
+
     about = pod.found.get("metadata", {})
     marks = about.get("annotations", {}).get(_STAMP), about.get("labels", {}).get(REVISION)
     pod.needs_start = marks != newest

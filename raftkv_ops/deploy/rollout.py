@@ -192,10 +192,12 @@ class Rollout:
         unknown = sorted(self.members.keys() - {*self._former, *(node.id for node in self._nodes)})
         if unknown:
             say(f"{', '.join(unknown)}: in the cluster but not in the folder; left unchanged")
+
         for node in self._nodes:
             verb = ("restart" if node.running else "start") if node.needs_start else "update"
             say(f"{node.id} on {node.place}: {node.obstacle or (verb if node.changes else 'up to date')}")
             say("" if node.obstacle else "\n".join(node.changes), "  ")
+
         steps = [
             *(f"admit {node.id}{' as an observer' * bool(node.observes)}" for node in self._joining),
             *map(" ".join, self._role_changes),
@@ -212,6 +214,7 @@ class Rollout:
             say("OUTAGE: too few members are left to serve while a node restarts.")
         if dry_run or not (self.changing or steps):
             return False
+
         if is_outage or yes or not sys.stdin.isatty():
             confirm_by_name(self._name, yes=yes)
         elif not typer.confirm("Go ahead?", err=True):
@@ -228,20 +231,24 @@ class Rollout:
                 self._apply(node)
             elif not node.running and node.ask().get("ready"):  # it has returned since the plan
                 node.running = node.id
+
         # These nodes do not contribute to quorum now, and may need each other to become healthy.
         dead = [node for node in self.changing if not node.running or not self._is_member(node)]
         if not dead and all(node.status for node in self._nodes) and not self._await_leader():
             dead = self.changing  # all nodes run, but cannot connect with their current files
+
         for node in dead:
             self._apply(node)
         for node in dead:
             if not (node.may_join or node.id in self.observers):
                 self._verify_started(node)
+
         for node in self._joining:
             self._admit(node)
         for words in self._role_changes:
             self._members(*words)
             self._await_leader()
+
         self._remove_leaving()
         while left := self.changing:
             on_all(Node.ask, self._nodes)
@@ -264,6 +271,7 @@ class Rollout:
             else:
                 state = "updated"
             lines.append(f"  {node.id} on {node.place}: {state}")
+
         lines += [f"  {node.id} may not be a member yet" for node in self._joining]
         return "\n".join([*lines, *(f"  {node_id} may still be a member" for node_id in self.leaving)])
 
@@ -281,14 +289,17 @@ class Rollout:
         left = [f"{node.id}: {node.obstacle}" for node in others if node.obstacle]
         if left:
             raise RaftkvError(f"the deployment is incomplete; not deployed to {'. '.join(left)}")
+
         for node in others:
             if not (node.status.get("ready") or self._await_ready(node)):
                 raise RaftkvError(f"{node.id} is deployed, but {node.describe_trouble()}; see `raftkv doctor`")
+
         for node in observers:
             if node.obstacle:
                 say(f"the observer {node.id} keeps its files and secrets until a later deployment: {node.obstacle}")
             elif not (node.status.get("ready") or (node.id in self._begun and self._await_ready(node))):
                 say(f"the observer {node.id} is deployed, but {node.describe_trouble()}")
+
         behind = ", ".join(node.id for node in observers if node.obstacle)
         say(f"{self._name} is up to date{f', except for {behind}' if behind else ''}")
 
@@ -297,9 +308,11 @@ class Rollout:
             raise RaftkvError(f"{node.id} cannot be added, as the cluster has no leader; see `raftkv doctor`")
         if node.id in self.admitted:  # the member list was unavailable until now
             return
+
         if node.changes:  # the member that it replaces still runs there
             self._await_majority(node, needs_rest=True)
             self._apply(node)
+
         wait_until(lambda: [node.ask()], lambda: bool(node.status))
         old = [each for each in self.leaving if self.members[each]["address"] == node.address]
         old += [each for each in self.leaving if (each in self.observers) == bool(node.observes)]
@@ -307,6 +320,7 @@ class Rollout:
             self._remove_member("replace", old[0], node.id, node.address)
         else:
             self._members("add", *["--observer"] * bool(node.observes), node.id, node.address)
+
         self._await_leader()
         self._verify_started(node)
 
@@ -386,6 +400,7 @@ class Rollout:
             )
         else:
             trouble = node.describe_trouble()
+
         if trouble:
             if node.running == node.id or not node.status:  # a repaired node may only lack its peers
                 node.give_up()
@@ -411,4 +426,5 @@ def wait_until(ask: Callable[[], list[dict[str, Any]]], is_done: Callable[[], bo
             seen = seen | states
             deadline = time.monotonic() + PATIENCE_S
         time.sleep(POLL_INTERVAL_S)
+
     return False

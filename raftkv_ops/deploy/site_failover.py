@@ -61,6 +61,7 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
     if not (zone and inside):
         zones = sorted({zone_of(draft, host.id) for host in hosts} - {""})
         raise ConfigError(f"no node has node.zone = {zone!r}; the zones are: {', '.join(zones) or 'none'}")
+
     with ExitStack() as stack:
         for host in hosts:
             stack.enter_context(closing(host.ssh))
@@ -73,6 +74,7 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
                 f"nothing was changed: --take-over must reach most hosts of zone {zone}. Forget those that are lost "
                 f"for good with `raftkv init {cluster.argument('')} --remove HOST`. {lost}"
             )
+
         records = _read_records(cluster, inside, reached)
         is_only_this_zone = inside == hosts and cluster.choices.observers == []
         progress, choice = find_progress(
@@ -86,11 +88,13 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
         else:
             _refuse_live_cluster(cluster, hosts, reached)
             _show_plan(zone, hosts, inside, asked_s)
+
         say(_WARNING)
         authority = None
         if progress is not Progress.FOLDER_REWRITTEN:
             authority = trusted_authority(cluster, None, None)
             check_authority(cluster, authority)
+
         if dry_run:
             return
         confirm_by_name(cluster.choices.name, yes=yes)
@@ -100,10 +104,12 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
             _refuse_live_cluster(cluster, hosts, reached)
             choice = _stop_and_choose(cluster, reached, records)
             _host_of(choice, reached)  # raises before anything is recorded
+
         on_all(lambda host: _record_choice(cluster, host, choice), reached)
         if authority:
             _rewrite_folder(cluster, authority, zone, inside, choice.node_id)
         _recover(cluster, _host_of(choice, reached), choice.epoch, is_repeat=progress is Progress.FOLDER_REWRITTEN)
+
     for host in hosts:
         if host not in inside and not host.obstacle:
             retire(cluster, host.id, Ssh(host.place, login))
@@ -155,6 +161,7 @@ def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host], asked_s
     for host in hosts:
         plan = "becomes a voter of a new cluster" if host in inside else "is abandoned"
         say(f"{host.id} on {host.place}: {plan}{f'; {host.obstacle}' if host.obstacle else ''}")
+
     answers = [host.status for host in inside if host.status]
     if answers:
         reach = f"revision {max(each['revision'] for each in answers)}"
@@ -188,9 +195,11 @@ def _stop_and_choose(cluster: Cluster, reached: Sequence[Host], records: Records
             "the zone's nodes are stopped, with no data or with data of different clusters or restores; see `raftkv "
             "recover`"
         )
+
     [choice] = choices
     if were_stopped:  # the voters may be out of this command's reach, or of the folder
         _refuse_returned_voters(cluster, _host_of(choice, reached))
+
     say(f"{choice.node_id} has the newest data")
     return choice
 
@@ -295,5 +304,6 @@ def _recover(cluster: Cluster, host: Host, epoch: str, *, is_repeat: bool) -> No
             done = json.loads(host.recover("--json", "--force-new-cluster", "--yes"))
             say(f"{host.id} bootstraps the new cluster with the writes up to revision {done['revision']}")
         host.control("start")
+
     if not wait_until(lambda: [host.ask()], lambda: bool(host.status.get("ready"))):
         raise RaftkvError(f"{host.id} was recovered, but {host.describe_trouble()}; read its log, and repeat this")

@@ -138,10 +138,12 @@ def choose_data(
         if rivals:
             return Verdict.RIVAL_CHOICES, [choice, *rivals]
         return Verdict.EARLIER_CHOICE, [choice]
+
     if recovered:
         return Verdict.RECOVERED_ALONE, [recovered]
     if len({node.epoch for node in nodes}) != 1:
         return Verdict.NO_COMMON_EPOCH, []
+
     newest = max(nodes, key=lambda node: (node.log_term, node.log_index))
     return Verdict.NEWEST_LOG, [Choice(newest.epoch, newest.node_id)]
 

@@ -91,6 +91,7 @@ class Ssh:
                 f"another deployment is running on {self._host} ({other}); repeat this when it has finished. If it "
                 "has lost its connection, the host is free two minutes later, once its installer has finished"
             )
+
         self._heartbeat.start()
 
     def _start_holder(self, script: str) -> bytes:
@@ -108,10 +109,12 @@ class Ssh:
                         return line
             finally:
                 watchdog.cancel()
+
             if holder.wait() < 0:
                 raise CommandFailed("the host does not answer over SSH")
             errors.seek(0)
             said = b" ".join([line.strip(), *errors.read().strip().splitlines()[-1:]])
+
         raise CommandFailed(said.decode(errors="replace").strip() or "the host does not answer over SSH")
 
     def _beat(self) -> None:
@@ -132,6 +135,7 @@ class Ssh:
         lost = f"the connection to {self._host} was lost, and its lock with it"
         if self._holder is None or self._holder.poll() is not None:
             raise CommandFailed(lost)
+
         command = self._command(f"[ -e {self._proof} ] || {{ echo {shlex.quote(lost)} >&2; exit 1; }}\n{script}")
         try:
             return run(command, stdin, self._timeout_s)

@@ -63,6 +63,7 @@ class SecretHistory:
                 f"{path} was created with another {SECRET_FILE}, and no host can verify it; nothing was changed. "
                 f"Make sure that all secret files in the cluster directory are the newest, and then delete {path}"
             )
+
         self._versions.add(_identify(self._key))
         for key, _, lines in kept:
             if key == self._key:
@@ -80,6 +81,7 @@ class SecretHistory:
                     self._add(f"{node_id}/{name}", checksums)  # not installed by `deploy`
                 if name != KEY and not self._known(name):
                     self._add(name, checksums)
+
         stale = set()
         newest = defaultdict[str, set[str]](set)
         for node_id, files in wanted.items():
@@ -90,6 +92,7 @@ class SecretHistory:
                         newest[each] |= self._checksums(name, content)
                 elif content != live[node_id].get(name):
                     stale.add(name)
+
         if stale:
             renew = f" For {KEY}, delete it and run `raftkv init --renew`." * (KEY in stale)
             renew += " To keep the pods' certificates, delete kubernetes/tls.yaml." * (CHAIN in stale)
@@ -98,6 +101,7 @@ class SecretHistory:
                 "a secret that was replaced; nothing was changed. Secrets are not in git, so get the newest from the "
                 f"admin who deployed it.{renew} To go back on purpose, pass --reinstate {min(stale)}"
             )
+
         for name, checksums in newest.items():
             self._add(name, checksums)
 

@@ -42,6 +42,7 @@ def rotate_key(cluster: Cluster) -> None:
             "copy of that file there. If the key is lost for good, append one from `age-keygen`, and run "
             f"`raftkv init {cluster.argument('')} --backup {shlex.quote(cluster.choices.backup)}`"
         )
+
     keys = key_file.read_bytes().rstrip() + b"\n\n" + private_key.encode()
     draft = Draft(cluster)
     target.update(draft)  # edits that all nodes have go into the shared file
@@ -58,6 +59,7 @@ def rotate_key(cluster: Cluster) -> None:
             ages_s += [rule.age_s for rule in parse_rules(str(options.get(_KEEP) or KEEP))]
         except ValueError as error:
             raise ConfigError(f"{name}: {error}") from None
+
     until = datetime.now(timezone.utc) + timedelta(days=min(max(ages_s) / 86_400 + 1, 1_000_000))
     # save the key before any file refers to it; follow symlinks, e.g. into a vault
     write_file(key_file.resolve(), keys)
@@ -65,6 +67,7 @@ def rotate_key(cluster: Cluster) -> None:
     typer.echo(f"Added a new key to the end of {key_file}; append it to every copy of that file.")
     for each in others:
         warn(f"{each} is no longer a recipient, as its key was in that file too; its owner needs a new one")
+
     typer.echo(
         f"If the nodes get it today, the old key is needed until {until:%Y-%m-%d}, and for as long as "
         "`raftkv backups list` shows backups from before the change."

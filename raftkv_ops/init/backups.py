@@ -65,6 +65,7 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     written = Files()
     if not recipient and own_key.is_symlink() and not own_key.exists():
         raise ConfigError(f"{own_key} links to a missing file; nothing was changed. Provide it, or remove the link")
+
     if not recipient and (file := own_key if own_key.exists() else key_file):
         held = cli_operations.public_keys(file)
         written[BACKUP_KEY] = cli_operations.read_secret(file)
@@ -81,6 +82,7 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
             )
         written |= replace_key(draft, held[-1], [recipient])
         recipient = held[-1]
+
     cluster.choices = msgspec.structs.replace(cluster.choices, backup=address, backup_recipient=recipient)
     cluster.shared.pop(CREDENTIALS, None)
     if not cluster.choices.backup_folder:
@@ -92,6 +94,7 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
         if b"AGE-SECRET-KEY" in content:
             raise ConfigError(f"{source} holds a private key, which must not be sent to hosts; pass it as --key-file")
         written[CREDENTIALS] = cluster.shared[CREDENTIALS] = content
+
     return written
 
 
@@ -106,6 +109,7 @@ def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
     known = [*cli_operations.public_keys(source.key_file), *filter(None, [draft.cluster.choices.backup_recipient])]
     with suppress(ConfigError):  # the key file may be unreadable on purpose
         known += _keys_in(draft.cluster.folder / BACKUP_KEY)
+
     history = cli_operations.find_key_history(source.address, known, source.credentials_file)
     if not history.is_complete:
         warn("some backups are archived, so the history of the backup keys is incomplete")
@@ -115,6 +119,7 @@ def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
                 f"the newest backup is not encrypted for {recipient}, so that key may have been replaced. Before a "
                 f"restored cluster makes backups, run `raftkv init {draft.cluster.argument('')} --rotate-backup-key`"
             )
+
     return _retire(draft, history.replaced) if history.replaced else {}
 
 

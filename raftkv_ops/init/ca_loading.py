@@ -42,12 +42,14 @@ def trusted_roots(cluster: Cluster, authority: Authority) -> bytes:
         roots = authority.updated_in(cluster.shared[ROOT])
     except ValueError:
         raise ConfigError(f"{cluster.folder / ROOT} is not in PEM format; copy it back from a node") from None
+
     if roots is None:
         raise ConfigError(
             "the members would refuse this CA's certificates, as its root certificate is not in "
             f"{cluster.folder / ROOT}. To change the CA, first append the new root to that file and to its copy on "
             "every node"
         )
+
     return roots
 
 

@@ -117,12 +117,15 @@ class Authority:
             chain = x509.load_pem_x509_certificates(chain_pem)
         except ValueError:
             raise ConfigError(f"{chain_file} holds no certificate in PEM format") from None
+
         key = _parse_key(key_pem, key_file, passphrase, remedy)
         if key.public_key() != chain[0].public_key():
             raise ConfigError(f"{key_file} is not the key of the first certificate in {chain_file}{remedy}")
+
         for length, certificate in enumerate(chain, 1):
             if certificate.issuer == certificate.subject:
                 return cls(chain[:length], key)
+
         raise ConfigError(
             f"{chain_file} has no root CA; append the certificate of {chain[-1].issuer.rfc4514_string()!r}"
         )
@@ -182,6 +185,7 @@ class Authority:
                 f"{getattr(error, 'verify_message', error)}. A CA needs the extensions basicConstraints "
                 "(critical, CA:TRUE), keyUsage (keyCertSign) and subjectKeyIdentifier, and must permit the host"
             ) from error
+
         return chain
 
     def is_fresh(self, chain_pem: bytes, hosts: Sequence[str], age_max: timedelta) -> bool:
@@ -283,6 +287,7 @@ def _shake_hands(chain_and_key: bytes, root: bytes) -> None:
             context.load_verify_locations(cadata=root.decode())
             context.load_cert_chain(file.name)
             ends.append(context.wrap_bio(wires[is_server], wires[not is_server], server_side=is_server))
+
     while ends:
         for end in list(ends):
             with suppress(ssl.SSLWantReadError):

@@ -140,10 +140,12 @@ class Cluster:
             raise ConfigError(
                 f"{folder} has no {CHOICES}; pass the directory that `raftkv init` wrote, or create one with --hosts"
             )
+
         try:
             choices = msgspec.convert(File(folder / CHOICES).table, Choices)
         except msgspec.ValidationError as error:
             raise ConfigError(f"{folder / CHOICES}: {error}") from None
+
         found = [path for path in (folder / _HOSTS).iterdir() if re.fullmatch(r"node\d+", path.name)]
         hosts = {path.name: path.read_text().strip() for path in sorted(found, key=lambda path: _number(path.name))}
         missing = [name for name in (SECRET_FILE, TOKEN) if not (folder / name).exists()]
@@ -152,9 +154,11 @@ class Cluster:
                 f"{folder} lacks {' and '.join(missing)}, as secrets are not in git; copy the newest from another "
                 f"admin, or from {ETC} on a host"
             )
+
         shared = {name: (folder / name).read_bytes() for name in (ROOT, SECRET_FILE, TOKEN)}
         if choices.backup and not choices.backup_folder:
             shared[CREDENTIALS] = (folder / CREDENTIALS).read_bytes() if (folder / CREDENTIALS).exists() else b""
+
         cluster = cls(folder, choices, hosts, shared)
         cluster.remove([node_id for node_id, host in hosts.items() if not host])
         extra = folder / _EXTRA_HOSTS
@@ -163,6 +167,7 @@ class Cluster:
                 cluster.add_extra_hosts(extra.read_text("utf-8", "replace").split())
             except ConfigError as error:
                 raise ConfigError(f"{extra}: {error}") from None
+
         return cluster
 
     @property
@@ -304,6 +309,7 @@ class Cluster:
         }
         if self.choices.etcd:
             tables["transport.etcd"] = {**listens("", ports.etcd), **guarded}
+
         title = f"{node_id} at {host}, {BY_INIT}. `raftkv config show` lists all options."
         return _toml(title, tables) + self._backup_tables(at)
 
@@ -334,6 +340,7 @@ class Cluster:
             values = {name: value for name, value in values.items() if re.search(variables, name)}
         else:
             text = template(_ENVIRONMENT)
+
         if f"{_FOLDER}=" not in text and any(_FOLDER in value for value in values.values()):  # of an earlier release
             text = template(_ENVIRONMENT) + text
         for name, value in values.items():
@@ -361,6 +368,7 @@ class Cluster:
         if self.choices.etcd:
             user = f'"admin:$(cat {path(TOKEN)})"'
             values |= {"ETCDCTL_ENDPOINTS": urls(ports.etcd), "ETCDCTL_CACERT": path(ROOT), "ETCDCTL_USER": user}
+
         if self.choices.backup:
             values |= {"RAFTKV_BACKUP_TARGET": shlex.quote(self.choices.backup), KEY_VARIABLE: path(BACKUP_KEY)}
         if CREDENTIALS in self.shared:

@@ -139,6 +139,7 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
     for path in (folder, *(file.resolve() for file in (ca, ca_key) if file)):
         if not str(path).isprintable():
             raise ConfigError(f"the path {str(path)!r} has characters that cannot be printed or saved; rename it")
+
     extra = extra_hosts.split(",") if extra_hosts else []
     if update:
         return update_nodes(Cluster.read(folder), image)
@@ -170,12 +171,15 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
             check_workload(folder, cluster.choices, nodes, image)
     else:
         cluster, authority, written = new_cluster(folder, choices)
+
     cluster.add_extra_hosts(extra)
     if storage:
         written |= choose_storage(cluster, written, storage)
+
     if kubernetes:
         image = image or f"raftkv:{version('raftkv')}"
         check_names(cluster.choices.name, cluster.choices.namespace, image)
+
     places = pod_names(cluster.choices.name, nodes) if kubernetes else parse_hosts(hosts)
     options = BackupOptions(
         backup, restore, at, epoch, key_file, credentials_file, min_revision, short_revisions, drill
@@ -196,6 +200,7 @@ def _action(given: set[str]) -> str:
             "give one of --hosts and --kubernetes to create a cluster, also with --restore; or one of --add, "
             "--remove, --renew, --update, --backup and --rotate-backup-key for an existing one"
         )
+
     (action,) = asked
     for name in sorted(given - {action}):
         option = f"--{name.replace('_', '-')}"
@@ -204,4 +209,5 @@ def _action(given: set[str]) -> str:
         if name not in _OPTIONS[action]:
             belongs = " or ".join(f"--{other}" for other, options in _OPTIONS.items() if name in options)
             raise ConfigError(f"{option} works with {belongs}, not with --{action.replace('_', '-')}")
+
     return action

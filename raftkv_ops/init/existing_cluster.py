@@ -37,6 +37,7 @@ def add_node(
         raise ConfigError("--observer and --zone are not supported on Kubernetes")
     if observes and cluster.choices.consensus not in consensus_engines(installed_plugins(), "observers"):
         raise ConfigError(f"consensus {cluster.choices.consensus!r} has no observers; 'sidecar' has them")
+
     authority = trusted_authority(cluster, ca, ca_key)
     check_authority(cluster, authority)
     target = target_of(cluster)
@@ -49,6 +50,7 @@ def add_node(
     if observes:
         cluster.choices = replace_field(cluster.choices, observers=[*(cluster.choices.observers or ()), node_id])
         written |= cluster.record_choices("URL")
+
     save(cluster, written | cluster.record_hosts(), [node_id])
     typer.echo(f"Wrote {node_id} on {host} to {cluster.folder}. {validity(authority)}")
     new = f"{node_id} {shlex.quote(target.raft_address(node_id))}"
@@ -60,6 +62,7 @@ def add_node(
         admit = f"{replace}    # if {replaced} is not a member: {add}"
     else:
         admit = f"{add}    # or: {replace}; {forget} OLD"
+
     if not cluster.is_trial:
         admit = f"# without `raftkv deploy`, admit it yourself: {admit}"
     print_steps([*target.add_steps(node_id), become_admin(cluster), admit, "raftkv doctor"])
@@ -84,6 +87,7 @@ def remove_host(cluster: Cluster, text: str) -> None:
     if not gone:
         known = ", ".join(f"{node_id} on {where}" for node_id, where in cluster.hosts.items())
         raise ConfigError(f"{cluster.folder} has no host or node {text!r}; it has {known}")
+
     if len(gone) == len(cluster.hosts):
         raise ConfigError(f"cannot remove {host}, as it is the last host; first --add another")
     cluster.remove(gone)
@@ -99,6 +103,7 @@ def renew_certificates(cluster: Cluster, ca: Path | None, ca_key: Path | None, e
     before = cluster.shared[ROOT]
     if authority.ends_soon and not (ca or cluster.choices.ca_file):
         authority = authority.extended()
+
     cluster.shared[ROOT] = trusted_roots(cluster, authority)
     check_authority(cluster, authority)
     target = target_of(cluster)
@@ -123,20 +128,24 @@ def set_backups(cluster: Cluster, address: str, key_file: Path | None, credentia
     is_replaced = bool(before) and needs_new_key(draft, key_file)
     if is_replaced:
         target.update(draft)  # recipients that all nodes have go into the shared file
+
     written = set_target(draft, address, key_file, credentials_file)
     if before and before != cluster.choices.backup:
         raise ConfigError(
             f"the cluster backs up to {before} already; to change that, edit the target in {CHOICES} and "
             "admin.env, and deploy"
         )
+
     check_key(cluster, key_file)
     if CREDENTIALS in written:  # also in place of a node's own
         copies = (f"{node_id}/{CREDENTIALS}" for node_id in cluster.hosts)
         written |= {name: written[CREDENTIALS] for name in copies if (cluster.folder / name).exists()}
+
     draft.changes.update(written | cluster.record_choices("BACKUP"))
     target.update(draft)
     if is_replaced:
         check_recipients(draft)
+
     draft.save()
     print_key_advice(draft, former, key_file)
     print_steps([*credential_steps(cluster), *target.update_steps(), become_admin(cluster), "raftkv doctor"])

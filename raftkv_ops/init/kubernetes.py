@@ -146,6 +146,7 @@ class Kubernetes:
             command = " ".join(["raftkv restore", copy, f"--config {ETC}{pod}.toml", *restore.options])
             script = f"cat >{copy}; {command}; rm {copy}"
             steps.append(f"{self._kubectl} exec -i {pod} -- sh -ec '{script}' <{cluster.argument(BACKUP)}")
+
         about = "# restore each volume in a pod that only waits; volumes outlast their StatefulSet"
         return [about, *(f"{step} &&" for step in (*steps, stop))]
 
@@ -200,14 +201,17 @@ class Kubernetes:
         if merged != texts:
             nodes["data"] |= {entries[each]: text.decode() for each, text in merged.items()}
             draft.changes[NODES] = _yaml(nodes)
+
         files = {name.removeprefix("plugins/"): content for name, content in shared_files(draft).items()}
         nested = [name for name in files if "/" in name]
         if nested:
             raise ConfigError(f"a Secret cannot hold directories; put {nested[0]} beside {CONFIGURATION}")
+
         mounted = {name: content for name, content in files.items() if not name.endswith(".whl")}
         credentials = Path(_CREDENTIALS)
         if draft.get(f"{credentials.parent}/.written") is None and self._holds_only(draft, mounted):
             draft.changes[_CREDENTIALS] = None  # an earlier release wrote it, and kept no record
+
         merge_files(draft, str(credentials.parent), {credentials.name: self._secret("credentials", mounted)})
         fixed = {
             WORKLOAD: self._workload(),

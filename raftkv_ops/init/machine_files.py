@@ -53,6 +53,7 @@ class Machines:
             marks["restore"] = f"{' '.join(words)}\n".encode()
             # prevents bootstrapping an empty cluster from this folder
             marks[str(Layout("data").unrestored_file)] = b""
+
         for node_id in hosts:
             nodes |= {f"{node_id}/{name}": content for name, content in marks.items()}
             nodes |= self._node(authority, node_id, hosts)
@@ -106,6 +107,7 @@ class Machines:
         for node_id in texts:
             if node_id not in new and draft.get(record_of(node_id)) is None:  # an earlier release wrote it
                 draft.changes[f"{node_id}/{BEGUN}"] = b""
+
         merged = merge_options(draft, texts, {each: self.generated(each) for each in texts}, new, "plugins/")
         shared = shared_files(draft) | {name: template(name).encode() for name in _FIXED}
         for node_id, text in merged.items():

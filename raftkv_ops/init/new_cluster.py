@@ -69,6 +69,7 @@ def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Fil
             f"{choices.name!r} cannot name a cluster; choose a folder whose name has up to 64 letters, digits, "
             "dots, dashes and underscores, and begins with a letter or digit"
         )
+
     brought = (BACKUP_KEY, CREDENTIALS, BACKUP, CONFIGURATION, "plugins")
     names = (each.name for each in folder.glob("*") if not each.name.startswith(SCRATCH_PREFIX))
     if folder.exists() and (not folder.is_dir() or any(name not in brought for name in names)):
@@ -76,6 +77,7 @@ def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Fil
             f"{folder} exists and is not an empty folder; nothing was changed. Choose another name, or use --add, "
             "--renew or --restore if it holds a cluster"
         )
+
     key = {} if choices.ca_file else {ROOT_KEY: new_key()}
     authority = Authority.create(choices.name, key[ROOT_KEY]) if key else load_authority(folder, choices, None, None)
     return Cluster.new(folder, choices, authority.root), authority, key
@@ -94,6 +96,7 @@ def reopen_cluster(
     changed = {name: getattr(wanted, name) for name in given & {"consensus", "etcd", "http_port", "namespace"}}
     if bool(wanted.namespace) != bool(cluster.choices.namespace):
         changed |= {"namespace": wanted.namespace, "http_port": wanted.http_port}
+
     cluster.choices = msgspec.structs.replace(cluster.choices, **changed)
     return (
         cluster,
@@ -127,10 +130,12 @@ def begin_cluster(
     _check_plugins(cluster.choices)
     if options.is_drill:
         _check_drill(cluster, options)
+
     check_authority(cluster, authority)
     cluster.remove(former := list(cluster.hosts))
     for host in hosts:
         cluster.add(host)
+
     former_key = cluster.choices.backup_recipient
     key_file = options.key_file
     source = None
@@ -140,6 +145,7 @@ def begin_cluster(
         source = BackupSource.parse(options.restore, options.at, options.epoch, key_file, credentials_file)
         retired = recover_retired_keys(Draft(cluster, written), source)  # a drill must make the same reads
         written |= {} if options.is_drill else retired
+
     if options.backup is not None:
         written |= set_target(Draft(cluster, written), options.backup, options.key_file, options.credentials_file)
     if source is None:
@@ -149,12 +155,14 @@ def begin_cluster(
     goes_on = source.address and options.backup is None and not options.is_drill
     if goes_on and cluster.choices.backup in ("", source.address):
         written |= set_target(Draft(cluster, written), source.address, source.key_file, source.credentials_file)
+
     with exiting_on_sigterm():
         restore = Restore.prepare(source, cluster.folder, options.min_revision, short=options.short_revisions)
     if former and restore.cluster_id() != cluster.choices.id:
         warn(f"the backup is of another cluster than the one in {cluster.folder}")
     if former:
         warn(f"the new cluster starts without {', '.join(former)}; stop any of them that still runs")
+
     return _write(
         cluster, authority, written, image, restore, former_key=former_key, key_file=source.key_file or key_file
     )
@@ -192,15 +200,18 @@ def _write(
         target.fill(restore)
     if restore is not None and (fewer := fewer_members(count, restore.members())):
         warn(fewer)
+
     if count < 3 or count % 2 == 0:
         spare = (count - 1) // 2
         better = max(3, count + 1)
         warn(f"a cluster of {count} survives the loss of {spare or 'no node'}; {better} would survive one more")
+
     nodes = ", ".join(f"{node_id} on {host}" for node_id, host in cluster.hosts.items())
     typer.echo(f"Wrote {cluster.folder}: {nodes}.")
     typer.echo(f"Keep it safe: it gives full access to the cluster. {validity(authority)}")
     if cluster.choices.backup:
         print_key_advice(draft, former_key, key_file)
+
     steps = [*credential_steps(cluster), *target.create_steps(restore), become_admin(cluster), "raftkv doctor"]
     remove = f"rm {cluster.argument(BACKUP)}    # once all is well: it is not encrypted"
     print_steps(steps if restore is None else [*steps, remove])
@@ -210,6 +221,7 @@ def _check_plugins(choices: Choices) -> None:
     registry = installed_plugins()
     for transport in ("http", "etcd") if choices.etcd else ("http",):
         registry.transport(transport)
+
     registry.consensus(choices.consensus)
     secure = [
         name

@@ -56,6 +56,7 @@ class Restore:
                 with suppress(OSError):
                     folder.rmdir()
             raise
+
         return cls(folder / BACKUP, min_revision, short)
 
     @property

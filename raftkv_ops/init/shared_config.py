@@ -77,6 +77,7 @@ def merge_options(
         draft.changes[CONFIGURATION] = template(CONFIGURATION).encode()
     if is_released(draft.get(".gitignore") or b""):
         draft.changes[".gitignore"] = template("gitignore").encode()
+
     draft.changes |= draft.cluster.missing_environment()
     present = {node_id: parse(text, f"{CONFIGURATION} of {node_id}") for node_id, text in texts.items()}
     before = {each: draft.options(record_of(each)) or first_options(generated[each], present[each]) for each in texts}
@@ -90,6 +91,7 @@ def merge_options(
         for key in edits[node_id].keys() & {_SERVICES, PLUGIN_FILES}:  # a node's own list still gets new entries
             added = [each for each in wanted.get(key, ()) if each not in before[node_id].get(key, ())]
             options[key] = list(dict.fromkeys([*(options[key] or ()), *added])) or options[key]
+
         draft.notes += [
             f"{node_id} alone has {describe(*each)}"
             for each in differing(wanted, options).items()
@@ -103,6 +105,7 @@ def merge_options(
         merged[node_id] = reorder(edit(text, differing(present[node_id], options)), shared)
         draft.changes[record_of(node_id)] = dump(wanted)
         draft.nodes[node_id] = options
+
     return merged
 
 
@@ -139,12 +142,14 @@ def _shared_options(draft: Draft, plugins_at: str) -> Options:
             raise ConfigError(f"{file}: {'.'.join(key)} must be a list")
         if is_local(key) and not key[-1].endswith("bind"):
             raise ConfigError(f"{file}: nodes cannot share {'.'.join(key)}; set it in a node's own file")
+
     files = [*shared.get(PLUGIN_FILES, ()), *(name for name in draft.plugins() if name.endswith(".py"))]
     if files:
         moved = (
             plugins_at + name.removeprefix("plugins/") if name.startswith("plugins/") else name for name in files
         )
         shared[PLUGIN_FILES] = list(dict.fromkeys(moved))
+
     if draft.cluster.choices.backup:
         shared[_SERVICES] = list(dict.fromkeys([*shared.get(_SERVICES, ()), SERVICE]))
     return shared
@@ -158,6 +163,7 @@ def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
         is_own = is_local(key) or key == ZONE  # a later node may be in another zone
         if value is None or key in shared or is_own or any(own.get(key) != value for own in edits.values()):
             continue
+
         names = [name for name in named_files({key: value}) if name not in CERTIFICATES]
         copies = {name: {draft.get(f"{node_id}/{name}") or draft.get(name) for node_id in edits} for name in names}
         if all(
@@ -166,6 +172,7 @@ def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
             draft.changes |= {name: each.pop() for name, each in copies.items()}
             draft.notes.append(f"all nodes have {describe(key, value)}, so it goes into the shared {CONFIGURATION}")
             common[key] = value
+
     draft.changes[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", common)
 
 

@@ -168,6 +168,7 @@ def _edit_in_place(content: bytes, key: Key, value: Any) -> bytes:
     tables: list[Any] = [tomlkit.parse(content)]
     while len(tables) < len(key) and key[len(tables) - 1] in tables[-1]:
         tables.append(tables[-1][key[len(tables) - 1]])
+
     if value is not None:
         for part in reversed(key[len(tables) :]):
             value = {part: value}
@@ -177,6 +178,7 @@ def _edit_in_place(content: bytes, key: Key, value: Any) -> bytes:
             table.pop(part, None)
             if table:  # empty tables are removed too, as the table of an uninstalled plugin would be rejected
                 break
+
     return tomlkit.dumps(tables[0]).encode()
 
 

@@ -107,6 +107,7 @@ class DirectReads(InProcessTransport):
         changes = self._machine.changed_since(view.revision, _CHANGES_MAX + 1)
         if not 0 < len(changes) <= _CHANGES_MAX:
             return
+
         first_revision, _key = changes[0]
         if first_revision != view.revision + 1:
             return
@@ -183,6 +184,7 @@ def _to_entry(key: bytes, record: Record) -> Entry:
     if record.attributes:
         content_type = content_type_of(record.attributes).strip()
         writer = record.writer.strip() if is_header_text(record.writer) else ""
+
     return Entry(
         key.decode("utf-8", "surrogateescape"),
         record.value,

@@ -39,6 +39,7 @@ class Session:
                 self._line += part
         except ConnectionError:
             return False
+
         reason = self._line.decode(errors="replace").strip()
         if reason:
             raise OSError(reason)

@@ -50,6 +50,7 @@ def is_closed_to_owner(python: str, folder: StoreFolder) -> bool:
     account = _account(folder)
     if not account:
         return False
+
     own = {account["user"], folder.path.stat().st_uid} - {0}
     groups = {account["group"], *account["extra_groups"]}
     paths = (Path(python), Path(__file__), folder.node)
@@ -95,6 +96,7 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
         process = spawn()
     except OSError as error:
         raise failure(error) from error
+
     started: Future[None] = Future()
 
     def report() -> None:

@@ -101,6 +101,7 @@ class NodeThread:
                 f"{config.node.data_dir} belongs to a cluster with consensus {config.consensus.name}, which cannot "
                 "run in one process; serve it with `raftkv up` on Linux, or choose another folder"
             )
+
         self.ended: Final[Future[None]] = Future()
         """Done when the data directory is free again; it has the exception if the node failed."""
         self.has_ended: Final = Latch()
@@ -158,6 +159,7 @@ class NodeThread:
         if self._stopping.cancelled():
             self.has_ended.set()
             return
+
         try:
             system.block_sigpipe()
             ignore_abandoned_requests()
@@ -174,6 +176,7 @@ class NodeThread:
             self.ended.set_exception(error)
         else:
             self.ended.set_result(None)
+
         self.has_ended.set()
         self._started.set()
 

@@ -118,6 +118,7 @@ class _Server:
                 return
             with suppress(DirectoryLocked):  # a program still has it
                 self._host.set_result(self._open_store())
+
         host = self._host.result()
         _logger.info("serving %s", self._folder.path)
         try:
@@ -127,6 +128,7 @@ class _Server:
             if not self._is_retiring:
                 self._ending.set()
             host.close()
+
         host.node.ended.result()
 
     def _is_needed(self, wait_s: float) -> bool:
@@ -151,6 +153,7 @@ class _Server:
             _logger.info("dropped a connection: %s", error)
             sock.close()
             return
+
         if purpose is Purpose.SESSION:
             self._keep_session(sock)
         elif purpose is Purpose.HTTP and self._host.done() and not self._host.exception():
@@ -181,9 +184,11 @@ class _Server:
             self._has_had_session = True
             if self._ending.is_set():
                 return
+
         self._host.add_done_callback(tell)
         with suppress(OSError):  # the program was killed
             sock.recv(1)
+
         with self._sessions_lock:
             if len(self._sessions) == 1 or not (self._is_retiring or self._listener.is_reachable()):
                 self._ending.set()
@@ -247,6 +252,7 @@ def main() -> None:
         server = lock and _prepare(folder)
     except (RaftkvError, OSError) as error:
         sys.exit(str(error).replace("\n", " "))
+
     _report_start()
     if lock and server:
         with suppress(KeyboardInterrupt):

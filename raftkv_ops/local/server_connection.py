@@ -93,6 +93,7 @@ class Listener:
             self.sock = socket.socket()
             self.sock.bind((_LOOPBACK, 0))
             port = self.sock.getsockname()[1]
+
         self.sock.listen(socket.SOMAXCONN)
         self._address = _Address(_PROTOCOL, port, _inode(folder), secrets.token_hex(32), secrets.token_hex(32))
         self._content = msgspec.json.encode(self._address)
@@ -131,11 +132,13 @@ def dial(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> socket.sock
             return None
     except (FileNotFoundError, NotADirectoryError, PermissionError, msgspec.DecodeError):
         return None  # the next lock holder reports or repairs the problem
+
     if address.protocol != _PROTOCOL:
         raise OSError(
             f"process {folder.server.lock_holder()} serves the store with a newer release of raftkv; upgrade this "
             f"environment, or end the programs that use the store and remove {folder.address_file}"
         )
+
     with suppress(OSError), ExitStack() as undo:
         sock = undo.enter_context(socket.socket() if address.port else system.unix_socket())
         if address.port:
@@ -145,10 +148,12 @@ def dial(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> socket.sock
             sock.settimeout(timeout_s)
             with _short_path(folder) as path:
                 sock.connect(path)
+
         sock.sendall(address.client_secret.encode() + purpose.value)
         if hmac.compare_digest(_receive(sock, len(address.server_secret)), address.server_secret.encode()):
             undo.pop_all()
             return sock
+
     return None
 
 

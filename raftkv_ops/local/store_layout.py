@@ -51,9 +51,11 @@ class StoreFolder:
             raise OSError(
                 f"the target of the link {self.node} is missing or inaccessible to this user; mount or restore it"
             )
+
         maker = self._find_link_maker()
         if maker and not self.host.path.exists():
             self._refuse_foreign_link(maker)
+
         try:
             for path in (self.path, self.host.path):
                 if not path.exists():

@@ -73,6 +73,7 @@ class FileStore:
                 "the store's directory was removed or replaced while it was open; the next call opens what is there "
                 "now, or a new store. Close all clients before you remove a store"
             )
+
         until = boottime() + timeout_s
         try:
             while (sock := self._try_to_connect(until)) is None:
@@ -84,6 +85,7 @@ class FileStore:
         except (RaftkvError, OSError) as error:
             self.release()
             raise OSError(str(error)) from error
+
         return sock
 
     def timeout_error(self) -> TimeoutError:
@@ -148,6 +150,7 @@ class FileStore:
             raise OSError(
                 "the path is a node's data directory; use the path given to `raftkv up --data-dir`, or a new one"
             )
+
         sock = dial(folder, Purpose.SESSION, _left_s(until))
         if sock:
             is_newcomer = not self._is_shared
@@ -157,6 +160,7 @@ class FileStore:
             if is_newcomer:
                 self._replace_outdated_server(until)
             return
+
         folder.create()
         python = find_python()
         owner = folder.other_owner()
@@ -166,6 +170,7 @@ class FileStore:
             raise OSError(
                 f"the store belongs to user {owner.uid}; run a frozen program (PyInstaller) as that user, not as root"
             )
+
         if self._may_host and not owner and not (self._is_shared and python):
             self._is_opening = True
             try:
@@ -174,11 +179,13 @@ class FileStore:
                     return
             finally:
                 self._is_opening = False
+
         if python is None:
             holder = folder.host.lock_holder()
             raise cannot_share(
                 folder, f"process {holder} has the store open; a frozen program (PyInstaller) cannot share it"
             )
+
         if boottime() < until:
             try:
                 self._launch_server(python, _left_s(until))
@@ -271,12 +278,14 @@ class MemoryStore:
             self._folder = tempfile.mkdtemp(prefix="raftkv-memory-")
             if multiprocessing.parent_process() is not None:  # a forked one ends without the handlers of `atexit`
                 multiprocessing.util.Finalize(None, self.at_exit, exitpriority=-1)
+
         if self._node is None or (self._node.has_ended.is_set() and self._restarts):
             try:
                 registry = Registry.discover()
                 self._node = NodeThread(memory_config(self._folder, registry), registry)
             except RaftkvError as error:
                 raise OSError(str(error)) from error
+
         return self._node.connect()
 
     def timeout_error(self) -> TimeoutError:

@@ -166,6 +166,7 @@ def up(
         wanted = one_node(wanted, restart=restart)
     if restore is None and (at, epoch, key_file, credentials_file) != (None,) * 4:
         raise ConfigError("--at, --epoch, --key-file and --credentials-file require --restore")
+
     source = None if restore is None else BackupSource.parse(restore, at, epoch, key_file, credentials_file)
     if (
         source
@@ -175,21 +176,25 @@ def up(
         raise ConfigError(f"a cluster from `up --restore` must not upload backups; unset {', '.join(names)}")
     if not any(data_dir.glob("node*")):
         _dry_run(wanted, registry, data_dir)
+
     with ExitStack() as held:
         lock = held.enter_context(closing(DirectoryLock.acquire(Layout(data_dir))))
         if fresh:
             _dry_run(wanted, registry, data_dir)
+
         if source is not None:
             laid_out = _restore(source, wanted, registry, data_dir, fresh=fresh)
         else:
             if fresh:
                 wipe(data_dir)
             laid_out = lay_out(data_dir, wanted, registry, os.environ)
+
         console = registry.find("plugin", "console")
         has_console = console is not None and console.status == "ok"
         if single_process:
             _run_here(laid_out[0], registry, data_dir, has_console=has_console)
             return
+
         if len(laid_out) > 1:
             laid_out = [with_one_worker(node, registry) for node in laid_out]
         again = len(laid_out) > 1 if restart is None else restart
@@ -200,6 +205,7 @@ def up(
             for member in members:
                 member.use_forks()
         status = _run(members, introduction(members, wanted, data_dir, registry), has_console=has_console)
+
     raise typer.Exit(status)
 
 
@@ -209,6 +215,7 @@ def _run_here(node: Node, registry: Registry, data_dir: Path, *, has_console: bo
     typer.echo(f"raftkv {__version__}: 1 node in one process, storage {config.storage.name}, data in {data_dir}")
     if not IS_LINUX:
         typer.echo("This is --single-process, for development: clusters and production need Linux.")
+
     urls = [(each.what, ports.url(config, each)) for each in bound(config, registry) if each.transport]
     serve(
         config,
@@ -235,6 +242,7 @@ def _restore(
             wipe(data_dir)
         laid_out = lay_out(data_dir, wanted, registry, os.environ)
         _fill([node for node in laid_out if not node.config.node.join_as_observer], backup, registry, data_dir)
+
     return laid_out
 
 
@@ -299,6 +307,7 @@ def introduction(
         lines.append(
             "No transport is usable, so only the node socket is served; `raftkv plugins` shows why http is missing."
         )
+
     python = this_python()
     if not python.optimised:
         lines.append(f"{python}: raftkv runs faster on an optimised build, such as Debian's or uv's.")
@@ -346,6 +355,7 @@ def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals
             elif stops:
                 member.force()
             member.step(now)
+
         rows = [member.row(now) for member in members]
         answering = [member for member, row in zip(members, rows, strict=True) if row.applied is not None]
         rows = compare(rows, {member.node.name: member.samples.digests for member in answering})
@@ -355,9 +365,11 @@ def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals
             for member in members:
                 while member.failures:
                     view.say(member.failures.pop(0))
+
         if all(member.ended for member in members):
             asked = [member for member in members if not (stops and member.down)]
             return max((member.exit_code for member in asked), default=0)
+
         times = [member.wake_at for member in members]
         signals.wait(
             [descriptor for member in members for descriptor in member.descriptors],
@@ -373,6 +385,7 @@ def example_commands(rows: Sequence[Row], *, has_console: bool = False) -> list[
     nodes = [urls for row in rows if row.state == "ready" and "http" in (urls := dict(row.urls))]
     if not nodes:
         return []
+
     elsewhere = [
         f"  export {variable}={','.join(node[what] for node in nodes if what in node)}"
         for what, variable, usual in _CLIENT_LISTENERS

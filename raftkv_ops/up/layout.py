@@ -115,6 +115,7 @@ def lay_out(root: Path, wanted: ClusterOptions, registry: Registry, environ: Map
         _move_ports(directories, wanted, registry)
     else:
         directories = _create_cluster(root, wanted, registry)
+
     added = _added_addresses(directories, registry, environ)
     nodes = []
     for number, directory in enumerate(directories):
@@ -140,6 +141,7 @@ def wipe(root: Path) -> None:
     found = sorted(path for path in root.glob("node*") if re.fullmatch(r"node\d+", path.name))
     for path in found:
         _check_ours(path)
+
     with ExitStack() as locks:
         for path in found:
             if (path / _DATA).exists():
@@ -155,12 +157,14 @@ def _check_ours(path: Path) -> None:
     remedy = f"so --fresh removed nothing in {path.parent}; move it away or choose another --data-dir"
     if path.is_symlink() or not path.is_dir():
         raise DataDirectoryError(f"{path} is not a folder that raftkv up created, {remedy}")
+
     names = _names(path)
     foreign = sorted(names - _OURS)
     if foreign:
         raise DataDirectoryError(f"{path} holds {foreign[0]!r}, which raftkv up did not create, {remedy}")
     if names - {SECRET_FILE} and _CONFIG not in names:
         raise DataDirectoryError(f"{path} holds no {_CONFIG}, {remedy}")
+
     data = Layout(path / _DATA)
     known = {each.name for each in vars(data).values() if each.parent == data.path}
     if data.path.exists() and (foreign := sorted(_names(data.path) - known)):
@@ -201,6 +205,7 @@ def _create_cluster(root: Path, wanted: ClusterOptions, registry: Registry) -> l
         shared["storage.use"] = wanted.storage
     if len(names) > 1:
         shared |= {"cluster.members": names[:count], "cluster.secret_file": SECRET_FILE}
+
     texts = []
     for number, name in enumerate(names):
         values = {**shared, "node.id": name, "node.data_dir": _DATA, "node.bootstrap": number == 0}
@@ -208,12 +213,14 @@ def _create_cluster(root: Path, wanted: ClusterOptions, registry: Registry) -> l
             values[_OBSERVER] = True
         values |= _addresses(values, wanted, number, registry)
         texts.append(_text(root / name, len(names), values, registry))
+
     secret = fresh_secret()
     for name, text in reversed(list(zip(names, texts, strict=True))):  # node1 last: it marks the cluster complete
         make_folder(root / name)
         if len(names) > 1:
             write_file(root / name / SECRET_FILE, secret)
         write_file(root / name / _CONFIG, text.encode())
+
     return [root / name for name in names]
 
 
@@ -230,6 +237,7 @@ def _size(wanted: ClusterOptions, registry: Registry) -> tuple[int, str]:
             remedy = f"use --consensus {able[0]}" if able else "`raftkv plugins` shows why sidecar is missing"
             raise ConfigError(f"--observers needs a consensus engine that has observers; {remedy}")
         return wanted.nodes or 3, wanted.consensus or able[0]
+
     if wanted.consensus is not None:
         registry.consensus(wanted.consensus)
         count = wanted.nodes or (3 if wanted.consensus in replicated else 1)
@@ -237,12 +245,14 @@ def _size(wanted: ClusterOptions, registry: Registry) -> tuple[int, str]:
     else:
         count = wanted.nodes or (3 if replicated else 1)
         consensus = replicated[0] if replicated and count > 1 else "solo"
+
     if count > 1 and consensus not in replicated:
         remedy = f"--consensus {replicated[0]}" if replicated else "install an engine that does"
         raise ConfigError(
             f"--nodes {count}: consensus {consensus!r} does not replicate, so it runs one node; "
             f"use --nodes 1, or {remedy}"
         )
+
     return count, consensus
 
 
@@ -265,6 +275,7 @@ def _conflict(directories: list[Path], wanted: ClusterOptions) -> str:
     observers = len(observing)
     if wanted.restored:
         return f"--restore starts a new cluster, but {root} holds one; choose another --data-dir, or pass --fresh"
+
     for asked, what, there in (
         (wanted.nodes, "--nodes", len(members)),
         (wanted.observers, "--observers", observers),
@@ -282,11 +293,13 @@ def _conflict(directories: list[Path], wanted: ClusterOptions) -> str:
                     f'use = "{asked}" in each {_CONFIG}'
                 )
             return remedy
+
     if len(directories) - observers != len(members):
         return (
             f"{root} holds {len(directories)} of the {len(members)} nodes {', '.join(members)}; restore the missing "
             "folders, or start over with --fresh, which removes the data of all nodes"
         )
+
     return ""
 
 
@@ -356,14 +369,17 @@ def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, number: int, r
         for key, default in _binds(registry.transport(name).settings, ("transport", name)):
             if key != _ETCD:  # etcd's clients expect their own port, wherever the others are
                 found[key] = _shifted(default, offset)
+
     if wanted.etcd_port is not None:
         found[_ETCD] = f"127.0.0.1:{wanted.etcd_port + number}"
     if wanted.management_port is not None and _MANAGEMENT in found:
         found[_MANAGEMENT] = f"127.0.0.1:{wanted.management_port + number}"
+
     consensus = values.get("consensus.use", "solo")
     own = _binds(registry.consensus(consensus).settings, ("consensus", consensus))
     for key, default in own:
         found[key] = _moved(default, offset * len(own))  # its default ports may be adjacent
+
     members = values.get("cluster.members")
     if members:
         found["cluster.members"] = {
@@ -399,6 +415,7 @@ def _added_addresses(directories: list[Path], registry: Registry, environ: Mappi
                 address = _shifted(address, 100)
             taken.update(_ports_from(address, len(directories)))
             found[source] = address
+
     return found
 
 

@@ -137,14 +137,17 @@ class LocalMember:
             if self._will_restart and now >= self._ended_at + RESTART_S:
                 self.start()
             return
+
         supervisor = self._supervisor
         supervisor.step()
         if supervisor.exit_code and not self._stopping:
             self.down = True
+
         if supervisor.state is Phase.RUNNING:
             self._poll(now)
         else:
             self._forget()
+
         if supervisor.state is Phase.ENDED:
             self._ended_at = now
             if self.down and not self._stopping:
@@ -156,11 +159,13 @@ class LocalMember:
 
             self._probe = StatusProbe(Layout(self.node.config.node.data_dir), self.node.name)
             self._answered_at = now
+
         if now >= self._ask_at:
             self._listening = self._listening or all(accepts(each.address) for each in self._bound)
             self._probe.ask()
             ready = self._listening and (self._status or {}).get("ready")
             self._ask_at = next_round(now) if ready else now + STARTING_S
+
         answer = self._probe.step()
         if answer is not None:
             self._warn_of_low_space(answer["space"])
@@ -205,6 +210,7 @@ class LocalMember:
             return "not answering" if silent else "starting", ""
         if status["ready"]:
             return "ready", ""
+
         reason = str(status["reasons"][0])
         what, _, detail = reason.partition(": ")
         return (what, detail) if what == "catching up" else ("waiting", reason)

@@ -30,11 +30,13 @@ def check(nodes: Iterable[Node], registry: Registry) -> None:
                 f"{one} and {other} would both listen on port {here.address.port}; use fewer --nodes, or change "
                 "one of the ports in its raftkv.toml, or in the option or variable that sets it"
             )
+
     for name, listener in found:
         address = listener.address
         fault = _fault(address)
         if not fault:
             continue
+
         is_etcd = listener.transport == "etcd"
         free = _free_first_port([each for _name, each in found if (each.transport == "etcd") == is_etcd])
         what, option = ("these ports", f"--etcd-port {free}") if is_etcd else ("all ports", f"--http-port {free}")

@@ -36,6 +36,7 @@ def one_node(wanted: ClusterOptions, *, restart: bool | None) -> ClusterOptions:
     }.items():
         if is_given:
             _refuse(option)
+
     return replace(wanted, nodes=1)
 
 
@@ -49,6 +50,7 @@ def serve(config: Config, registry: Registry, ready_lines: Sequence[str]) -> Non
     for key in ("tls_cert_file", "gunicorn_config_file"):
         if config.transports[0].settings[key]:
             _refuse(f"transport.http.{key}")
+
     for kind in config.extensions.keys() - {"write_check"}:
         _refuse(f"{kind}.use")
     configure_logging(config.logging, node=config.node.id)
@@ -58,6 +60,7 @@ def serve(config: Config, registry: Registry, ready_lines: Sequence[str]) -> Non
         typer.echo("\n".join(ready_lines))
         while not node.ended.done():
             wait((node.ended,), _WAKE_INTERVAL_S)
+
     node.stop()
     node.ended.result()
 

@@ -74,6 +74,7 @@ class Plain:
             summary = (row.state, re.sub(r"\d+", "", row.detail), role, alarm)  # a new number alone is not a change
             if self._shown.get(row.name) == summary:
                 continue
+
             self._shown[row.name] = summary
             parts = [f"{row.name}: {row.state}: {row.detail}" if row.detail else f"{row.name}: {row.state}"]
             if role:
@@ -85,6 +86,7 @@ class Plain:
             if row.pid is not None:
                 parts.append(f"pid {row.pid}")
             self.say("  ".join(parts))
+
         if hints and not self._hinted:
             self._hinted = True
             for hint in hints:
@@ -124,9 +126,11 @@ class Table:
         for title in columns:
             right = title in _NUMBERS
             table.add_column(title, justify="right" if right else "left", no_wrap=title != "state", overflow="fold")
+
         for place, row in enumerate(rows):
             styles = {"state": _STYLES.get(row.state, "yellow"), "digest": _STYLES.get(row.digest, "")}
             table.add_row(*(Text(cells[place], style=styles.get(title, "")) for title, cells in columns.items()))
+
         over = all(row.state in {"down", "stopped"} for row in rows)
         below = [] if over else ["", *hints, "Ctrl-C stops all nodes; their data stays."]
         self._live.update(Group(table, *map(Text, below)), refresh=True)
@@ -174,14 +178,17 @@ def columns_of(rows: Sequence[Row], width: int) -> dict[str, list[str]]:
     if not several:
         for title in ("term", "applied", "lag", "digest"):
             del columns[title]
+
     shortened = [*further, first] if several and first else further
     for title in shortened:
         if _needed(columns) > width:
             columns[title] = [_port(url) for url in columns[title]]
+
     if several:
         dropped = [*reversed(further), "revision", "pid", "term", "applied", "writes/s", "lag", "digest", "role"]
     else:
         dropped = ["writes/s", *reversed(further), "revision", "pid", "role"]
+
     for title in dropped:
         if _needed(columns) > width:
             del columns[title]

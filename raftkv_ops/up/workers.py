@@ -34,13 +34,16 @@ def _merge_workers(transport: Selected, registry: Registry) -> Selected:
     settings = registry.settings(plugin, transport.settings)
     if not isinstance(settings, ListenerSettings) or settings.workers:
         return transport
+
     settings.fit_to_cpu_limit()
     if not _fits_file_limit(settings.connections_max * settings.workers):
         return transport
+
     table = {**transport.settings, "workers": 1}
     for name in (*settings.scaled_limits, *_MEMORY_LIMITS):
         if hasattr(settings, name):
             table[name] = getattr(settings, name) * settings.workers
+
     try:
         registry.settings(plugin, table)
     except ConfigError:  # the user's limits add up to more than one worker may have

@@ -49,9 +49,11 @@ class Samples:
             self._history = status["history_id"]
             self.forget_rate()
             self.digests.clear()
+
         self.digests[self._history, status["applied_index"]] = status["digest"]
         while len(self.digests) > _DIGESTS_KEPT:
             del self.digests[next(iter(self.digests))]
+
         began, revision = self._since = self._since or (now, status["revision"])
         if now - began >= POLL_INTERVAL_S / 2:
             self.writes_s = max(0, status["revision"] - revision) / (now - began)

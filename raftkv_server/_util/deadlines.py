@@ -57,6 +57,7 @@ class Deadlines:
                 future.set_exception(error(future))
             else:
                 left.append(entry)
+
         self._watched[:] = left
         if left:
             self.watch = self._add

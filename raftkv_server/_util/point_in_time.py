@@ -68,6 +68,7 @@ def find_point_in_time(records: Iterable[_Record], time_ms: float, now_ms: float
             is_ambiguous = True
         if is_continuation and spans_time:
             chosen = stretch
+
     if chosen is None:
         return None
     position, found_ms = chosen.latest
@@ -99,6 +100,7 @@ def _drop_outliers(records: Iterable[_Record], outliers: list[_Record]) -> Itera
             outliers.append(window.pop(1))
         else:
             yield window.pop(0)
+
     yield from window
 
 
@@ -116,6 +118,8 @@ def _find_stretches(records: Iterable[_Record], time_ms: float) -> Iterator[_Str
             stretch.after_ms = dated_ms
             yield stretch
             stretch = None
+
         previous_ms = dated_ms
+
     if stretch:
         yield stretch

@@ -31,6 +31,7 @@ def resolved_config(path: Path | str | None = None) -> Config:
             f"{RESOLVED} is not set: start this process through `raftkv serve`, or set it to the path "
             "of the resolved configuration"
         )
+
     try:
         return Config.from_json(Path(path).read_bytes())
     except (OSError, msgspec.MsgspecError) as error:

@@ -34,6 +34,7 @@ def scratch_folder(parent: Path | None = None) -> Iterator[Path]:
                     system.lock(descriptor)
                     shutil.rmtree(other / _CONTENT)
                 shutil.rmtree(other)
+
     with (
         TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=parent) as name,
         _lock_file(Path(name), os.O_CREAT) as descriptor,

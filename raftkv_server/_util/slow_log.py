@@ -34,12 +34,15 @@ class SlowLog:
         if now >= self._window_end:
             self._window_end = now + WINDOW_S
             self._lines = 0
+
         if self._lines >= LINES_MAX:
             self._suppressed += 1
             return
+
         if self._suppressed:
             fields["suppressed"] = self._suppressed
             self._suppressed = 0
+
         self._lines += 1
         self._write(**fields)
 

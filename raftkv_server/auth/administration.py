@@ -62,6 +62,7 @@ class Administration:
             )
         if ttl_s is not None and not 1 <= ttl_s <= TTL_MAX_S:
             raise InvalidRequest(f"a token's TTL must be 1 second to 100 years, not {ttl_s} s", code="bad_ttl")
+
         now_s = int(time.time())
         expires_s = now_s + ttl_s if ttl_s else 0
         secret = make_token(expires_s) if token else b""
@@ -190,15 +191,18 @@ class Administration:
                 f"the permission must be read, write, admin, metrics or backup, not {safe_repr(right)}",
                 code="bad_right",
             )
+
         table = await self._read_table()
         known = table.users.get(name)
         if known is None:
             raise Refused(
                 f"there is no user {safe_repr(name)}; `raftkv token list` shows the users", code="no_such_name"
             )
+
         caller = Caller(Validity(inf), name, known, roles=table.roles)
         if right in (flags := caller.flags()):
             return {"allowed": flags[right], "rule": ""}
+
         commands.check_key(key)
         rule, role = caller.rule_that_allows(cast(Right, right), key)
         return {"allowed": bool(rule), "rule": rule, **({"role": role} if role else {})}
@@ -267,6 +271,7 @@ def _describe_role(name: str, role: Role) -> dict[str, Any]:
             row[right].append(rule)
         else:
             row["ranges"].append(f"{right} {permission.describe()}")
+
     return row
 
 

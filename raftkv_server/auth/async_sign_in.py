@@ -62,10 +62,12 @@ class WaitingSignIn:
         has_capacity = len(self.asking) < PENDING_QUERIES_MAX * (2 if result.identity else 1)
         if now >= result.ask_at and digest not in self.asking and has_capacity:
             self.asking[digest] = asyncio.ensure_future(self._query_plugin(credential, digest))
+
         if now < result.until:
             if result.error is not None:
                 raise result.error[0](result.error[1])
             return result.identity
+
         if digest not in self.asking:
             raise Unavailable(f"sign-in plugin {self._name} is checking too many tokens; retry")
         pending = SignInPending(f"sign-in plugin {self._name} is checking the token; retry")
@@ -86,6 +88,7 @@ class WaitingSignIn:
             result = self._failure(digest, why)
         finally:
             del self.asking[digest]
+
         self._accepted.pop(digest, None)
         self._others.pop(digest, None)
         kept = self._accepted if result.identity else self._others

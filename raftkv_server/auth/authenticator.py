@@ -191,6 +191,7 @@ class Authenticator:
         store = self._callers.get(credential)
         if store is not None and boottime() <= store.trust.until:
             return store if store.name else store.at(address)
+
         try:
             if store is None:
                 store = self._limit(partial(self._caller, token, subject))
@@ -202,10 +203,12 @@ class Authenticator:
             self._callers.pop(credential, None)
             self._users.refused(error, "", address=address)
             raise
+
         now = boottime()
         if now >= self._sweep_at:  # evict stale entries, such as those of removed or expired tokens
             self._sweep_at = now + SWEEP_INTERVAL_S
             self._callers = {each: its for each, its in self._callers.items() if now <= its.trust.until}
+
         if len(self._callers) >= CACHED_CALLERS_MAX:
             self._callers.clear()
         self._callers[credential] = store

@@ -147,12 +147,14 @@ class LimitedStore:
             return self._by_address[address]
         except KeyError:
             pass
+
         if len(self._by_address) >= ADDRESSES_MAX and boottime() > self._addresses_until:
             self._by_address.clear()
         if not address or len(self._by_address) >= ADDRESSES_MAX:
             return self
         if not self._by_address:
             self._addresses_until = boottime() + ADDRESSES_KEEP_S
+
         store = type(self)(self._store, self._users, self._claims, self._find, meter=self._meter, address=address)
         store.common = self
         self._by_address[address] = store
@@ -427,6 +429,7 @@ class LimitedStore:
             tally = self._metered.tally
             if not caller.writable.bounds:  # it may only read, so it never reaches the log
                 return await self._propose_as_reader(caller, command, timeout_s)
+
             began = self._failures.now()
             try:
                 if not self.is_limited and (
@@ -448,16 +451,20 @@ class LimitedStore:
                     self._count_if_refused(error.code)
                 self._failures.add_error(error, self._failures.now() - began, timeout_s)
                 raise
+
             if not outcome.status:
                 self._failures.state.count = 0
                 return outcome
+
             if outcome.status == Status.DEDUPE_FULL:
                 self._failures.add(str(outcome.payload))
             if outcome.status == Status.FORBIDDEN and caller.name:
                 raise self._refusal(caller.lacks("lease", outcome.payload))
+
             if outcome.status != Status.RIGHTS_CHANGED or not caller.name:
                 self._count_if_refused(outcome.status)
                 return outcome
+
             await await_new_rights(
                 caller, self._current_caller
             )  # nothing was applied: recheck with the new permissions

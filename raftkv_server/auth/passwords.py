@@ -87,6 +87,7 @@ class Passwords:
         caller = self._users.with_password(name)
         if caller and (token := find_login(caller, secret)):
             return token
+
         async with self._issuing:
             while True:
                 await self._users.catch_up()  # another process may just have stored it
@@ -130,6 +131,7 @@ class Passwords:
             secret = recall() or await loop.run_in_executor(self._thread, compute)
             if secret is not None:
                 throttle.not_before = 0.0
+
         return secret
 
     def _find_throttle(self, name: str, address: str) -> _LoginThrottle:

@@ -95,6 +95,7 @@ class SignIns:
                 raise Unauthorized(str(error)) from None
             except Exception as error:
                 raise Unauthorized(self.log_fault(name)) from error
+
         raise self.unknown()
 
     def log_fault(self, name: str) -> str:
@@ -145,6 +146,7 @@ class SignIns:
             finally:
                 delay_s = RETRY_FIRST_S if recovery.done() else delay_s
                 recovery.cancel()
+
             remedy = f"It retries by itself, and may refuse valid tokens meanwhile. Check [sign_in.{name}]"
             summary = f"sign-in plugin {name} failed: {why}"
             await self._report_findings(name, [Finding("sign_in_failed", "warning", summary, remedy)])

@@ -56,6 +56,7 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
     has_expired = identity.expires_s <= time()
     if not (identity.exchange_s or has_expired):
         return None
+
     caller = users.signed_in(identity)
     salt = users.number % SALTS
     for stored in sorted(caller.tokens, key=lambda each: each.expires_s != expires_s):
@@ -65,12 +66,14 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
             if token:
                 return Exchanged(caller.name, token, stored.expires_s)
             await asyncio.sleep(0)
+
     require_unexpired(identity)
     if sum(not 0 < each.expires_s <= time() for each in caller.tokens) >= TOKENS_MAX:
         raise Refused(
             f"{caller.name} has {TOKENS_MAX} tokens already; ask an admin to shorten their lifetime (exchange_s)",
             code="too_many_tokens",
         )
+
     now_s = int(time())
     status = await store.status()
     is_mixed = status["format"] < _FORMAT and bool(status.get("members_to_upgrade"))
@@ -78,6 +81,7 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
         token = derive_token(credential, expires_s, identity.person)
     else:
         [token] = derive_tokens(credential, now_s, expires_s, identity.person, [salt])
+
     with_origin = partial(commands.name_add_exchanged, issuer=identity.issuer, person=identity.person)
     add = with_origin if status["format"] >= _FORMAT else commands.name_add
     command = add(caller.name, digest=digest_of(token), now_s=now_s, expires_s=expires_s)
@@ -86,6 +90,7 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
     if outcome.status == Status.RIGHTS_CHANGED:  # also when another job's token has just expired
         await await_new_rights(caller, lambda: users.signed_in(identity))
         return await exchange(store, users, credential, identity)
+
     number = raise_for_status(outcome).payload
     if is_mixed:
         await await_reachable(store, number, OLDER_MEMBERS_TIMEOUT_S)

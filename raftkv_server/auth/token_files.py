@@ -58,6 +58,7 @@ class TokenFile:
         stamp = self._stamp()
         if stamp is not None and stamp == self._seen:
             return
+
         try:
             self._tokens = self._read()
             self._seen = stamp

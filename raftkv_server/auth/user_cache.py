@@ -130,6 +130,7 @@ class UserCache:
         name, expires_s = self._credentials.get(credential, ("", 0))
         if 0 < expires_s <= time():
             raise refusal_of(token, time())
+
         self._require_confirmed(name)
         if token and not name:
             raise refusal_of(token, time())
@@ -137,6 +138,7 @@ class UserCache:
             raise self._refuse_certificate(subject)
         if not name:
             raise Unauthorized(f"no user has the certificate's subject {subject!r}")
+
         self._used.add(credential)
         return self._make_caller(name, expires_s, person=person_in(token))
 

@@ -108,9 +108,11 @@ class Follower:
                 now = await self._read(PageRequest(position.epoch, None))
                 if now.end is not None and (now.epoch, now.contents) == (position.epoch, contents_of(meta)):
                     position = msgspec.structs.replace(position, rows_digest=now.end.position.rows_digest)
+
                 self._full = position
                 self._known = set()
                 self.position = self.position or position
+
             yield _without_history(FullBackup(position, stream.length_bytes, first, rest), rows)
 
     async def has_diverged(self, position: BackupPosition) -> bool:
@@ -151,6 +153,7 @@ class Follower:
                 has_waited = True
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
+
             _raise_for_gap(request, page)
             cursor = page.cursor
             end = page.end
@@ -159,11 +162,14 @@ class Follower:
                     yield begin_increment(after)
                 has_begun = True
                 yield page.frame
+
             if end is None and not page.has_more:
                 await asyncio.sleep(max(0.0, min(POLL_INTERVAL_S, due_at - loop.time())))
+
         if not end.rows:
             self.position = msgspec.structs.replace(after, complete_s=end.position.complete_s)
             return
+
         yield (b"" if has_begun else begin_increment(after)) + encode_frame(end)
         self.position = end.position
         self._members = [key for table, key, _row in end.rows if table == "members"]
@@ -195,6 +201,7 @@ class Follower:
                         self._full = None
                     else:  # a restore from that backup begins with the next increment
                         self._known = set()
+
             return page
 
     async def _read(self, request: PageRequest) -> Page:
@@ -238,6 +245,7 @@ def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBa
                     data = b"".join([ROW.pack(number, len(key), len(row)) + key + row for key, row in kept])
                     checksum.update(data)
                     yield data
+
         reader.finish()
         yield END.pack(END_MARK, checksum.intdigest())
 
@@ -253,6 +261,7 @@ def _raise_for_gap(request: PageRequest, page: Page) -> None:
         )
     if not page.cursor and page.is_moving:
         raise BackupGap("`raftkv etcd move` has imported keys, which incremental backups cannot capture", "compacted")
+
     if not page.cursor:
         assert request.cursor is not None
         raise BackupGap(

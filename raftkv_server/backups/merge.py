@@ -78,15 +78,18 @@ def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], t
                 increments_chain.add(chunks)
             except StreamInvalid as error:
                 raise StreamInvalid(f"increment {number}: {error}") from error
+
         head, full = _peek(full)
         header = read_header(head)
         first = increments_chain.first
         end = increments_chain.end
         if first is not None and first.epoch != header.history_id.hex():
             raise StreamInvalid("the full and incremental backups are from different clusters or restores")
+
         if first is None or end is None or end.position.index <= header.position.index:
             label = read_label(head)
             return _copy(full, file, (label and label.complete_s) or 0.0)
+
         if first.revision > header.revision or not increments_chain.has_reset:
             raise StreamInvalid(
                 f"an increment is missing between the full backup (revision {header.revision}) and increment 1"
@@ -119,6 +122,7 @@ class _Chain:
             elif isinstance(frame, End):
                 self._scratch.keep(row for row in frame.rows if _is_time(*row[:2]))
                 self.end = frame
+
         self.has_reset = self.has_reset or is_reset
         if last is None or self.end is None:
             return
@@ -168,6 +172,7 @@ class _Merge:
         names = dict(scratch.kept("meta", USERS_KEY, USERS_KEY + b"\0")).get(USERS_KEY)
         if names:
             scratch.keep([("meta", USERS_KEY, join_names(names, [row for _name, row in scratch.kept(NAMES)]))])
+
         time_s = int(self._cut.complete_s)
         scratch.keep([("meta", LABEL_KEY, encode_label(meta.identity.history_id, Label(time_s, time_s)))])
         self._write("meta", scratch.kept("meta", end=STATE_KEY))
@@ -215,6 +220,7 @@ class _Merge:
         _check(self._recount, meta)
         if position_of(meta, add_ids(self._scratch.ids()), self._cut.complete_s) != self._cut:
             raise StreamInvalid("the restored users, leases and settings do not match the digest in the last backup")
+
         length_bytes = file.tell() + END.size
         file.seek(state_at)
         file.write(state.encode())
@@ -263,6 +269,7 @@ def _copy(full: Iterable[bytes], file: BinaryIO, complete_s: float) -> BackupPos
         if table == "meta":
             found.update(row for row in rows if row[0] < TIMES_START)
         ids_sum += add_ids(map(row_id, unversioned_in(table, rows)))
+
     _check(recount, meta := meta_from(found))
     return position_of(meta, ids_sum, complete_s)
 

@@ -49,6 +49,7 @@ def build_backup(filling: Iterable[bytes], to: Path) -> None:
                 if machine.pending_bytes >= _PENDING_BYTES_MAX:
                     _commit(machine)
             _commit(machine)
+
         with storage.read() as txn, saving(to) as file:
             file.writelines(SnapshotSource(txn).chunks())
 

@@ -36,4 +36,5 @@ def verify_backup(file: Path, folder: Path) -> BackupPosition:
             damage = find_damage(txn)
             if damage:
                 raise StreamInvalid(f"the store that was restored from {file} is inconsistent: {damage}")
+
     return position_of(meta, ids_sum, (label and label.complete_s) or 0.0)

@@ -37,6 +37,7 @@ def main(args: Sequence[str] | None = None) -> int:
         allow_diversion()
         gc.set_threshold(_YOUNG_OBJECTS)
         atexit.register(gc.freeze)  # skips the collections at its end
+
     words = list(sys.argv[1:] if args is None else args)
     try:
         with _early_signals(words):
@@ -47,6 +48,7 @@ def main(args: Sequence[str] | None = None) -> int:
         return ExitCode.INTERRUPTED
     except Exception as error:  # noqa: BLE001  (top level: report instead of a traceback)
         return report(error)
+
     return status if isinstance(status, int) else ExitCode.OK
 
 

@@ -110,6 +110,7 @@ def backup(
         url = os.environ["RAFTKV_URL"]
     if not (config or url):
         raise ConfigError("Missing option '--config', or '--url' for a node on another machine")
+
     with exiting_on_sigterm(), scratch_folder() if to_output else nullcontext() as folder:
         path = file if folder is None else Path(folder, "backup")
         try:
@@ -122,9 +123,11 @@ def backup(
                     made = download(url, token_file, ca_file, path, progress, stale=stale, replace=force)
         except FileExistsError:  # another backup finished first
             raise exists from None
+
         if to_output:  # only once it is complete
             with path.open("rb") as whole:
                 shutil.copyfileobj(whole, sys.stdout.buffer)
+
     header = made.header
     about = f"revision {header.revision}, {header.length_bytes:,} bytes, cluster {header.cluster_id.hex()}"
     typer.echo(f"{'backup' if to_output else file}: {about}", err=to_output)
@@ -147,18 +150,22 @@ def restore(
     resolved, registry = _resolve(config)
     with progress_bar("restore") as progress:
         meta = make_restore(resolved, registry, file, progress, min_revision=min_revision, short=short_revisions)
+
     typer.echo(f"{resolved.node.data_dir}: {meta.state.keys:,} keys as of revision {meta.state.revision}")
     _print_age(read_backup(file))
     if resolved.node.auto_join:
         typer.echo("Start this node; it bootstraps the cluster. Restore no other node: the empty ones join it.")
         return
+
     others = [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]
     if others:
         how = ", with the same options," if short_revisions or min_revision is not None else ""
         typer.echo(f"Restore the same file on {', '.join(others)} too{how} before you start the nodes.")
+
     if not resolved.node.bootstrap:
         unless = " If another member has it, change nothing here." if others else ""
         typer.echo(f"For the first start, one node needs node.bootstrap = true, or BOOTSTRAP=true.{unless}")
+
     advice = _members_advice([resolved.node.id, *others], read_members(file))
     if advice:
         typer.echo(f"warning: {advice}", err=True)
@@ -176,12 +183,14 @@ def _members_advice(listed: list[str], members: list[str]) -> str:
     fewer = fewer_members(len(listed), members)
     if fewer:
         return f"{fewer}. Unless you want that, {remedy}"
+
     former = [node_id for node_id in listed if node_id not in members]
     if 0 < len(former) < len(listed):
         return (
             f"the restored cluster starts only when {', '.join(former)} responds, which was not in the backup's "
             f"cluster. If it is gone, {remedy}"
         )
+
     return ""
 
 

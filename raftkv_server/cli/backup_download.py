@@ -40,10 +40,12 @@ class _Receiver:
             self._file.write(part)
         except OSError as error:  # the transfer would take it for a broken connection
             raise ClientError(f"the backup cannot be written: {error.strerror}") from error
+
         self._done += len(part)
         data = self._rest = self._rest + part
         if not self._length_bytes and len(data) >= HEAD.size:
             self._length_bytes = read_header(data).length_bytes
+
         if self._length_bytes:
             self._checksum.update(data[: -END.size])
             self._rest = data[-END.size :]

@@ -67,18 +67,22 @@ def new(
     }
     if storage:
         values["storage.use"] = storage
+
     registry = installed_plugins()
     shared = str(path) != "-" and consensus in consensus_engines(registry)
     if shared:
         values["cluster.secret_file"] = SECRET_FILE
+
     text = render(registry, values, title=_TITLE.format(node=node_id))
     if str(path) == "-":
         typer.echo(text, nl=False)
         return
+
     try:
         _save(path, text.encode(), replace=force)
     except FileExistsError:
         raise ConfigError(f"{path} exists; pass --force to overwrite it, with a new cluster id") from None
+
     if shared and make_secret(path.parent / SECRET_FILE):
         typer.echo(f"wrote {path.parent / SECRET_FILE}; copy it to every node of the cluster")
     typer.echo(f"wrote {path}; start the node with: raftkv serve {path}")
@@ -132,6 +136,7 @@ def check(
     expired = tls.expired()
     if expired:
         raise ConfigError(". ".join(expired))
+
     for warning in (*resolution.warnings, *plugin_warnings, *(finding.summary for finding in tls.findings())):
         typer.echo(f"warning: {warning}", err=True)
     transports = ", ".join(transport.name for transport in config.transports) or "none"

@@ -69,10 +69,12 @@ def render(registry: Registry, values: Mapping[str, Any], *, title: str = "") ->
         if section in SECTIONS:
             lines += writer.table((section,), SECTIONS[section])
             continue
+
         if section in EXTENSION_KINDS and f"{section}.use" not in values:
             # even an empty table would keep release 0.1.3 from reading the file
             lines += [re.sub(r"^\[", "# [", line) for line in writer.table((section,), PLUGIN_SECTIONS[section])]
             continue
+
         usual = registry.defaults(section)
         chosen = writer.values.setdefault(
             f"{section}.use", usual[0] if section in {"storage", "consensus"} else usual
@@ -80,6 +82,7 @@ def render(registry: Registry, values: Mapping[str, Any], *, title: str = "") ->
         lines += writer.table((section,), PLUGIN_SECTIONS[section])
         for name in [chosen] if isinstance(chosen, str) else chosen:
             lines += writer.table((section, name), registry.plugin(section, name).settings)
+
     for key in values:
         if key not in writer.known:
             raise ConfigError(f"{key} is not known; {choices(key, dict.fromkeys(writer.known))}")
@@ -131,11 +134,13 @@ class _Writer:
         below = fields(schema)
         if not below and len(path) > 1:
             return
+
         yield ""
         about = (schema.__doc__ or "").strip().splitlines()
         # skip a docstring that only repeats the table's name, or that msgspec generated
         if about and not about[0].startswith((schema.__name__, "`[")):
             yield from _comment(about[0])
+
         yield f"[{'.'.join(_key(part) for part in path)}]"
         nested = []
         for field in below.values():
@@ -143,6 +148,7 @@ class _Writer:
                 yield from self._key(path, field)
             else:
                 nested.append(field)
+
         for field in nested:
             assert field.table is not None
             yield from self.table((*path, field.key), field.table)
@@ -191,6 +197,7 @@ def _show_table(
             nested.append(key)
         elif value is not None:
             yield f"{_key(key)} = {toml_value(value)}" + (f"  # {origins.get(name, '')}" if with_origins else "")
+
     for key in nested:
         yield from _show_table((*path, key), table[key], origins, with_origins)
 

@@ -67,12 +67,14 @@ def report(error: BaseException) -> int:
         return code
     if debugging():
         traceback.print_exception(type(error), error, error.__traceback__)
+
     if isinstance(error, RaftkvError):
         text = str(error)
     elif isinstance(error, OSError) and error.strerror:
         text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
     else:
         text = f"unexpected {type(error).__name__}: {error}; run `raftkv --debug …` for a traceback"
+
     print(f"raftkv: {' '.join(text.split())}", file=sys.stderr)  # noqa: T201
     return exit_code_of(error)
 
@@ -102,12 +104,14 @@ def _report_click(error: Any) -> int | None:
         return ExitCode.INTERRUPTED if isinstance(error.__cause__, KeyboardInterrupt) else ExitCode.ERROR
     if not hasattr(error, "format_message"):
         return None
+
     usage = error.exit_code == ExitCode.CONFIGURATION
     path = error.ctx.command_path if getattr(error, "ctx", None) else "raftkv"
     text = error.format_message()
     if name != "NoArgsIsHelpError":  # its text is the help itself
         text = f"{path}: {_with_hint(' '.join(text.split()), error)}"
         text = f"{text}{'' if text[-1] in '.?' else '.'} Try '{path} --help'." if usage else text
+
     print(text, file=sys.stderr)  # noqa: T201
     return ExitCode.CONFIGURATION if usage else ExitCode.ERROR
 

@@ -45,9 +45,11 @@ def forget_witness(
     configure_logging(resolved.logging, node=resolved.node.id)
     if not Path(resolved.node.data_dir).is_dir():
         raise DataDirectoryError(f"{resolved.node.data_dir} does not exist; pass the refused node's configuration")
+
     with DataDirectory.open(resolved) as data:
         env = NodeEnvironment(resolved, registry, data, get_logger("raftkv.forget_witness"))
         refusal = asyncio.run(_forget(env, yes=yes))
+
     if refusal is None:
         typer.echo(f"no peer's report of data loss blocks {resolved.node.id}; nothing was changed")
     else:
@@ -81,6 +83,7 @@ async def _forget(env: NodeEnvironment, *, yes: bool) -> Refusal | None:
         audit.write({"event": "forget_witness", **refusal._asdict()})
         if audit.lines_lost:
             raise ConfigError("security.audit_file cannot be written; nothing was changed. Free disk space for it")
+
         env.logger.warning(
             "discarded a peer's report that this node lost data", witness=refusal.witness, address=refusal.address
         )

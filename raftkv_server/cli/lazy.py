@@ -138,6 +138,7 @@ class LazyCommand(TyperCommand):
             _with_plain_help(command)
         else:
             atexit.unregister(gc.freeze)  # see `main`: only those collections flush a file that a plugin leaves open
+
         if not isinstance(command, TyperCommand.__mro__[1] | TyperGroup):  # from another copy of click
             info_name = f"{parent.command_path} {info_name}" if parent else info_name
             parent = None
@@ -180,6 +181,7 @@ class LazyGroup(TyperGroup):
             command = self.commands.get(name)
             if isinstance(command, LazyCommand) and name not in (*_FIRST, *_RARE):
                 groups.setdefault(command.heading, []).append(name)
+
         width = max(map(len, names))
         for heading, listed in [("Start here", _FIRST), *groups.items(), ("Rarely needed", _RARE)]:
             rows = [(name.ljust(width), self.commands[name].help or "") for name in listed if name in names]

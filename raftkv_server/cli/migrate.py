@@ -59,6 +59,7 @@ def migrate(
     now = config_for(None)
     if not (to or erase):
         raise ConfigError("Missing option '--to': name the consensus engine, which may be the current one")
+
     engine = to or now.consensus.name
     configure_logging(now.logging, node=now.node.id)
 
@@ -77,6 +78,7 @@ def migrate(
             f"{now.node.data_dir} is not sealed (closed to writes), so this run erased nothing. Unless an earlier "
             "run did, start the nodes, run `raftkv seal`, stop them, and run this again"
         )
+
     what = f"now uses {engine!r}" if changed else f"already uses {engine!r} and is not sealed; nothing to do"
     what += "; its log and its compacted history are erased" * erase
     typer.echo(f"{now.node.data_dir}: {what}")

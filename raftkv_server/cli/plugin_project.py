@@ -50,6 +50,7 @@ def write_project(kind: str, name: str, parent: Path) -> Path:
             f"there is no project for the kind {kind!r}; choose one of {', '.join(EXAMPLES)}."
             + did_you_mean(kind, EXAMPLES)
         )
+
     example = EXAMPLES[kind]
     files = example_files(kind)
     old = example.rpartition("-")[2]
@@ -57,12 +58,14 @@ def write_project(kind: str, name: str, parent: Path) -> Path:
     fault = _name_error(kind, name, folder.name) or _clash_in(files, old, name)
     if fault:
         raise ConfigError(f"cannot name the plugin {name!r}: {fault}; choose another name")
+
     renamed = {_rename(path, old, name): _rename(text, old, name) for path, text in files.items()}
     _require_this_raftkv(renamed)
     try:
         folder.mkdir()
     except FileExistsError:
         raise ConfigError(f"{folder} exists and was not changed; move it away, or choose another name") from None
+
     try:
         for path, text in renamed.items():
             (folder / path).parent.mkdir(exist_ok=True)
@@ -70,6 +73,7 @@ def write_project(kind: str, name: str, parent: Path) -> Path:
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
+
     return folder
 
 
@@ -99,6 +103,7 @@ def _name_error(kind: str, name: str, distribution: str) -> str:
         return f"it has more than {NAME_CHARACTERS_MAX} characters"
     if keyword.iskeyword(name):
         return "it is a keyword of Python"
+
     row = Registry.discover().find(kind, name)
     if row:
         return f"{row.distribution} has a plugin of that name"

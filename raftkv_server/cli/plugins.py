@@ -41,11 +41,13 @@ def plugins(
         if as_json or config:
             raise ConfigError("--json and --config apply only to the list of plugins; leave them out")
         return
+
     registry = installed_plugins()
     if config is not None:
         from raftkv_core.config.loading import choose_plugins  # noqa: PLC0415
 
         choose_plugins(config, os.environ, registry)
+
     rows = [_checked(row, registry) for row in registry.rows]
     if as_json:
         typer.echo(json.dumps([{name: getattr(row, name) for name in _JSON_KEYS} for row in rows], indent=2))
@@ -91,6 +93,7 @@ def _checked(row: PluginRow, registry: Registry) -> PluginRow:
             return replace(row, status="broken", reason=str(error))
         except ConfigError as error:
             return replace(row, status="incomplete", reason=str(error))
+
     return row
 
 
@@ -112,9 +115,11 @@ def _print_table(rows: list[PluginRow]) -> None:
         rows = _folded(rows)
     else:
         console.width = 1_000  # a pipe has no width, and wrapped or merged rows are hard to parse
+
     table = Table(box=None, pad_edge=False)
     for title in ("kind", "name", "distribution", "version", "status", "capabilities"):
         table.add_column(title, overflow="fold")
+
     faults = []
     for row in rows:
         status = Text(row.status, style=_COLOURS.get(row.status, "red"))
@@ -122,9 +127,11 @@ def _print_table(rows: list[PluginRow]) -> None:
         table.add_row(row.kind, Text(row.name), row.distribution, row.version, status, capabilities)
         if row.reason:
             faults.append(f"{row.kind} {row.name} ({row.distribution}): {row.reason}")
+
     console.print(table)
     if faults:
         console.print()
+
     for fault in faults:
         console.print(Text(fault), soft_wrap=True)
 
@@ -142,4 +149,5 @@ def _folded(rows: list[PluginRow]) -> list[PluginRow]:
             shown.append(row)
         elif row.distribution in names:
             shown.append(replace(row, name=names.pop(row.distribution)))
+
     return shown

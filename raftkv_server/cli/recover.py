@@ -66,6 +66,7 @@ def recover(
     if as_json:
         _print_json(found)
         return
+
     what = "completed an interrupted recovery" if found is None else f"{found.keys:,} keys as of {found.revision:,}"
     typer.echo(
         f"{resolved.node.data_dir}: {what}; start the node with `raftkv serve {config}`, then add others with new "

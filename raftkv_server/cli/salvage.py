@@ -40,11 +40,13 @@ def salvage(
         raise DataDirectoryError(f"{resolved.node.data_dir} holds no data; check node.data_dir in {config}")
     if file.exists():
         raise ConfigError(f"{file} exists; choose another name")
+
     found = Salvage()
     with DataDirectory.open(resolved, recovering=True, migrating=True) as data, saving(file, replace=False) as out:
         for key, record in _read(found, resolved, registry, data):
             out.write(_encode_line(key, record))
         out.write(msgspec.json.encode({"end": True, "rows": found.keys}) + b"\n")
+
     for line in _describe(found, file):
         typer.echo(line)
     if not found.is_complete:

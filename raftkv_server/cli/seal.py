@@ -37,12 +37,14 @@ def seal(
     resolved = load_config(config, registry=Registry.discover()).config
     with progress("checking the cluster"):
         members, sealed = asyncio.run(members_and_seal(resolved))
+
     if sealed is None:
         observers = [each.node_id for each in members if each.role == "observer"]
         if observers:
             raise ConfigError(
                 f"observers cannot be migrated to another engine; first promote or remove {', '.join(observers)}"
             )
+
         typer.echo(
             f"Cluster {resolved.cluster.name} will accept no writes until you have stopped and migrated all of its "
             "nodes. This cannot be undone.",
@@ -51,6 +53,7 @@ def seal(
         confirm_by_name(resolved.cluster.name, yes=yes)
         with progress("sealing the cluster"):
             sealed = asyncio.run(seal_cluster(resolved))
+
     with progress("checking which members have the seal"):
         members, _sealed = asyncio.run(members_and_seal(resolved))
     typer.echo(_describe(resolved, sealed, members))

@@ -61,6 +61,7 @@ def serve(
     make_nonblocking(partial(log, "warning"))
     for warning in resolution.warnings:
         log("warning", warning)
+
     with closing(prepare(config, registry)) as prepared:
         forks = is_loaded and not is_fork_unsafe(prepared.own_fds)
         launch = replace(prepared, environ={**prepared.environ, ORIGIN: origin}, forks=forks)

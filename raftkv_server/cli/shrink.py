@@ -33,9 +33,11 @@ def shrink(
     folder = resolved.node.data_dir
     if read_identity(Layout(folder)) is None:
         raise DataDirectoryError(f"{folder} holds no data to shrink; check node.data_dir in {config}")
+
     if not is_storage_durable(resolved, registry):
         typer.echo(f"{folder}: storage {resolved.storage.name!r} keeps no free space in files; nothing to do")
         return
+
     with DataDirectory.open(resolved) as data, progress_bar("shrinking") as progress:
         before = _disk_bytes(data.storage)
         rewrite_store(resolved, registry, data, progress)

@@ -29,5 +29,6 @@ def version(*, as_json: Annotated[bool, typer.Option("--json", help="JSON, for p
         }
         typer.echo(json.dumps(summary))
         return
+
     source = f", commit {commit}" if commit else ""
     typer.echo(f"raftkv {__version__} (plugin API v{API_VERSION}, {python}{source})")

@@ -62,6 +62,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
         await transport.start()
         if not number and not getattr(transport, "enforces_security", False):
             _reporting = asyncio.create_task(_report_unverified(store, settings, transport))  # noqa: RUF006
+
         tune_gc()
         await stop.wait()
         await transport.stop(settings.graceful_timeout_s)

@@ -123,9 +123,11 @@ class Acceptor:
                 await is_readable.wait()
             finally:
                 self._loop.remove_reader(listener)
+
             is_readable.clear()
             if not self._free_slots():
                 await asyncio.sleep(DISCONNECT_DELAY_S)
+
             free = self.connections_max - len(self._connections) - len(self.opening)
             batch = min(ACCEPT_BATCH_MAX, max(free, FULL_BATCH_MAX))
             try:
@@ -156,10 +158,12 @@ class Acceptor:
         if self._tls is None:
             await self._loop.connect_accepted_socket(partial(self._connect, silent_s(client) > PAUSE_MIN_S), client)
             return
+
         current = self._tls.current()
         assert current is not None
         if self._alpn:
             current.set_alpn_protocols(self._alpn)
+
         context = ReportingContext(current, partial(self._report, client, client.getpeername()))
         try:
             await self._loop.connect_accepted_socket(

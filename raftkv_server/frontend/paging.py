@@ -95,6 +95,7 @@ async def read_page(
         piece_bytes = min(bytes_max, PIECE_BYTES)
         piece = await read(*rest, limit=limit - len(rows), bytes_max=piece_bytes, reverse=reverse, **options)
         rows += piece.rows
+
     return page._replace(rows=rows, more=piece.more)
 
 
@@ -162,12 +163,14 @@ class Pages:
             self.count = await self._count_rest()
             self.is_over = True
             return []
+
         in_thread = self._revision is not None  # then a count costs no second trip to a thread
         size = ROWS_MAX if in_thread else QUICK_ROWS  # most ranges fit, and need no thread
         left = sys.maxsize if self._limit is None else self._limit - self.count
         page = await self._read(min(size, left), count=in_thread and left <= size and self._total is None)
         if page.count is not None:
             self._total = self.count + page.count
+
         self.count += len(page.rows)
         self.is_over = not page.more or self.count == self._limit
         if page.more:

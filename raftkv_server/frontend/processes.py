@@ -65,10 +65,12 @@ def run(
                     _logger.error("a worker exited with status %d", worker.exitcode, extra={"check": "crashes"})
                     time.sleep(RESTART_DELAY_S)
                     workers[number] = start(number)
+
         stopping()
         deadline = time.monotonic() + stop_s
         for worker in workers:
             worker.terminate()
+
         for worker in workers:
             worker.join(max(0.0, deadline - time.monotonic()))
             worker.kill()

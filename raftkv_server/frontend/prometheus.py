@@ -41,6 +41,7 @@ def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
     yield GaugeMetricFamily("raftkv_node_up", "Whether the node process responds", float(status is not None))
     if status is None:
         return
+
     texts = {
         name: value
         for name, value in status.items()
@@ -54,9 +55,11 @@ def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
     alerting = (each for each in status.get("findings", ()) if each.get("listed_in") != "warnings")
     for labels, count in Counter((each["check"], each["severity"]) for each in alerting).items():
         findings.add_metric(labels, count)
+
     yield findings
     if status.get("role") != "observer":  # a partitioned observer would raise an alert for each voter
         yield from _members(status.get("members", ()))
+
     yield from _limited_names(status.get("limited_names", ()))
     for path, number in _numbers(status):
         kind = (
@@ -73,6 +76,7 @@ async def quota_metrics(store: DataStore) -> list[Any]:
         quotas = await store.quotas(level="stale", timeout_s=QUOTAS_TIMEOUT_S)
     except RequestError:  # the other metrics say why
         return []
+
     used = GaugeMetricFamily("raftkv_quota_used", "Keys or bytes below a quota's prefix", labels=["prefix", "unit"])
     limits = GaugeMetricFamily("raftkv_quota_limit", "Keys or bytes that a quota allows", labels=["prefix", "unit"])
     for each in quotas:
@@ -81,6 +85,7 @@ async def quota_metrics(store: DataStore) -> list[Any]:
             used.add_metric([prefix, unit], number)
             if most is not None:
                 limits.add_metric([prefix, unit], most)
+
     return [family for family in (used, limits) if family.samples]
 
 
@@ -114,6 +119,7 @@ def _limited_names(names: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
     for each in names:
         for kind, most in each["limits"].items():
             limits.add_metric([each["name"], kind], most)
+
     yield limits
     for field in [field for field in names[0] if field not in ("name", "limits")]:
         family = (CounterMetricFamily if field.endswith("_total") else GaugeMetricFamily)(

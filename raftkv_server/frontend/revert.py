@@ -138,6 +138,7 @@ async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
         if is_changed:  # the space reserved for compares assumes short keys
             written_bytes += len(key) + max(0, len(key) - KEY_BYTES_MAX) + _size(old) + _ENCODING_BYTES
             replaced_bytes += _size(now)
+
         if (
             len(part.changes) + is_changed > _GUARDS_MAX
             or (is_changed and part.changes and written_bytes > _WRITTEN_BYTES_MAX)
@@ -148,6 +149,7 @@ async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
             part.end = key
             part.more = True
             break
+
         if is_leased:
             part.leased += [key] * differs
         else:
@@ -157,7 +159,9 @@ async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
                 part.changes.append((key, now, old))
             elif now is not None and len(part.untouched) < _GUARDS_MAX:
                 part.untouched.append((key, now.mod_revision))
+
         is_in_gap = is_leased
+
     part.gaps += [(gap_start, part.end)] * is_in_gap
 
 
@@ -235,6 +239,7 @@ def _transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: 
         guarded = [(key, now.mod_revision if now else 0) for key, now, _old in part.changes]
     else:
         guarded = [(key, now.mod_revision) for key, now, _old in part.changes if now is not None and not is_strict]
+
     ranges = _ranges_between_gaps(part, [] if is_strict else part.untouched)[: TXN_OPERATIONS_MAX - len(guarded)]
     guarded += [] if is_strict else part.untouched[: TXN_OPERATIONS_MAX - len(guarded) - len(ranges)]
     compares = [compare_key(key, mod) for key, mod in guarded]
@@ -266,4 +271,5 @@ def _ranges_between_gaps(part: RevertPart, untouched: list[tuple[bytes, int]]) -
             if left_bytes < 0:
                 break
             ranges.append((start, end))
+
     return ranges

@@ -58,10 +58,12 @@ class SecuredTransport(InProcessTransport):
         )
         if self.listener is None:
             (self.listener,) = listen(f"transport.{settings.transport}.bind", settings.bind)
+
         self._connections_max = self._acceptor.connections_max
         self.figures["connections"] = 0
         if not self._authenticator.is_open:
             await self._access.start()
+
         self._acceptor.start(self.listener)
         self._tasks = [loop.create_task(self._check_deadlines()), loop.create_task(self._report_metrics())]
 

@@ -114,10 +114,12 @@ class Backlog:
         own = length
         if length >= PIECE_BYTES and unread.held_bytes + length > unread.bytes_max * SHARED_ABOVE:
             own %= PIECE_BYTES  # split from the end: responses to different clients begin differently
+
         if pieces and isinstance(pieces[-1], bytearray):
             pieces[-1] += data[:own]
         elif own:
             pieces.append(bytearray(data[:own]))
+
         if own < length:
             pieces += [unread.share(data[at : at + PIECE_BYTES]) for at in range(own, length, PIECE_BYTES)]
         self.size += length
@@ -130,11 +132,13 @@ class Backlog:
         if isinstance(first, bytes):
             self._account.unread.release(first)
             first, unshared = bytearray(first), len(first)
+
         taken = first
         if len(first) > bytes_max:
             taken = first[:bytes_max]
             del first[:bytes_max]
             self._pieces.appendleft(first)
+
         self.size -= len(taken)
         self._account.count(-len(taken), unshared - len(taken))
         return taken

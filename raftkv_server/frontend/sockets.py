@@ -37,6 +37,7 @@ def listen(name: str, bind: str, count: int = 1) -> list[socket.socket]:
         )[0]
         if count == 1:
             return [socket.create_server(at[:2], family=family, backlog=BACKLOG)]
+
         # First bind without SO_REUSEPORT: otherwise a second node could share the port unnoticed. The probe must not
         # listen, because closing it would reset the clients that have connected.
         with socket.socket(family) as probe:
@@ -45,6 +46,7 @@ def listen(name: str, bind: str, count: int = 1) -> list[socket.socket]:
                 probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             probe.bind(at[:2])
             at = probe.getsockname()
+
         with ExitStack() as undo:
             sockets = [undo.enter_context(_shared(family, at)) for _ in range(count)]
             undo.pop_all()
@@ -73,6 +75,7 @@ def allow_files(connections: int) -> int:
     if soft != resource.RLIM_INFINITY and soft < wanted:
         soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return connections
     fitting = max(1, soft - OTHER_FILES)

@@ -165,10 +165,12 @@ class StreamTransport(SecuredTransport):
         others = [*self._tasks, *(client.task for client in self._clients if not client.busy)]
         for task in others:
             task.cancel()
+
         if busy:
             await asyncio.wait(busy, timeout=deadline_s)
         for task in busy:
             task.cancel()
+
         await asyncio.gather(*busy, *others, return_exceptions=True)
         for client in self._clients:  # their tasks were cancelled before they began
             client.writer.transport.abort()
@@ -182,13 +184,16 @@ class StreamTransport(SecuredTransport):
         if self._stopping:  # the kernel had accepted it before the listener was closed
             writer.transport.abort()
             return
+
         if len(self._clients) >= self._connections_max:
             self.figures.count_refused()
             self._refuse(writer, Overloaded(f"too many clients ({self._connections_max}); retry later"))
             return
+
         if is_stale:  # only the protocol knows which requests are writes
             self._refuse(writer, PauseDetector.refusal())
             return
+
         client.subject = subject_of(writer.get_extra_info("peercert"))
         client.address = (writer.get_extra_info("peername") or ("",))[0]
         client.task = asyncio.get_running_loop().create_task(self._serve(client))
@@ -212,9 +217,11 @@ class StreamTransport(SecuredTransport):
                 except Exception as error:  # noqa: BLE001 - a protocol may raise anything for malformed data
                     await client.send(self.failure(self._malformed_request_error(error)))
                     break
+
                 if request is None:
                     break
                 await self._respond(client, request)
+
             client.writer.close()
             client.deadline = asyncio.get_running_loop().time() + self.settings.write_timeout_s
             with suppress(OSError):
@@ -236,12 +243,14 @@ class StreamTransport(SecuredTransport):
             shown = self.token(request)
             if shown is not None:
                 client.token = shown
+
             await self._admit(client)
             client.store.begin_request()
             answer = await self.answer(request)
             if isinstance(answer, bytes):
                 await client.send(answer)
                 return
+
             if client.has_left:
                 return
             client.busy = False

@@ -48,6 +48,7 @@ class ReportingContext:
                     report(error, outgoing.read())
                 else:
                     return
+
             incoming.read()
             raise ssl.SSLWantReadError
 

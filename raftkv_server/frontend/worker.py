@@ -119,6 +119,7 @@ async def local_store(config: Config) -> AsyncIterator[Store]:
         registry = Registry.discover(config.disabled)
         registry.add_files(config.plugin_files)
         make_checks = selected_checks(config, registry)
+
     store = SocketStore(config, Layout(config.node.data_dir), make_checks)
     await store.start()
     try:
@@ -141,6 +142,7 @@ def _open(config: Config, registry: Registry) -> SharedStore | SocketStore:
     settings = registry.settings(plugin, config.storage.settings)
     if "shared_readers" not in plugin.capabilities(settings):
         return SocketStore(config, layout, make_checks)
+
     engine = registry.load(plugin)
     return SharedStore(
         config,
@@ -534,6 +536,7 @@ class _GetBatcher:
         if batch is None:
             batch = self._batches[kind] = []
             self._loop.call_soon(self._send, kind)
+
         future: asyncio.Future[tuple[Record | None, ReadInfo]] = self._loop.create_future()
         batch.append((key, future))
         return future

@@ -119,10 +119,12 @@ class WriteChecks:
             if refusal is None and await self._changes_rules(name, its_writes):
                 refusal = await self._refuse_rules(name, its_writes)
                 changes_rules = True
+
         if writes and refusal is None:
             refusal = await self._refuse_writes(user, writes, began, timeout_s)
         if refusal is not None and not (is_put_then_delete(command.operation) and await self._is_empty()):
             return await self._refuse(refusal, sent, command.idempotency_key, timeout_s)
+
         spent_s = int((boottime() - began) * 10) / 10  # only commands with equal timeouts are sent together
         outcome = await self._send(sent, timeout_s=timeout_s - spent_s)
         if outcome.status == Status.OK and changes_rules:
@@ -174,10 +176,12 @@ class WriteChecks:
             raise refusal
         if outcome.status != Status.IDEMPOTENCY_MISMATCH:
             return outcome
+
         try:
             remembered = await self._recall(command)
         except RequestError:
             remembered = None
+
         if remembered is None:
             raise OutcomeUnknown(f"an earlier attempt may have been applied; this retry was refused: {refusal}")
         return remembered
@@ -218,10 +222,12 @@ class WriteChecks:
         if leased:
             message = f"{_quoted(leased[0])} holds a rule of a write check; put it without a lease or time to live"
             return InvalidRequest(message, code="check_refused")
+
         statuses = await self._store.statuses()
         members = {member["node_id"]: member.get("role") for member in next(iter(statuses.values()))["members"]}
         if not members:
             return Unavailable("cannot confirm yet that all members run the write check; retry")
+
         voters = [each for each, role in members.items() if role not in ("observer", "learner")]
         asked = [each for each in members if (puts and each in voters) or statuses.get(each)]
         lacking = [each for each in asked if name not in statuses.get(each, {}).get("write_checks", ())]
@@ -231,6 +237,7 @@ class WriteChecks:
                 f"or do not answer: {', '.join(lacking)}. Add {name!r} to [write_check] use there, and start them",
                 code="check_missing",
             )
+
         return None
 
     # ---------------------------------------------------------------- puts and deletes
@@ -243,6 +250,7 @@ class WriteChecks:
             await self._rules.renew(began, timeout_s)
         except asyncio.TimeoutError:
             raise Unavailable("the rules of the write checks could not be read in time; retry") from None
+
         prefixes = self._rules.prefixes
         deadline = began + timeout_s
         validations = [
@@ -254,11 +262,13 @@ class WriteChecks:
         ]
         if len(validations) == 1:
             return await validations[0]()
+
         for at in range(0, len(validations), CONCURRENT_PUTS_MAX):
             some = [validate() for validate in validations[at : at + CONCURRENT_PUTS_MAX]]
             refusal = next(filter(None, await asyncio.gather(*some)), None)
             if refusal:
                 return refusal
+
         return None
 
     async def _check_put(self, user: str, put: KeyWrite, deadline: float) -> RequestError | None:
@@ -269,6 +279,7 @@ class WriteChecks:
             record, _info = await self._store.get(key, timeout_s=max(0.001, deadline - boottime()))
             if record is None or record.lease == lease:  # any other key would be emptied, and expire with the lease
                 return None
+
         for name, check in self._checks.items():
             is_its_rule = check.rules_prefix and key.startswith(check.rules_prefix)
             if not (is_its_rule or key.startswith(self._rules.keys[name])):
@@ -280,6 +291,7 @@ class WriteChecks:
             refusal = await self._run_check(name, key, partial(check.check, user, key, value), deadline)
             if refusal:
                 return refusal
+
         return None
 
     async def _check_delete(self, user: str, delete: KeyOperation, deadline: float) -> RequestError | None:
@@ -288,15 +300,18 @@ class WriteChecks:
         names = [name for name in self._delete_checks if any(_writes_below(each, delete) for each in keys[name])]
         if not names or self._holds_only_rules(start, end):
             return None
+
         if not delete.is_range() and _ENDS_WITH_LEASE.search(start):  # it may be the release of a lock
             record, _info = await self._store.get(start)
             if record is not None and is_bare_claim(start, record.value, record.lease):
                 return None
+
         for name in names:
             validate = partial(self._checks[name].check_delete, user, start, end)
             refusal = await self._run_check(name, start, validate, deadline)
             if refusal:
                 return refusal
+
         return None
 
     def _holds_only_rules(self, start: bytes, end: bytes | None) -> bool:
@@ -311,6 +326,7 @@ class WriteChecks:
                 f"under {_quoted(self._rule_prefixes[name])}",
                 code="check_failed",
             )
+
         try:
             reason = await asyncio.wait_for(validate(), deadline - boottime())
             if not isinstance(reason, str):
@@ -323,6 +339,7 @@ class WriteChecks:
             what = f"write check {name!r} failed for {_quoted(key)}"
             _logger.exception("%s", what)
             return Refused(f"{what}, so nothing was written; see the node's log", code="check_failed")
+
         return _refusal(name, key, reason) if reason else None
 
 

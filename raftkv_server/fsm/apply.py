@@ -64,16 +64,20 @@ class Applier(ApplyContext):
                     principals,
                     self.quotas,
                 )
+
             done = len(outcomes)
             if done == len(commands):
                 break
             if self.is_pause_due():
                 return self._pause_and_execute(commands[done], at)
+
             outcome = self.execute(commands[done], at)
             if not isinstance(outcome, Outcome):
                 return outcome
+
             outcomes.append(outcome)
             self.work += self.keys.touched + (self.keys.touched_bytes + self.keys.compared_bytes) // ROW_BYTES
+
         return None
 
     # one return per outcome
@@ -89,22 +93,26 @@ class Applier(ApplyContext):
             check_size_limits(command, state.sizes)
         except BadCommand as error:
             return Outcome(Status.INVALID, state.revision, error.reason)
+
         operation = command.operation
         op = operation.op
         parts = len(self.users.principals) if isinstance(operation, users.UserChange) else operation.count_parts()
         self.work += parts + len(command.data) // ROW_BYTES
         if not self.history_id and op != Op.GENESIS:
             return Outcome(Status.NO_GENESIS, state.revision, "the cluster is not bootstrapped yet")
+
         self.keys.principal = principal = self.users.principals.get(principal_id)
         self.leases.begin(principal)
         if principal_id and principal is None:
             return Outcome(
                 Status.RIGHTS_CHANGED, state.revision, f"the permissions of {user_of(principal_id)} have changed"
             )
+
         if command.idempotency_key is not None:
             if principal is not None:
                 command.idempotency_key = principal.scope + command.idempotency_key
             command.sequence = command.sequence or self.idempotency.sequence_of(command.idempotency_key)
+
         if self.is_sealed:
             return self._refuse_after_seal(command)
         if command.idempotency_key is not None:
@@ -118,6 +126,7 @@ class Applier(ApplyContext):
             )
             if retry_outcome is not None:
                 return retry_outcome
+
         self.buffer.begin_command()
         quotas = self.quotas
         saved = state.copy()
@@ -138,6 +147,7 @@ class Applier(ApplyContext):
             self.buffer.roll_back()
             state.copy_from(saved)
             return Outcome(refusal.status, self.state.revision, str(refusal))
+
         return self._succeed(command, payload)
 
     def _execute_in_steps(self, command: DecodedCommand) -> Steps[Outcome]:
@@ -152,6 +162,7 @@ class Applier(ApplyContext):
             yield from self.wide.roll_back()
             self.state.copy_from(saved)
             return Outcome(refusal.status, saved.revision, str(refusal))
+
         return self._succeed(command, payload)
 
     def _pause_and_execute(self, data: bytes, at: Position) -> Steps[Outcome]:
@@ -169,11 +180,13 @@ class Applier(ApplyContext):
         format_version = command.format_version
         if self.keys.changes:
             state.revision = self.keys.revision
+
         self.non_key_commands += not self.keys.changes
         if format_version > state.format_version:
             name = self.keys.principal.name if self.keys.principal else ""
             self.format_raises.append(FormatRaise(self.at, state.format_version, format_version, op, name))
             state.format_version = format_version
+
         if self.keys.changes or op in (Op.SETTINGS, Op.COMPACT):
             state.compacted = self.history_bound.compacted(state, self.settings)
         outcome = Outcome(Status.OK, state.revision, payload)

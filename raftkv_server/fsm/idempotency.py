@@ -93,6 +93,7 @@ class IdempotencyTable:
             what = f"{principal.name} has {self._keys_of[principal.scope]} idempotency keys, the most for one user"
         else:
             return ""
+
         return f"{what}; no more are admitted (settings dedupe_keys, dedupe_bytes); retry when some have expired"
 
     def was_applied(self, key: bytes, sequence: int = 0) -> bool:
@@ -135,14 +136,17 @@ class IdempotencyTable:
             return None
         if not last:  # it may have been sent without a sequence number, while members were older
             row = self._buffer.get("dedupe", key) or row
+
         if last > sequence or (row is None and sequence > 1):
             reason = (
                 f"a later write (turn={last}) was already applied" if last else "this idempotency key has expired"
             )
             return Outcome(Status.TURN_PASSED, state.revision, f"{reason}; use a new idempotency key and turn=1")
+
         if row is None:
             reason = self._why_full(settings, principal, is_format_1=is_format_1)
             return Outcome(Status.DEDUPE_FULL, state.revision, reason) if reason else None
+
         check_head("remembered idempotency key", row)
         if row[2:10] != _request_hash(data):
             return Outcome(
@@ -150,6 +154,7 @@ class IdempotencyTable:
                 state.revision,
                 "this idempotency key was used with another request; use a new key",
             )
+
         *_sequence, revision, payload = msgpack.unpackb(row[18:])
         return Outcome(Status.OK, revision, payload, True)
 
@@ -205,6 +210,7 @@ class IdempotencyTable:
         packed = msgpack.packb([outcome.revision, outcome.payload])
         if len(packed) > settings["dedupe_outcome_bytes"]:
             packed = msgpack.packb([outcome.revision, None])
+
         expiry = self._expiry(settings)
         if sequence:
             packed = _SEQUENCE_HEAD + sequence.to_bytes(8, "big") + packed[1:]
@@ -220,6 +226,7 @@ class IdempotencyTable:
                 expiry = known
         else:
             self._expiries.add(expiry, key)
+
         self._put(key, _HEAD + _request_hash(data) + expiry.to_bytes(8, "big") + packed)
 
     def forget_expired(self) -> None:

@@ -174,6 +174,7 @@ class Leases:
                 lost.add(lease)
             else:
                 self._take_over(lease)
+
         if lost and len(leases) == 1:
             self._check_permissions(*leases)
         return [0 if lease in lost else self._keep_alive(lease, tick_ms) for lease in leases]
@@ -213,11 +214,13 @@ class Leases:
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return False
+
         if principal is not None and not principal.is_admin:
             if user_of(row.principal_id) != principal.name:
                 return False
             if self._has_unwritable_key(lease, principal):
                 return row.principal_id == principal.encoded
+
         if self.weight(lease) < COMMAND_WEIGHT_MAX:
             return False
         size = 0
@@ -286,12 +289,14 @@ class Leases:
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: expired, revoked or unknown")
+
         if row.principal_id == _ANYONE:
             self._check_permissions(lease)
         elif self._may_take_over(row, lease):
             self._take_over(lease)
         else:
             self._check_owner(lease, row)
+
         if row.own and self._buffer.get("lease_keys", lease_key(lease) + key) is None:
             raise CommandRefused(
                 Status.LEASE_NOT_FOUND, f"lease {lease} is another key's own TTL; grant a lease to share"

@@ -82,6 +82,7 @@ class Quotas:
                 ends.pop()
                 self._bounds.append(end)
                 self._slots.append(self._slots[-1][:-1])
+
             if prefix is not None:
                 ends.append(above_prefix(prefix))
                 self._bounds.append(prefix)
@@ -90,6 +91,7 @@ class Quotas:
                 if len(ends) > 1:
                     self._innermost.pop(self.prefixes[self._slots[-1][-2] // 2], None)
                 self._innermost[prefix] = self._slots[-1]
+
         self._slash_min = min(map(len, self._innermost), default=1) - 1
         """Most quotas are on prefixes of the same path depth.
 
@@ -121,17 +123,20 @@ class Quotas:
             size = value_bytes - len(old) + (value_start(old) if old[1] else _RECORD_HEAD_BYTES)
             if not size:
                 return True
+
         slots: Sequence[int] | None
         if self.uncounted:
             slots = self._slots_for_key(key)
         elif (slots := self._innermost.get(key[: key.find(_SLASH, self._slash_min) + 1])) is None:
             slots = self._slots[bisect_right(self._bounds, key)]
+
         used = self._used
         if size > 0:  # as with every new key
             most = self._limits
             for slot in slots:
                 if used[slot + 1] + size > most[slot + 1] or (keys and used[slot] >= most[slot]):
                     return False
+
         for slot in slots:
             used[slot + 1] += size
             if keys:
@@ -168,6 +173,7 @@ class Quotas:
                     f"{self._limits[slot]} {_UNITS[slot % 2]} are used, and this write adds {added}. Delete keys "
                     "there, or ask an admin to raise it (raftkv quota set)",
                 )
+
         for slot, added in self._changes.items():
             self._used[slot] += added
         self.forget()
@@ -201,6 +207,7 @@ class Quotas:
             old = _Definition(uncounted=prefix)
             first = self._first_slot(prefix)
             self._used[first:first] = array("q", (0, 0))
+
         keys = old.keys_max if keys_max is None else keys_max
         self._define(prefix, _Definition(keys, old.bytes_max if bytes_max is None else bytes_max, old.uncounted))
         self._index()
@@ -227,6 +234,7 @@ class Quotas:
         definition = self._definitions.get(prefix)
         if definition is None or definition.uncounted is None:
             return 0
+
         keys = 0
         size = 0
         uncounted = None
@@ -236,6 +244,7 @@ class Quotas:
                 break
             keys += 1
             size += len(tkey) - len(KEY_PREFIX) + len(row) - value_start(row)
+
         first = self._first_slot(prefix)
         self._used[first] += keys
         self._used[first + 1] += size

@@ -303,12 +303,14 @@ class StateMachine(Applier):
         done = self.applied.index
         if prev_index > done:
             raise MachineFault(f"log gap: got entries after index {prev_index}, but the applied index is {done}")
+
         results: list[AppliedEntry] = []
         for entry in entries:
             if entry.index <= done:
                 continue
             if entry.index != done + 1:
                 raise MachineFault(f"log gap: got entry {entry.index} after entry {done}")
+
             at = new(Position, (entry.index, entry.term))
             proposal = None
             outcomes: list[Outcome] = []
@@ -316,6 +318,7 @@ class StateMachine(Applier):
                 format_version, history_id, proposal, commands = decoded = decode_entry(entry.data)
                 if history_id != self.history_id:
                     self._check_epoch(history_id, commands)
+
                 is_reported = format_version > self.state.format_version or (
                     self.on_executed is not None and self.is_reported(commands)
                 )
@@ -327,6 +330,7 @@ class StateMachine(Applier):
                     results.append(applied)
                     done = at.index
                     continue
+
                 try:
                     while (steps := self.execute_all(commands, at, format_version, outcomes)) is not None:
                         outcomes.append(_finish(steps))
@@ -334,9 +338,11 @@ class StateMachine(Applier):
                     self._abort_entry(at, error)
             elif entry.kind not in (EntryKind.CONFIG, EntryKind.NOOP):
                 raise MachineFault(f"log entry {entry.index} has the unknown type {entry.kind}; upgrade raftkv")
+
             self._set_applied(at)
             results.append(new(AppliedEntry, (proposal, outcomes)))
             done = at.index
+
         return results
 
     def resume(self, before_completion: Callable[[], Steps[None]] | None = None) -> AppliedEntry | None:
@@ -371,10 +377,12 @@ class StateMachine(Applier):
                 yield from self.on_executed(at.index, entry, outcomes, self._completed_state.revision)
         except Exception as error:  # noqa: BLE001 - raised again
             self._abort_entry(at, error)
+
         if self._before_completion is not None:
             yield from self._before_completion()
         if self.buffer.pending_bytes > self.buffer_bytes_max or (self.trims_first and self.is_trimming):
             yield
+
         self._completed_state = self.state
         self._set_applied(at)
         return AppliedEntry(proposal, outcomes)
@@ -423,6 +431,7 @@ class StateMachine(Applier):
         while self._engine_pending and self._engine_pending[0][1].index <= index:
             self._engine_state, _at = self._engine_pending.popleft()
             self.buffer.put("meta", ENGINE_KEY, bytes((FORMAT, 0)) + self._engine_state)
+
         if is_digest_due:
             self.quotas.write_usage()
             meta = self._meta()
@@ -480,6 +489,7 @@ class StateMachine(Applier):
                     _write_rows(txn, table, rows)
             more = trim_rows(txn, state.compacted, trim_rows_max or max(TRIM_ROWS_MIN, 2 * written))
             txn.commit()
+
         self.trim_pending = more
         if sync:
             self._storage.sync()
@@ -495,6 +505,7 @@ class StateMachine(Applier):
         if not self._storage_durable:
             commits.clear()
             return
+
         at_risk = self._storage.commits_at_risk
         if synced:
             self.durable = self.visible

@@ -124,6 +124,7 @@ class Users:
                 raise CommandRefused(
                     Status.INVALID, f"certificate subject {subject!r} belongs to {other}; remove it there first"
                 )
+
         is_new_token = change.digest and all(token.digest != change.digest for token in old.tokens)
         new = old._replace(
             rights_version=self.number + 1 if subject and old.subject not in ("", subject) else old.rights_version,
@@ -153,6 +154,7 @@ class Users:
         old = self.existing(name)
         if not (read or write or change.admin or change.metrics or change.backup or subject or token_id):
             return self.save({name: None})
+
         tokens = tuple(token for token in old.token_rows if token[0][:TOKEN_ID_BYTES] != token_id)
         missing = [f"read permission {rule!r}" for rule in read if rule not in old.read]
         missing += [f"write permission {rule!r}" for rule in write if rule not in old.write]
@@ -165,6 +167,7 @@ class Users:
             raise CommandRefused(
                 Status.NOT_GRANTED, f"{name} has no {missing[0]}; `raftkv token list` shows what it has"
             )
+
         new = old._replace(
             rights_version=self.number + 1,
             read=tuple(sorted({*old.read} - {*read})),
@@ -191,6 +194,7 @@ class Users:
             )
             if kept != old.token_rows:
                 changes[name] = old._replace(rights_version=self.number + 1, token_rows=kept).without_stale_logins()
+
         if not changes:
             raise CommandRefused(Status.NOT_GRANTED, "no such token; `raftkv token list` shows issuers and persons")
         return self.save(changes)
@@ -244,6 +248,7 @@ class Users:
                 kept = tuple(role for role in known.roles if role not in deleted)
                 version = known.rights_version if narrowed.isdisjoint(known.roles) else self.number + 1
                 holders[name] = known._replace(rights_version=version, roles=kept)
+
         return holders
 
     def _has_space(self, row: bytes, users: Mapping[str, User], *, is_login: bool) -> bool:
@@ -273,12 +278,14 @@ class Users:
         for name, new in changes.items():
             if new is not None:
                 _check_rule_count(name, new, roles)
+
         row = encode_users(self.number + 1, users, roles)
         if grows and not self._has_space(row, users, is_login=is_login):
             raise CommandRefused(
                 Status.TOO_LARGE,
                 f"users, permissions and tokens would take over {USERS_BYTES_MAX} bytes; remove some",
             )
+
         digest = self._state.local_digest + row_hash(USERS_KEY, row)
         self._state.local_digest = (digest - (row_hash(USERS_KEY, self.row) if self.row else 0)) & DIGEST_MASK
         self._buffer.put("meta", USERS_KEY, row)
@@ -292,5 +299,6 @@ class Users:
                 self._expiring.update(_first_expiries({name: new}))
                 if new.limits:
                     self.limits[name] = new.limits
+
         self.row, self.number, self.by_name, self.roles = row, self.number + 1, users, roles
         return self.number

@@ -115,9 +115,11 @@ class IndexReader:
             raise OSError(f"shared memory {place} was not created by this node's process: {error}") from error
         finally:
             os.close(descriptor)
+
         if memory[_WORDS_BYTES:] != token:
             memory.close()
             raise OSError(f"shared memory {place} was not created by this node's process")
+
         self._connection = os.dup(connection)  # a copy, so that its number is not reused
         self._poll = select.poll()
         self._poll.register(self._connection, 0)  # a closed connection is reported without asking for it

@@ -261,14 +261,17 @@ class NodeClient:
         self._gathered = []
         for *_request, future in gathered:
             _fail(future, self.unavailable())
+
         commands = self._commands
         self._commands = {}
         for future in commands.values():
             _fail(future, _disconnected())
+
         requests = self._requests
         self._requests = {}
         for request_id, (request, changes) in requests.items():
             _fail(request, _disconnected() if changes and request_id not in unsent else self.unavailable())
+
         streams = self._streams
         self._streams = {}
         for stream in streams.values():
@@ -293,9 +296,11 @@ class NodeClient:
             raise Overloaded(f"this worker already has {self._pending_max} commands waiting; retry later")
         if timeout_s is None:
             timeout_s = self._timeout_s
+
         future: asyncio.Future[Outcome] = self._loop.create_future()
         if not self._gathered:
             self._loop.call_soon(self.flush)
+
         began = self._loop.time()
         self._gathered.append((command, max(1, int(timeout_s * 1_000)), began, future))
         self._deadlines.watch((began + timeout_s + GRACE_S, future, self._fail_timed_out))
@@ -342,6 +347,7 @@ class NodeClient:
         except BaseException:
             await stream.close()
             raise
+
         stream.label = Position(index, term)
         return stream
 
@@ -355,6 +361,7 @@ class NodeClient:
             return
         if protocol.has_ended():  # `lost` follows, and fails them as not applied; once written, they would be unknown
             return
+
         gathered = self._gathered
         self._gathered = []
         now = self._pause_detector.check()
@@ -362,6 +369,7 @@ class NodeClient:
             for *_request, future in gathered:
                 _fail(future, self._pause_detector.refusal())
             return
+
         messages: list[WorkerMessage] = []
         batch: list[bytes] = []
         size = large_bytes = 0
@@ -377,16 +385,19 @@ class NodeClient:
                     continue
                 large_bytes += len(command)
                 wanted_ms = max(1, allowed_ms - int((self._loop.time() - began) * 1_000))
+
             if batch and (wanted_ms != timeout_ms or size + len(command) > FRAME_BYTES_TARGET):
                 messages.append(Propose(first_id, timeout_ms, batch, now))
                 batch = []
                 size = 0
                 first_id = self._next_id
+
             timeout_ms = wanted_ms
             batch.append(command)
             size += len(command)
             self._commands[self._next_id] = future
             self._next_id += 1
+
         if batch:
             messages.append(Propose(first_id, timeout_ms, batch, now))
         protocol.flush(*messages)
@@ -398,6 +409,7 @@ class NodeClient:
             raise self.unavailable()
         if len(self._requests) >= self._pending_max:
             raise Overloaded(f"this worker already has {self._pending_max} requests waiting; retry later")
+
         future: asyncio.Future[Any] = self._loop.create_future()
         request_id = self._next_id
         self._next_id += 1
@@ -429,9 +441,11 @@ class NodeClient:
         self.leader_monitor.impairment = frame.impairment
         if frame.leader_state is not self.leader_monitor.state:
             self.leader_monitor.update(frame.leader_state)
+
         if frame.generation != self._generation:
             self._generation = frame.generation
             self.on_store_replaced()
+
         for message in frame.messages:
             if isinstance(message, Outcomes):
                 for request_id, outcome in enumerate(message.outcomes, message.first_id):
@@ -504,6 +518,7 @@ class _NodeProtocol(FrameProtocol[NodeFrame, WorkerMessage]):
                 reason = first.reason if isinstance(first, Refusal) else "the node did not respond to the handshake"
                 self._welcome.set_exception(Unavailable(reason))
                 return
+
         self._client.received(frame)
 
     def disconnected(self, reason: str) -> None:

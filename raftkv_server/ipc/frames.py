@@ -96,6 +96,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         self._outbox = []
         if not messages or self._transport is None:
             return
+
         frame = bytearray(_HEAD)
         self._encoder.encode_into(self.frame_of(messages) if self.frame_of else messages, frame, _HEAD)
         if len(frame) > FRAME_BYTES_TARGET and (parts := _halves(messages)) is not None:
@@ -103,6 +104,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
             for part in parts:
                 self.flush(*part)
             return
+
         _LENGTH.pack_into(frame, 0, len(frame) - _HEAD)
         self._transport.write(frame)
 
@@ -172,6 +174,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         if self._buffer:
             self._buffer += data
             buffer = self._buffer
+
         at = 0
         end = len(buffer)
         view = memoryview(buffer)
@@ -190,6 +193,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         except (FrameError, *UNDECODABLE) as error:
             self.refuse(f"malformed IPC frame: {error}")
             return
+
         if buffer is data and at == end:
             return  # only whole frames, as usual
         is_first = buffer is data or at > 0
@@ -210,6 +214,7 @@ def _halves(messages: list[Any]) -> tuple[list[Any], list[Any]] | None:
     if len(messages) > 1:
         middle = len(messages) // 2
         return messages[:middle], messages[middle:]
+
     message = messages[0]
     if isinstance(message, Outcomes) and len(message.outcomes) > 1:
         middle = len(message.outcomes) // 2
@@ -217,4 +222,5 @@ def _halves(messages: list[Any]) -> tuple[list[Any], list[Any]] | None:
             [Outcomes(message.first_id, message.outcomes[:middle])],
             [Outcomes(message.first_id + middle, message.outcomes[middle:])],
         )
+
     return None

@@ -123,6 +123,7 @@ class Claims:
         with guard:
             if not wait_s:
                 await self._check_free(name, prefix, who, lease)
+
         lease = lease or LeaseIdGenerator()()
         key = prefix + b"%x" % lease
         mine = msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
@@ -197,6 +198,7 @@ class Claims:
                 raise _claim_lost_error()
             claims, revision = await self._read(prefix)
             return await self._record_holder(claims[_queue_position(claims, key)], who), claims, revision
+
         claim = Claim(key, lease, raise_for_status(outcome).revision, who)
         rows = listed_claims(outcome)
         if rows is None:
@@ -237,12 +239,14 @@ class Claims:
                         prefix_of(self._kind, name), level="stale", min_revision=since
                     )
                     continue
+
                 claims = waiter.remaining(claims)
                 ahead = _count_blockers(claims, claim)
                 if not ahead:
                     return
                 if not await self._wait_until(until, waiter.changes(revision, ahead), keepalive):
                     raise _held_error(name, holding(waiter.remaining(claims) or claims))
+
             raise _claim_lost_error()
         finally:
             keepalive.cancel()
@@ -352,6 +356,7 @@ class Claims:
                         return
                 elif is_known:
                     return
+
             await asyncio.sleep(RETRY_INTERVAL_S)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:

@@ -98,6 +98,7 @@ def prefix_of(kind: bytes, name: str) -> bytes:
     escaped = escape_name(name.encode())
     if not escaped:
         raise InvalidRequest("the lock or election name must not be empty", code="empty_name")
+
     prefix = kind + b"/" + escaped + b"/"
     if len(prefix) + LEASE_DIGITS_MAX > LONG_KEY_BYTES_MAX:
         raise InvalidRequest(
@@ -105,6 +106,7 @@ def prefix_of(kind: bytes, name: str) -> bytes:
             f"{LONG_KEY_BYTES_MAX - LEASE_DIGITS_MAX - len(kind) - 2} are allowed",
             code="name_too_long",
         )
+
     return prefix
 
 
@@ -156,6 +158,7 @@ def claim_of(prefix: bytes, key: bytes, record: Record) -> Claim:
             "does not end with the id of its lease. Delete it, then retry",
             code="foreign_key",
         )
+
     try:
         who = msgspec.json.decode(record.value, type=HolderInfo)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

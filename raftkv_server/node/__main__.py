@@ -38,6 +38,7 @@ def main(resolved: Path) -> int:
     except (OSError, msgspec.DecodeError) as error:
         print(f"raftkv: {resolved}: {error}; start the node with `raftkv serve CONFIG`", file=sys.stderr)  # noqa: T201
         return ConfigError.exit_code
+
     keep_logging()
     configure_logging(config.logging, node=config.node.id)
     logger = get_logger("raftkv.node")
@@ -56,6 +57,7 @@ def main(resolved: Path) -> int:
     except Exception:
         logger.exception("internal error")
         return RaftkvError.exit_code
+
     return 0
 
 
@@ -65,6 +67,7 @@ async def _serve(runtime: NodeRuntime) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
+
     _beating = loop.create_task(send_heartbeats())  # noqa: RUF006 - it ends with the loop
     let_transports_start = cache(notify_ready)  # it may be done only once
     starting = loop.create_task(runtime.start(let_transports_start))
@@ -74,6 +77,7 @@ async def _serve(runtime: NodeRuntime) -> None:
         starting.cancel()
         await asyncio.wait((starting,))
         return
+
     stopping.cancel()
     starting.result()
     let_transports_start()

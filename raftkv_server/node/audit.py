@@ -84,6 +84,7 @@ class AuditLog:
             self._logged = _last_entry(self._path) if self._path else _Logged()
         except OSError as error:
             raise ConfigError(f"security.audit_file: {error}; choose a file that this user may write") from error
+
         machine.on_format_raised = self._log_raise
         if self._path:
             machine.on_executed, machine.is_reported = self.executed, self._may_log
@@ -154,6 +155,7 @@ class AuditLog:
             self._failure = str(error)
         else:
             self._failure = ""
+
         return not self._failure
 
     def executed(self, index: int, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Steps[None]:
@@ -171,6 +173,7 @@ class AuditLog:
                 self._logged = logged
                 return
             events = _after(logged.last_event, events)  # a crash may have come between two parts
+
         source = {"via": entry.proposal.node_id, "history": history, "index": index}
         while True:
             part = [*islice(events, PART_EVENTS)]
@@ -189,6 +192,7 @@ class AuditLog:
         event = self._describe(raised)
         if raised.op is None:  # otherwise `executed` audits it
             self.write(event)
+
         facts = {name: fact for name, fact in event.items() if name != "event"}
         is_wanted = raised.new >= format_of(Op.FORMAT_6) or self._is_of_new_cluster(raised)
         log = self._logger.info if is_wanted else self._logger.warning
@@ -217,18 +221,21 @@ class AuditLog:
             label = self._label_of(data) if self._unlabelled and entry.proposal.node_id == self._node_id else {}
             if outcome.status or outcome.replayed:
                 continue
+
             principal_id, command = split_principal(data)
             op = operation_of(command)
             sender = {"name": user_of(principal_id), **label}
             person = person_of(data)
             if person:
                 sender["person"] = person
+
             if outcome.revision > revision and self._keys.bounds:
                 revision = outcome.revision
                 for key, is_put in self._machine.changes_at(revision):
                     event = "expire" if op in (Op.EXPIRE, Op.EXPIRE_PART) else "put" if is_put else "delete"
                     is_logged = key in self._keys
                     yield {"event": event, **sender, **_key(key), "revision": revision} if is_logged else {}
+
             if op in _LOGGED:
                 operation, _idempotency_key = parse_command(command)
                 line = {"event": operation.audit_name, **sender}
@@ -283,6 +290,7 @@ def _last_entry(path: str) -> _Logged:
         tail = file.read(TAIL_BYTES)
         if tail and not tail.endswith(b"\n"):  # a crash tore the last line
             file.write(b"\n")
+
     for line in reversed(tail.splitlines()):
         with suppress(ValueError, KeyError, TypeError):
             event = json.loads(line)

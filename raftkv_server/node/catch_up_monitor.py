@@ -119,6 +119,7 @@ class CatchUpMonitor:
         for each in members:
             if each.match_index and each.lag is not None:
                 self._note(each.node_id, "log", each.match_index, each.match_index + each.lag)
+
         stuck = [each for each in stuck if each.reachable is not False]
         answers = [*zip(stuck, await asyncio.gather(*(self._ask(each.node_id) for each in stuck)), strict=True)]
         self.copies = [
@@ -172,6 +173,7 @@ class CatchUpMonitor:
             adding.cancel()
             too_old.cancel()
             await asyncio.gather(adding, too_old, return_exceptions=True)
+
         if adding not in done:
             raise Refused(f"{too_old.result()}, so it was not added: upgrade it first", code="upgrade_first")
         adding.result()

@@ -40,6 +40,7 @@ def shared_options(config: Config, registry: Registry) -> dict[str, dict[str, st
                 **_without_paths(registry, kind, each),
                 "the version": _version(config, registry, kind, each.name),
             }
+
     return {name: dict(_checksums(table)) for name, table in tables.items()}
 
 

@@ -50,12 +50,14 @@ class SystemNetwork:
         if where.port == -1:
             opening = asyncio.open_unix_connection(where.host.removeprefix("unix:"), limit=_STREAM_BYTES)
             return await asyncio.wait_for(opening, timeout_s)
+
         *others, last = await self._resolver.resolve(where.host)
         for host in others:
             with suppress(OSError, asyncio.TimeoutError):
                 return await asyncio.wait_for(
                     asyncio.open_connection(host, where.port, limit=_STREAM_BYTES), timeout_s
                 )
+
         return await asyncio.wait_for(asyncio.open_connection(last, where.port, limit=_STREAM_BYTES), timeout_s)
 
 

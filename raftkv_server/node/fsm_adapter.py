@@ -175,15 +175,18 @@ class NodeMachine:
         except Exception as error:  # noqa: BLE001 - reported or raised again
             self._fail(error)
             return
+
         if self.is_alone:
             self.on_acknowledged(machine.applied.index)
         self._proposer.applied(results, machine.applied)
         if machine.steps is not None:
             self._pause(prev_index, entries, revision)
             return
+
         self.applied = max(self.applied, machine.applied)
         if watched.ranges and machine.state.revision != revision:
             watched.changed(revision, machine.changed_since, machine.change)
+
         committer.applied(sum([len(entry.data) for entry in entries]))
         if (
             machine.non_key_commands != self._non_key_commands
@@ -246,10 +249,12 @@ class NodeMachine:
         applied = machine.resume(self._list_changes)
         if applied is None:
             return
+
         listed = self._listed_changes
         self._listed_changes = []
         if self.is_alone:
             self.on_acknowledged(machine.applied.index)
+
         self._proposer.applied((applied,), machine.applied)
         if self._watched.ranges:
             if machine.revision != self._paused_at_revision:
@@ -257,6 +262,7 @@ class NodeMachine:
                     self._paused_at_revision, lambda after: listed or machine.changed_since(after), machine.change
                 )
             self._committer.commit_soon()  # a commit for earlier changes could not begin during the pause
+
         self._committer.applied(0)
 
     def _list_changes(self) -> Steps[None]:
@@ -331,6 +337,7 @@ class NodeMachine:
             run = partial(asyncio.get_running_loop().run_in_executor, thread)
             with self._blame.failing("begin_restore"):
                 restore = await run(self._storage.begin_restore)
+
             try:
                 with self._blame.failing("restore"):
                     meta = await self._fill(run, restore, chunks)
@@ -340,10 +347,12 @@ class NodeMachine:
                 if isinstance(error, StorageTooSmall):  # another attempt would fail too
                     self.fatal(str(error), error)
                 raise
+
         if meta.state.position <= self.applied:
             restore.discard()
         else:
             await self._switch(meta, restore)
+
         position = self.applied
         await self._committer.make_durable(position.index)
         return position
@@ -403,6 +412,7 @@ class NodeMachine:
             raise
         finally:
             self._redo = None
+
         self._proposer.restored(self._machine.applied)
         self._proposer.set_history(self._history_id)
         self._notify()
@@ -411,6 +421,7 @@ class NodeMachine:
         if identity.history_id != self._history_id:
             self._on_epoch(identity.cluster_id, identity.history_id)
             self._history_id = identity.history_id
+
         activating = asyncio.get_running_loop().run_in_executor(None, restore.activate)
         try:
             await asyncio.shield(activating)
@@ -419,6 +430,7 @@ class NodeMachine:
                 with suppress(asyncio.CancelledError):
                     await asyncio.wait([activating])
             raise
+
         self._machine.reload()
 
     # ---------------------------------------------------------------- the engine's own state

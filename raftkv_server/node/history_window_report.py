@@ -71,12 +71,14 @@ class HistoryReach:
         kept = machine.revision - machine.compacted
         if not (kept and self._leads()):
             return
+
         revisions_part = kept / max(1, revisions_max)
         bytes_part = machine.history_bytes / max(1, bytes_max)
         if max(revisions_part, bytes_part) < FULL_PART or (reach_s := self.status()["reach_s"]) is None:
             return
         if reach_s >= WANTED_S or not (used := self._sample(by_bytes=bytes_part > revisions_part)):
             return
+
         [(name, most)] = used.most_common(1)
         reach = f"{reach_s} s" if reach_s < 120 else f"{reach_s // 60} min"
         summary = (

@@ -227,6 +227,7 @@ class LocalStore(ReadingStore):
         node = self._status.config.node
         if found or not node.auto_join:
             return found
+
         # An empty list would let another node begin a cluster, and an engine may know no members while it starts.
         layout = Layout(node.data_dir)
         address = node.raft_advertise or node.raft_bind

@@ -187,11 +187,13 @@ class NodeServer:
         connections = list(self.connections)
         for connection in connections:
             connection.close()
+
         if connections:
             await asyncio.wait([connection.gone for connection in connections], timeout=CLOSE_S)
         for connection in connections:
             connection.abort()
             await connection.ended()
+
         if self._acknowledged is not None:
             self._acknowledged.close()
             self._acknowledged = None
@@ -330,11 +332,13 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._hello_timer.cancel()
         if self._unsubscribe is not None:
             self._unsubscribe()
+
         self._stop_announcing()
         self._services.watched.leave(self)
         for task in self._tasks.values():
             if task.get_name() in ("backup", "names"):
                 task.cancel()
+
         if self.greeted:
             self._services.logger.debug("a worker disconnected", reason=reason)
             self._services.worker_gone()
@@ -368,13 +372,16 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             )
         elif hello.node_id != mine:
             reason = f"this is node {mine}, not {hello.node_id}: correct node.id"
+
         if reason:
             self.send(Refusal(reason))
             self.close()
             return
+
         self.greeted = True
         if self._hello_timer is not None:
             self._hello_timer.cancel()
+
         acknowledged = self._acknowledged
         self.send(Welcome(mine, os.getpid(), __version__, acknowledged.place, acknowledged.token))
 

@@ -112,6 +112,7 @@ class Joiner:
                 asking.result()
         finally:
             asking.cancel()
+
         self._logger.info("this node is a member now")
         self.refusal = ""
         self._data.end_joining()
@@ -143,12 +144,14 @@ class Joiner:
             )
         except (OSError, EOFError, asyncio.TimeoutError, ValueError, ConfigError) as error:
             return self._explained(error)
+
         if answer.status == NOT_FOUND:
             return "this is not a management address; use a member's [transport.http] management_bind"
         if answer.text == _LACKS_OBSERVERS:
             return "that member is too old for observers; upgrade the members, and run `raftkv finish-upgrade`"
         if answer.status != DONE:
             return _refusal(answer)
+
         cluster_id = answer.headers.get(CLUSTER_ID, "")
         if cluster_id:
             self._data.adopt_cluster_id(cluster_id)
@@ -186,10 +189,12 @@ async def find_member(node: NodeSettings) -> str:
             raise ConfigError(f"cannot tell whether a cluster runs at {address}: {error}") from error
         except (OSError, EOFError, asyncio.TimeoutError, ValueError):
             continue
+
         if answer.status in _DENIED:
             raise ConfigError(f"cannot tell whether a cluster runs at {address}: {_refusal(answer)}")
         if any(each["node_id"] != node.id for each in members):
             return address
+
     return ""
 
 
@@ -223,6 +228,7 @@ async def _request_members(node: NodeSettings, address: str) -> _Response:
             if answer.status == DONE or _NODE_AWAY not in answer.text:
                 return answer
         await asyncio.sleep(RETRY_INTERVAL_S)
+
     raise ConfigError(f"cannot tell whether a cluster runs at {address}: its node does not answer; retry, or stop it")
 
 
@@ -232,6 +238,7 @@ async def _request(node: NodeSettings, address: str, path: str, *more_headers: s
     token = join_token(node)
     if token:  # read each time, because the token file may have been replaced
         lines.append(f"Authorization: Bearer {token}")
+
     tls = join_tls(node)  # and so may the certificates
     reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port, ssl=tls), CONNECT_S)
     try:

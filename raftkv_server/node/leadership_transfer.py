@@ -79,6 +79,7 @@ def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowne
     if reason == "hung_storage":
         successor = _best(eligible or {member: report for member, report in known.items() if _has_slow_disk(report)})
         return Move(successor) if successor or len(known) < len(reports) else None
+
     if reason in ("cannot_commit", "unreachable"):
         # A follower that is still receiving, syncing or applying entries would delay the next leader too.
         waiting = sum(reason == "unreachable" or report.idle_s >= IDLE_S for report in known.values())
@@ -90,6 +91,7 @@ def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowne
         if is_overdue and not needs_busy_voter:
             waiting += len(reports) - len(responses)
         return Move(steps_down=True) if is_majority(waiting) else None
+
     if reason != "slow_disk" or tolerates_slowness or any(report.leader_held_s for report in known.values()):
         return None
     own_s = min(facts.fsyncs_s[-SLOW_POLLS:])
@@ -156,6 +158,7 @@ class Leadership:
         if transfer_file.exists():
             age_s = max(0, now_s - transfer_file.stat().st_mtime)
             self._held_until = clock.monotonic() + HOLD_S - age_s
+
         self._stable_s = STABLE_S
         self._seen: object = None
         self._seen_at = 0.0
@@ -211,18 +214,22 @@ class Leadership:
                 sending_at = now
             if not health.reason:
                 continue
+
             if now - impaired_at >= RECOVERED_S:
                 backoff_s = BACKOFF_S
                 next_move_at = -inf
+
             impaired_at = now
             term = self._led_term()
             if term is None or now < next_move_at:
                 continue
+
             reports = await ask_reports()
             if health.impairment is None or self._led_term() != term:
                 continue
             if health.reason == "cannot_commit":
                 reports = recent.fill_gaps(reports, now)
+
             tolerates_slowness = self.held_s() > 0 or now - sending_at < AFTER_SNAPSHOT_S
             move = choose_move(health.reason, health.collector.facts, reports, tolerates_slowness=tolerates_slowness)
             if move is not None:
@@ -245,6 +252,7 @@ class Leadership:
         except RequestError as error:
             self._logger.warning("leadership transfer may have failed", reason=str(error))
             return
+
         if impairment.reason in ("cannot_commit", "unreachable"):  # as a follower it may show no symptom
             self._stable_s = max(self._stable_s, HOLD_S)
             finding = impairment.finding("it recently stepped down, for this reason:")
@@ -278,6 +286,7 @@ class Leadership:
         if priorities.get(own["leader"] or "", 0) >= self._priority:
             self._settled_term = own["term"]
             return
+
         stable_s = min(
             [self._stable_for_s((own["term"], priorities)), *(each["uptime_s"] for each in healthy.values())]
         )

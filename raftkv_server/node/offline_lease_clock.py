@@ -89,14 +89,17 @@ class OfflineLeaseClock:
         path = self._env.data.clock_file
         if not self._has_replayed:
             self._has_replayed, self._closing = True, self._read_checkpoint()
+
         had_leases = self._has_leases
         self._has_leases = bool(machine.state.leases)
         if self._has_failed or not (had_leases or self._has_leases):
             return
+
         # the lease clock does not advance without leases, so a record would count that time as downtime
         note = bytes(_NOTE.size)
         if self._has_leases:
             note = _NOTE.pack(machine.history_id, *machine.applied, *(self._closing or self._read_clocks()))
+
         try:
             if self._descriptor is None:
                 self._descriptor = system.open_file(path, os.O_WRONLY | os.O_CREAT)
@@ -136,6 +139,7 @@ class OfflineLeaseClock:
                 await self._wait_for_expiries()
         except RequestError as error:
             self._env.logger.warning("cannot deduct the store's full downtime from lease TTLs", reason=str(error))
+
         self._closing = None
         self.note()
 
@@ -154,6 +158,7 @@ class OfflineLeaseClock:
             return False
         if step_ms != usual_ms:
             ticks = [commands.settings({"tick_ms": step_ms}), *ticks, commands.settings({"tick_ms": usual_ms})]
+
         sink = FutureSink(asyncio.get_running_loop())
         batch = Batch(sink, 0, ticks, self._env.clock.boottime() + TIMEOUT_S)
         batch.cost = COST_MAX

@@ -49,12 +49,14 @@ class RemovalCheck:
             self._newer_members = []
             self._serving_members = []
             return
+
         others = [each for each in member_ids(self._engine) if each != self._node.id]
         statuses = [each for each in (await query_peer_statuses(self._engine, others)).values() if each]
         newest = max(statuses, key=lambda status: status["applied_index"], default=None)
         # A peer that is behind may not know yet that this node was added.
         if newest is not None and newest["applied_index"] >= self._engine.status().last_index:
             self._newer_members = [member["node_id"] for member in newest["members"]]
+
         asks_further = self._node.auto_join and others and not statuses
         self._serving_members = await find_serving_members(self._node) if asks_further else []
 

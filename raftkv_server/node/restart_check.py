@@ -134,6 +134,7 @@ class RestartCheck:
                 self._logger.exception("could not check whether this node can restart")
                 summary = f"could not check whether the node can restart: {error!r}"
                 self._gap = Finding("not_checked", "warning", summary, "See the node's log")
+
             now = time.monotonic()
             is_quick_failure = self._unreached and now - began < FAILURE_CACHE_S
             self._valid_until = now + (FAILURE_CACHE_S if is_quick_failure else CACHE_S)
@@ -149,9 +150,11 @@ class RestartCheck:
         yield from self.origin.findings(self._running)
         if self._gap is not None:
             yield self._gap
+
         if self._refusal:
             remedy = "Correct that on the node's machine before you restart it"
             yield Finding("restart", "warning", f"the node would not start again: {self._refusal}", remedy)
+
         for member in self.waiting_for():
             remedy = (
                 "A new cluster starts once all of cluster.members respond. Start them, and make their ports "
@@ -159,6 +162,7 @@ class RestartCheck:
                 "nodes"
             )
             yield Finding("waiting", "critical", f"bootstrap waits for {member} ({self._unreached[member]})", remedy)
+
         if not self._was_waiting:
             yield from self._member_findings()
 
@@ -167,6 +171,7 @@ class RestartCheck:
         if len(voters) > 1 and self._config.node.bootstrap and len(self._config.cluster.members) == 1:
             summary = "the node would bootstrap a second cluster if it lost its data while the other members are down"
             yield Finding("bootstrap", "note", summary, "Delete `bootstrap` from its file; that needs no restart")
+
         for member in sorted(self._unreached.keys() & member_ids(self._engine)):
             reason = self._unreached[member]
             other = re.search(r"refused: this is node ([\w.-]+)", reason)
@@ -199,6 +204,7 @@ class RestartCheck:
                 unreached = await self._try_connections()
             except RaftkvError as error:
                 refusal = str(error)
+
         self._refusal = refusal
         self._was_waiting = is_waiting
         self._unreached = {member: "; ".join(why.splitlines()) for member, why in (unreached or {}).items()}
@@ -231,6 +237,7 @@ class RestartCheck:
             self._gap = Finding(
                 "links", "note", summary, "After a change of secrets or certificates, restart one node"
             )
+
         return unreached
 
 
@@ -250,6 +257,7 @@ def _other_node(member: str, other: str, engine: Consensus) -> Finding:
             f"Give that node the volume of {member}. If that is lost, give it an empty data directory, and replace "
             f"{member} (node.auto_join does that itself)"
         )
+
     return Finding("other_node", "warning", summary, remedy, member=member)
 
 
@@ -275,6 +283,7 @@ async def _run_preflight(origin: Origin, config: Config) -> Verdict:
     if origin.file:
         environ.pop(FILES, None)
         environ |= {} if origin.files_variable is None else {FILES: origin.files_variable}
+
     command = without_current_folder((sys.executable, "-m", preflight.__name__, origin.file))
     pipe = subprocess.PIPE
     process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environ)  # noqa: S603, ASYNC220
@@ -282,6 +291,7 @@ async def _run_preflight(origin: Origin, config: Config) -> Verdict:
         output, errors = await asyncio.to_thread(process.communicate, config.to_json(), PREFLIGHT_TIMEOUT_S)
     finally:
         process.kill()
+
     with suppress(msgspec.DecodeError):
         return msgspec.json.decode(output.rpartition(b"\n")[2], type=Verdict)
     last_line = errors.decode(errors="replace").strip().rpartition("\n")[2]
@@ -301,18 +311,22 @@ def _check_directory(config: Config, running: Config, filled: list[Path], engine
         raise ConfigError(
             f"node.data_dir is now {layout.path}, which is empty; its data is in {running.node.data_dir}"
         )
+
     try:
         identify(layout, config)
     except OSError as error:
         raise ConfigError(f"{error}; make it readable for the node's user") from error
+
     if not layout.holds_data():
         raise ConfigError(f"the data directory {layout.path} is gone; make a backup now, and replace the node")
     for folder in (*filled, *engine_folders):
         if not (_has_files(folder) if folder in filled else folder.is_dir()):
             raise ConfigError(f"the data files in {folder} are gone; make a backup now, and replace the node")
+
     audit_file = config.security.audit_file
     if audit_file and Path(audit_file).is_dir():
         raise ConfigError(f"security.audit_file {audit_file} is a directory, not a file")
+
     for key, name in (("node.data_dir", config.node.data_dir), ("security.audit_file", config.security.audit_file)):
         path = Path(name)
         if name and not os.access(path if path.exists() else path.parent, os.W_OK):

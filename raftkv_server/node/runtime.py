@@ -190,6 +190,7 @@ class NodeRuntime:
             self._spawn(self.parts.leave_leadership_when_impaired(), "impaired leader")
             if self.parts.closed_time is not None:
                 await self.parts.closed_time.catch_up(self.parts.engine.status().term)
+
             await self._start_transports()
             await self._settle()
             self._check_failure()
@@ -224,14 +225,17 @@ class NodeRuntime:
         if socket is not None:
             await self._listen(parts, socket)
             self._spawn(parts.status.restart_check.run(self._on_waiting), "check for a restart")
+
         if self._triage.is_repairing:
             await self._start_for_repair(parts)
             return
+
         # A `raftkv begin` from here on is left to the joiner, and a start without space leaves it to the next start.
         is_to_begin = make_engine is None and self._env.data.bootstrap_request_file.exists()
         if is_to_begin:
             self._on_waiting()
             await self._env.clock.sleep(ANNOUNCE_S)
+
         with parts.consensus.blame.refusing("start"):
             await parts.consensus.bootstrap_if_configured()
             if make_engine is None and await parts.surviving_log() is None:
@@ -241,9 +245,11 @@ class NodeRuntime:
             if is_to_begin:
                 self._env.data.clear_bootstrap_request()
             parts.reads.digest_check.begin()
+
         await self._wait_for_replay_commit(parts)
         if make_engine is None:
             self._join_if_configured(parts)
+
         parts.writes.space.measure()
         parts.status.restart_check.record_data_directories()
         parts.consensus.started = True
@@ -379,6 +385,7 @@ class NodeRuntime:
         finally:
             for wait in waits:
                 wait.cancel()
+
         if self._failure is None and not self._triage.is_repairing:
             await self.stop()
         else:
@@ -422,6 +429,7 @@ class NodeRuntime:
                 stopping.cancel()
                 name = type(transport).__qualname__
                 self._logger.warning("a transport did not stop cleanly", transport=name, error=why)
+
         self._transports.clear()
 
     async def _stop_engine(self, *, transfer: bool) -> None:
@@ -526,11 +534,13 @@ class NodeRuntime:
                 parts.status.findings.take_incidents(incidents)
                 if any(each.check in SUSPICIOUS for each in incidents):
                     parts.damage.scrubber.suspect()
+
             parts.damage.scrubber.poll()
             parts.damage.repair.poll()
             await parts.damage.member_service.drop_if_abandoned()
             if self._read_only and self._has_space_to_restart(parts):
                 self._fatal("disk space is available again: restarting to replay the log")
+
             if parts.state.maintenance_due or self._env.clock.monotonic() - maintained >= MAINTAIN_S:
                 maintained = self._env.clock.monotonic()
                 await parts.state.maintain()

@@ -67,6 +67,7 @@ def exposed_listeners(config: Config, registry: Registry) -> list[dict[str, Any]
         asks = listener.asks_for_credential
         is_encrypted = listener.is_encrypted
         found.append({"name": name, "bind": listener.bind, "asks_for_credential": asks, "is_encrypted": is_encrypted})
+
     bind = config.node.raft_bind
     engine = config.consensus.settings
     if "replicated" in capabilities(config, registry) and not Address.parse(bind).is_loopback:
@@ -193,14 +194,17 @@ class NodeStatus:
             reasons.append(f"no leader is known (this node is {status.role}){': ' if why else ''}{why}")
         elif behind := self.lag_monitor.reason():
             reasons.append(behind)
+
         stuck = self.hang_monitor.reason()
         if stuck:
             reasons.append(stuck)
+
         copying = self.incoming.reason()
         if copying:
             reasons.append(copying)
         if not self.machine.history_id:
             reasons.append("this node does not have the cluster's data yet")
+
         why = self.why_not_joined()
         if why:
             reasons.append(why)

@@ -80,6 +80,7 @@ async def ask_members(
                 if status.get("restart_check") != "running" or now() + 2 * POLL_INTERVAL_S > deadline:
                     break
                 await asyncio.sleep(POLL_INTERVAL_S)
+
         return status
 
     async def ask(member: str) -> Status | None:
@@ -93,6 +94,7 @@ async def ask_members(
             status = None  # it would probably block this connection, and with it the next report
         else:
             status = await ask_status(member)
+
         if status is None and report is not None and report.impairment is not None:
             findings.append(report.impairment.finding(f"{member} is impaired, as"))
         elif status is None and is_prompt and now() - began > TIMEOUT_S / 2:  # not a member that has just stopped

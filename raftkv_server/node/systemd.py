@@ -52,15 +52,18 @@ async def _report(config: Config, listeners: Sequence[Address]) -> None:
         status: dict[str, Any] = {}
         with suppress(RequestError):  # it does not listen yet
             status = await client.call(StatusCall(), _PEERS_S)
+
         usage = resource.getrusage(resource.RUSAGE_SELF)
         progress = status.get("applied_index", (usage.ru_inblock, int(usage.ru_utime)))
         if progress != last:
             last = progress
             advanced_at = time.monotonic()
             notify(f"EXTEND_TIMEOUT_USEC={_PATIENCE_S * 1_000_000}")
+
         if status and (status["ready"] or time.monotonic() - advanced_at > _PEERS_S) and all(map(_serves, listeners)):
             break
         await asyncio.sleep(_POLL_INTERVAL_S)
+
     notify("READY=1")
     await client.close()
 

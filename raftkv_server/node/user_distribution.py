@@ -76,6 +76,7 @@ class UserPublisher:
         if follower:
             self._workers[follower] = known, self._now()
             self.poll()
+
         if known == self._machine.users.number:
             is_trusted = self._trusted_until() > self._now()
             asking: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -87,6 +88,7 @@ class UserPublisher:
                 raise
             finally:
                 self._long_polls.discard(asking)
+
         users = self._machine.users
         return NamesNews(users.number, b"" if known == users.number else users.row, self._trusted_until())
 
@@ -133,12 +135,15 @@ class UserPublisher:
         number = machine.users.number
         if not number:
             return
+
         if number != self._number:
             self._number = number
             self.complete_long_polls()
+
         seen = machine.users_seen.get(self._node_id, 0)
         if self._reports.in_flight or seen >= number or not machine.accepts_commands:
             return
+
         enforced = self._enforced()
         if enforced > seen and len(self._members()) > 1:
             self._reports.send(commands.names_seen(self._node_id, enforced), lambda _outcome: self.poll())

@@ -49,14 +49,17 @@ def _dependency_paths() -> frozenset[Path]:
         name = _name_of(requirements.pop())
         if name in visited:
             continue
+
         visited.add(name)
 
         try:
             dependency = distribution(name)
         except PackageNotFoundError:  # an extra that is not installed, or a requirement of another platform
             continue
+
         paths.update(_top_level_paths(dependency, name))
         requirements += [each for each in dependency.requires or () if not _IS_OPTIONAL.search(each)]
+
     return frozenset(paths)
 
 

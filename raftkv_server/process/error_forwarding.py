@@ -76,6 +76,7 @@ class IncidentPipe:
         times = self._times.setdefault(check, deque(maxlen=REPEATS))
         if check not in LASTING and times and now - times[-1] < BURST_S:
             return
+
         times.append(now)
         summary = summary[:SUMMARY_LETTERS_MAX].encode(errors="replace").decode()
         remedy = REMEDIES[check]
@@ -86,6 +87,7 @@ class IncidentPipe:
             finding = Finding(check, "warning", f"repeatedly, {summary}", remedy)
         else:
             finding = Finding(check, "note", f"in the last ten minutes, {summary}", remedy)
+
         with suppress(OSError):  # it is full, as the node has been down for long
             os.write(self.ends[1], msgspec.json.encode(finding) + b"\n")
 

@@ -64,6 +64,7 @@ def preload(config: Config, own_fds: Collection[int] = ()) -> bool:
     selected += [("transport", transport) for transport in config.transports]
     if any((row := registry.find(kind, each.name)) is None or row.distribution != CORE for kind, each in selected):
         return False
+
     selected += [(kind, each) for kind, chosen in config.extensions.items() for each in chosen]
     try:
         _set_proc_strings()
@@ -78,6 +79,7 @@ def preload(config: Config, own_fds: Collection[int] = ()) -> bool:
                 _import_command(plugin.command(registry.settings(plugin, each.settings)))
     except Exception:  # noqa: BLE001 - the process that needs the module meets the error again, and reports it
         return False
+
     tune_gc()
     return True
 
@@ -175,6 +177,7 @@ def _run(
                 print(end.code, file=sys.stderr)  # noqa: T201
         except BaseException:  # noqa: BLE001 - as an interpreter reports it
             traceback.print_exc()
+
         threading._shutdown()  # type: ignore[attr-defined]
         atexit._run_exitfuncs()
         sys.stdout.flush()
@@ -192,10 +195,12 @@ def _detach(pass_fds: Sequence[int], output: IO[bytes] | None) -> None:
     if output is not None:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
+
     sys.stdout, sys.stderr = sys.__stdout__, sys.__stderr__
     for number in {*map(int, os.listdir("/proc/self/fd"))} - {0, 1, 2, *pass_fds}:  # noqa: PTH208
         with suppress(OSError):  # the descriptor of this directory listing
             os.close(number)
+
     for number in pass_fds:
         os.set_inheritable(number, True)
 
@@ -229,4 +234,5 @@ def _set_proc_strings(command: Sequence[str] = (), environ: Mapping[str, str] | 
         if _libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP, addresses, len(addresses), 0):
             error = ctypes.get_errno()
             raise OSError(error, f"prctl(PR_SET_MM_MAP): {os.strerror(error)}")
+
     return strings

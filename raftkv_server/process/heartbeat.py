@@ -77,10 +77,12 @@ async def send_heartbeats(
     table = _table(os.getpid())
     if table is None:
         return
+
     ended = threading.Event()
     is_temporary = not table.has_joined
     if is_temporary:
         _join_while_loop_runs(table, ended)
+
     try:
         while True:
             table.beat()  # at once, as the watchdog takes an endless loop before the first beat for a long start
@@ -114,6 +116,7 @@ def _join_while_loop_runs(table: HeartbeatTable, ended: threading.Event) -> None
     faulthandler.unregister(STACK_SIGNAL)
     if is_main:
         signal.signal(STACK_SIGNAL, leave_if_idle)
+
     faulthandler.register(STACK_SIGNAL, table.descriptor, chain=is_main)
     table.join(Kind.WORKER, "worker of a plugin")
     if not is_main:
@@ -134,6 +137,7 @@ def hang_findings() -> list[Finding]:
     table = _table(os.getpid())
     if table is None:
         return []
+
     return [
         Finding(
             "hung_process",

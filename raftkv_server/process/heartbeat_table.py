@@ -158,6 +158,7 @@ class HeartbeatTable:
                     silent[pid] = found
                 if is_stuck:
                     stuck[pid] = found
+
         self.silent = silent
         self.stuck = stuck
 

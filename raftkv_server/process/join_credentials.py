@@ -52,4 +52,5 @@ def join_tls(node: NodeSettings) -> SSLContext | None:
             context.load_cert_chain(path, password="")
     except OSError as error:
         raise ConfigError(f"node.{key} {path}: {error}; expected unencrypted PEM") from error
+
     return context

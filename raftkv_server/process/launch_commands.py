@@ -120,6 +120,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
             f"data directory {layout.path} is empty, and the configuration does not start a new cluster; "
             "set node.bootstrap = true (or BOOTSTRAP=true) once, or correct node.data_dir"
         )
+
     check_join_files(config.node, layout)
     check_machine(config, registry, prepare=True)
     transports: list[tuple[str, Sequence[str]]] = []
@@ -132,6 +133,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
             transports.append((plugin.name, without_current_folder(plugin.command(settings))))
             stops_s.append(plugin.stop_s(settings))
             waiting += [plugin.name] * plugin.waits
+
     services = [selected.name for selected in config.extensions.get("service", ())]
     stops_s += [SERVICE_STOP_S + 1.0 for _name in services]
     lock = DirectoryLock.acquire(layout)

@@ -41,6 +41,7 @@ class LineLogger:
         else:
             parts = [f"{name}={quoted(value)}" for name, value in fields.items()]
             line = " ".join([now, f"[{level:<7}]", event, *parts])
+
         with suppress(OSError):  # keep serving despite a full disk or a closed terminal
             print(f"{line}\n", end="", file=self._to or sys.stderr, flush=True)
 

@@ -102,6 +102,7 @@ class NonblockingWriter(io.TextIOBase):
             if isinstance(piece, str):
                 text = _with_priority(piece) if self._is_journal else piece
                 self._write_out(text.encode(errors="backslashreplace"))
+
             if self._dropped > self._reported and (isinstance(piece, Event) or self._waiting.empty()):
                 lines = self._dropped - self._reported
                 self._reported = self._dropped

@@ -164,6 +164,7 @@ def _check(file: str) -> Verdict:
             raise ConfigError(f"startup would block on a bind address that this machine does not have: {address}")
     except RaftkvError as error:
         return Verdict(config, str(error))
+
     return Verdict(config)
 
 

@@ -36,6 +36,7 @@ def create(last: Path) -> Path:
             return directory / _NAME
         directory.rmdir()
         tried.append(f"{base}: its path is too long for a socket")
+
     raise DataDirectoryError(
         f"found no directory for the node socket ({'; '.join(tried) or 'no folder is writable'}); set "
         "XDG_RUNTIME_DIR to a folder with a short path that this user can write to"

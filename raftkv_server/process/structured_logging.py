@@ -80,6 +80,7 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
         from raftkv_server.process.dependency_logs import DependencyDebugFilter  # noqa: PLC0415 - it imports logging
 
         handler.addFilter(DependencyDebugFilter())
+
     level = min(level, logging.WARNING)  # incidents count even if they are not shown
     root.setLevel(level)
     logging.captureWarnings(True)

@@ -172,6 +172,7 @@ class NodeSupervisor:
         if self._stop_if_upgraded():
             self._continue_stop()
             return
+
         self._start_node()
         self._transports = [_Transport(name, command) for name, command in self.launch.transports]
         self._transports += [_Transport(name, command, kind="service") for name, command in self.launch.services]
@@ -187,6 +188,7 @@ class NodeSupervisor:
             self._check_disk()
             self._check_heartbeats()
             self._check_at = self.clock() + INTERVAL_S
+
         if self._wake_at is not None and self.clock() >= self._wake_at:
             self._wake_at = None
             self._on_deadline()
@@ -224,9 +226,11 @@ class NodeSupervisor:
             line = os.read(self._ready_pipe, 64)
         except BlockingIOError:
             return
+
         self._close_ready_pipe()
         if not line or self.state not in (Phase.STARTING, Phase.RESTARTING):
             return  # the node exited, which `_check_node` handles, or it is being stopped
+
         self._restart_delay = 0.0
         self._wake_at = None
         self.log("info", "node ready", pid=self.node_pid)
@@ -362,6 +366,7 @@ class NodeSupervisor:
             return
         else:
             self._report_crash(f"transport {transport.name}", ended)
+
         transport.delay = self.timeouts.next_delay(0.0 if self._lived_long(transport) else transport.delay)
         transport.start_at = self.clock() + transport.delay
         self.log(
@@ -387,9 +392,11 @@ class NodeSupervisor:
         feed_watchdog(is_wanted=self._watchdog is not None)
         if self._watchdog is None or self.state in (Phase.DRAINING, Phase.STOPPING):  # a stop has its own deadlines
             return
+
         children = {each.child.pid: f"{each.kind} {each.name}" for each in self._transports if each.child}
         if self._node is not None:
             children[self._node.pid] = "node process"
+
         killed = self._watchdog.check(self.clock(), children, None if self._ready_pipe is None else self.node_pid)
         if killed and self.launch.incidents is not None:
             self.launch.incidents.report("hangs", f"its {' and its '.join(killed)} hung, and had to be killed")
@@ -475,11 +482,14 @@ def run(supervisor: NodeSupervisor) -> int:
                 else:
                     supervisor.log("warning", "stopping at once")
                     supervisor.force()
+
             if signals.reloads:
                 signals.reloads = 0
                 supervisor.log("info", "SIGHUP: new connections use the current TLS files; settings need a restart")
+
             supervisor.step()
             _reap_adopted(supervisor.pids)
+
     return supervisor.exit_code
 
 

@@ -95,13 +95,16 @@ class Watchdog:
         suspect = self._suspects.setdefault(process.pid, new)
         if suspect.was_killed:  # it waits for a disk, or for its parent
             return False
+
         if suspect.stack_requested:
             self._kill(process, suspect, now)
             return True
+
         computed_s = activity.processor_s - suspect.last.processor_s
         suspect.last = activity
         if suspect.at_progress.resident_bytes - activity.resident_bytes >= FREED_BYTES:
             suspect.at_progress = suspect.at_progress._replace(resident_bytes=activity.resident_bytes)
+
         has_progressed = activity.bytes_since(suspect.at_progress) >= PROGRESS_BYTES
         if process.pid in self._table.stuck:  # the work of its other threads is no progress
             suspect.hung_s += INTERVAL_S
@@ -110,9 +113,11 @@ class Watchdog:
             suspect.at_progress = activity
         else:
             suspect.hung_s += min(computed_s, INTERVAL_S) if activity.is_runnable else INTERVAL_S
+
         if process.kind == Kind.WORKER and not is_starting:  # it has no long work, and an endless loop may log
             suspect.computed_s += min(computed_s, INTERVAL_S)
             suspect.hung_s = max(suspect.hung_s, suspect.computed_s)
+
         if suspect.hung_s >= self._table.timeout_s * suspect.factor / (2 if process.kind == Kind.WORKER else 1):
             self._request_stack(process, suspect)
         return False

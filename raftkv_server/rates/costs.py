@@ -72,6 +72,7 @@ def _cost_of_keys(command: Command, compares: Sequence[TypedCompare], operations
         reads += not each.writes
         if each.is_range():
             ranges.append(each.bounds())
+
     return Cost(
         command,
         key if operations and type(key := operations[0].key) is bytes else b"",
@@ -108,9 +109,11 @@ def rows_examined(operation: TypedOperation, result: Any) -> int:
     if isinstance(operation, Transaction):
         succeeded, results = result
         return sum(map(rows_examined, operation.then if succeeded else operation.otherwise, results))
+
     if isinstance(operation, KeyDelete) and operation.is_range():
         deleted, _records = result
         return int(deleted)
+
     if not isinstance(operation, KeyRead):
         return 0
     rows, counted = operation.rows_in(result)

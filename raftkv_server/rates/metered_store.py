@@ -99,6 +99,7 @@ class MeteredStore:
         if allowance is None:
             self.tally.add(cost.key, cost.writes, size_bytes, cost.reads)
             return None
+
         admitted = _admitted.get()
         sent = command.head + command.data
         charged = (await self._accountant.waive(sent)).charged if _may_be_free(cost) else None
@@ -112,6 +113,7 @@ class MeteredStore:
                 answer = await self._unless_retry(allowance, refusal, cost, sent)
                 if answer:
                     return answer
+
         if admitted is not None:  # a refusal of a later call would say that nothing was applied
             admitted.update(("writes", *_READING))
         if charged is None:
@@ -120,6 +122,7 @@ class MeteredStore:
         else:
             self.tally.add(cost.key, cost.writes, size_bytes, cost.reads)
             allowance.charge(writes=charged)
+
         return None
 
     async def settle(self, cost: Cost, outcome: Outcome) -> None:
@@ -145,6 +148,7 @@ class MeteredStore:
             refusal.hold_s = allowance.choose_hold_s()
         else:
             await allowance.hold_refusal()
+
         may_be_claim = any(isinstance(each, PutLeased) for each in cost.command.operation.key_operations())
         if cost.command.idempotency_key is not None or may_be_claim or _may_be_free(cost):
             await self._store.get_many([])  # now this node knows the attempts and claims that others have applied
@@ -153,6 +157,7 @@ class MeteredStore:
                 return waiver.remembered
             if waiver.is_in_flight:
                 raise OutcomeUnknown(f"an earlier attempt is still under way; this retry was refused: {refusal}")
+
         self.tally.count_refusal()
         raise refusal
 
@@ -265,6 +270,7 @@ class MeteredStore:
             found = await read()
             self.charge(key, reads=max(1, rows_of(found)))
             return found
+
         kind = "reads" if key.startswith(_CLAIMS) else "scans"
         async with allowance.scanning():
             refusal = await _admit_read(allowance, kind)
@@ -273,6 +279,7 @@ class MeteredStore:
                 found = await read()
                 self.charge(key, **{kind: max(1, rows_of(found)) - 1})
                 return found
+
         await self._refuse(allowance)
         raise refusal
 
@@ -287,6 +294,7 @@ class MeteredStore:
                 await self._refuse(allowance)
                 raise refusal
             allowance.charge(reads=1)
+
         watch = await self.watches.open(allowance)
         if watch is None:
             assert allowance is not None

@@ -94,6 +94,7 @@ class Tally:
         assert folders is not None
         if not prefixes:
             self._on_use(self, False)
+
         prefix = folders[0].decode(errors="backslashreplace")
         if prefix not in prefixes and len(prefixes) >= PREFIXES_MAX:
             prefix = (folders[1] or b"").decode(errors="backslashreplace")

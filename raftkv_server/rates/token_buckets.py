@@ -67,6 +67,7 @@ class Ledger:
             if use.name in limits:
                 totals = self._totals.get(use.name, [0, 0, 0, 0])
                 self._totals[use.name] = [*map(sum, zip(totals, (*use.totals, use.refusals), strict=True))]
+
         self._reports.append((now, [use for use in uses if use.prefixes or use.refusals]))
         self._totals = {name: totals for name, totals in self._totals.items() if name in limits}
         self._buckets = {key: bucket for key, bucket in self._buckets.items() if bucket[1] > now - 1}
@@ -109,6 +110,7 @@ class Ledger:
         machine = self._machine
         if not machine.users.limits:
             return []
+
         watches = {use.name: use.watches for use in summed(self._watching())}
         counters = [f"{kind}_total" for kind in (*COUNTS, "refusals")]
         return [

@@ -49,12 +49,14 @@ def shortened(uses: Sequence[Use]) -> list[Use]:
             others.add(use)
             others.leases = leases
             others.limits = {}
+
     kept += [others] * (others != Use("", ""))
     for use in kept:
         prefixes = _busiest(use.prefixes)
         use.prefixes = dict(prefixes[:PREFIXES_MAX])
         for _prefix, counts in prefixes[PREFIXES_MAX:]:
             add_counts(use.prefixes, "", counts)
+
     return kept
 
 
@@ -64,11 +66,13 @@ def top_of(statuses: Mapping[str, Mapping[str, Any]], only: Use | None) -> dict[
     uses = [use for usage in counted.values() for use in msgspec.convert(usage, list[Use])]
     if only is not None:
         uses = [only, *(use for use in uses if use.name == only.name)]
+
     callers = shortened(summed(uses))
     prefixes: dict[str, list[int]] = {}
     for use in uses:
         for prefix, counts in use.prefixes.items():
             add_counts(prefixes, prefix, counts)
+
     members = [member["node_id"] for member in next(iter(statuses.values()))["members"]]
     return {
         "window_s": WINDOW_S,

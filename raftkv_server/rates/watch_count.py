@@ -71,6 +71,7 @@ class WatchCount:
                 break
             if pause_s:
                 await asyncio.sleep(pause_s)
+
             watch = self._add()
             is_open = False
             try:
@@ -83,8 +84,10 @@ class WatchCount:
             finally:
                 if not is_open:
                     watch()
+
             if is_open:
                 return watch
+
         return None
 
     def refusal(self) -> Overloaded:

@@ -62,6 +62,7 @@ class Allowance:
         self._rates = {kind: limits[kind] for kind in COUNTS if kind in limits}
         if "reads" in limits:  # a credit of their own, so that their debt delays no get and no lock
             self._rates["scans"] = limits["reads"]
+
         self._credit = dict.fromkeys(self._rates, 0)
         self._closed_until = dict.fromkeys(self._credit, 0.0)
         self._refills: dict[str, asyncio.Task[None]] = {}
@@ -88,7 +89,9 @@ class Allowance:
                 if kind in ("reads", "scans"):
                     self._over_until = self._closed_until[kind] + OVER_S
                 return error
+
             await asyncio.shield(self._start_refill(kind))
+
         return None
 
     @asynccontextmanager

@@ -70,6 +70,7 @@ async def open_stream(
                 "copy. If etcd is lost, pass --stale to `raftkv backup` to back up that part"
             )
         label = Label(label.made_s, None)
+
     snapshot = await begin()
     try:
         async with aclosing(_with_label(snapshot, label)) as chunks:
@@ -95,6 +96,7 @@ async def _confirm(barrier: _Barrier, status: _Status, *, stale: bool) -> Label:
             ) from error
         now_s, behind_s = int(time.time()), known.get("behind_s")
         return Label(now_s, None if behind_s is None else int(now_s - behind_s))
+
     return Label(now_s, now_s)
 
 

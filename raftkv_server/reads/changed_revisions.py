@@ -74,4 +74,5 @@ class RevisionSpans:
                 if after < revision:
                     taken.append(RevisionSpan(wanted, after, min(last, revision)))
                 self.add(RevisionSpan(wanted, max(after, revision), last))
+
         return taken

@@ -58,6 +58,7 @@ def is_small(data: object, bytes_max: int | None = None) -> bool:
             if left < 0:
                 break
             found += each
+
     return left >= 0
 
 

@@ -58,6 +58,7 @@ class RevisionNotifier:
         self.revision = revision
         for callback in list(self._callbacks):
             callback(revision)
+
         if not self._waiters:
             return
         for waiter in [waiter for waiter, wanted in self._waiters.items() if wanted <= revision]:
@@ -65,6 +66,7 @@ class RevisionNotifier:
             self._eager.discard(waiter)
             if not waiter.done():
                 waiter.set_result(None)
+
         self._update_watched()
 
     def subscribe(self, callback: Callable[[int], None], *, eager: bool = True) -> Callable[[], None]:
@@ -72,6 +74,7 @@ class RevisionNotifier:
         self._callbacks.append(callback)
         if eager:
             self._eager.add(callback)
+
         self._update_watched()
 
         def stop() -> None:
@@ -101,10 +104,12 @@ class RevisionNotifier:
         self._waiters[waiter] = revision
         if eager:
             self._eager.add(waiter)
+
         limit(waiter)
         self._update_watched()
         if is_new:
             self.on_awaited(revision)
+
         try:
             await waiter
         finally:

@@ -75,6 +75,7 @@ class SlowReads:
             await asyncio.wait({task}, timeout=None if deadline is None else max(0.0, deadline - self._loop.time()))
         finally:
             work.is_wanted = False
+
         if task.done():
             return task.result()
         if work.has_begun:
@@ -105,6 +106,7 @@ class SlowReads:
                 return await in_threads(self._pages)
             work.rows_left = inf
             work.has_begun = False
+
         self._range_reads += 1
         try:
             return await in_threads(self._ranges)

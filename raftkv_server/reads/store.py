@@ -94,9 +94,11 @@ class ReadingStore:
                     if level == "linearizable":
                         self._failures.add_error(error, self._failures.now() - began, timeout_s)
                     raise
+
                 if level == "linearizable":
                     self._failures.state.count = 0
                 return record, new(ReadInfo, (level, state.revision, state.index))
+
         read = self._reading.run(
             lambda txn: reads.get(txn, key, revision),
             level=level,
@@ -185,6 +187,7 @@ class ReadingStore:
         quick, info = await self._counted(read, "linearizable", timeout_s)
         if quick is not None:
             return quick
+
         outcome, _info = await self._reading.run(
             query.answer,
             level="stale",
@@ -275,6 +278,7 @@ class ReadingStore:
             if not (min_revision and isinstance(error, asyncio.CancelledError)):  # that revision may not exist yet
                 self._failures.add_error(error, self._failures.now() - began, timeout_s)
             raise
+
         self._failures.state.count = 0
         return result
 

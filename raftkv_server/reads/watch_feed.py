@@ -161,6 +161,7 @@ class Feed:
                     page = self._take(watch)
                 else:
                     page = _NOTHING
+
                 if page.revision > watch.after:
                     after = watch.after = page.revision
                     ready = [page]
@@ -199,6 +200,7 @@ class Feed:
                 is_starting = connections != self._connections and now() < self._connected_at + STARTING_S
                 if self._is_closed or not watch.is_patient or not (is_down or is_starting):
                     raise
+
             await asyncio.sleep(min(pause_s, until - now()))
             pause_s = min(2 * pause_s, RETRY_INTERVAL_S_MAX)
             if now() >= until:
@@ -237,6 +239,7 @@ class Feed:
         elif subscription.lingering is not None:
             subscription.lingering.cancel()
             subscription.lingering = None
+
         watch = WatchPosition(after, self._reported if subscription.is_confirmed else None, is_patient=is_patient)
         subscription.watches[watch] = None
         self._queue_recent(watch, wanted)
@@ -344,6 +347,7 @@ class Feed:
                 if watch.since is None:
                     watch.since = revision
                     watch.wake()
+
         self.changed(revision, unreported)
         for request in progress_requests:
             if not request.done():
@@ -353,10 +357,12 @@ class Feed:
         self._reported = revision
         if revision >= self._ahead:
             self._recent.clear()
+
         for span in spans:
             self._due.add(span)
         if self._reading is not None:
             return
+
         if self._due:  # also changes that could not be read while the node was down
             self._reading = asyncio.get_running_loop().create_task(self._read())
         else:
@@ -369,6 +375,7 @@ class Feed:
         if len(watches) > EARLY_WATCHES_MAX:
             self._hurry()
             return
+
         self._delivered_bytes += sum(map(bytes_of, page.changes))
         follows_on = after <= self._delivered.revision
         for watch in watches:
@@ -377,6 +384,7 @@ class Feed:
             else:
                 self._queue_recent(watch, wanted)
                 self._hurry_for(watch)
+
         self._drop_slow_watches()
 
     def _hurry_for(self, watch: WatchPosition) -> None:
@@ -420,6 +428,7 @@ class Feed:
                 # a restarted node may lag, and report further changes up to `revision`
                 if connections == self._connections:
                     self._delivered.announce(revision)
+
             self._delivered.announce(self._reported)
         finally:
             self._reading = None
@@ -438,6 +447,7 @@ class Feed:
                 self._record_change(span.wanted, span.last)
             if pacer.is_due(3):
                 await asyncio.sleep(0)
+
         if not needed:
             return
         after = min([each.after for each in needed])
@@ -453,9 +463,11 @@ class Feed:
                 self._check()
                 page = ChangesPage([], (error.compacted or revision) if isinstance(error, Compacted) else revision)
                 await self._skip(needed, after, page.revision, pacer)
+
             if page.revision <= after:  # storage is being replaced
                 await asyncio.sleep(RETRY_INTERVAL_S)
                 continue
+
             reached = min(page.revision, revision)  # above `revision`, other ranges may have changed
             if not await self._distribute(page.changes, ranges, reached, pacer):
                 await self._skip(needed, after, reached, pacer)
@@ -475,12 +487,14 @@ class Feed:
             for wanted in holding:
                 if wanted in ranges:
                     found.setdefault(wanted, []).append(change)
+
             size += bytes_of(change) if holding else 0
             matches += len(holding)
             if matches > MATCHES_MAX:
                 return False
             if pacer.is_due(2 + len(holding)):
                 await asyncio.sleep(0)
+
         self._delivered_bytes += size
         for wanted, some in found.items():
             page = ChangesPage(some, revision)
@@ -493,6 +507,7 @@ class Feed:
                         self._queue_recent(watch, wanted)
                     if pacer.is_due(WAKE_COST):
                         await asyncio.sleep(0)
+
         await asyncio.sleep(0)  # prompt watches take their pages
         self._drop_slow_watches()
         return True

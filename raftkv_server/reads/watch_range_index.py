@@ -105,6 +105,7 @@ def _insert(node: _Node | None, new: _Node) -> _Node:
             node.right = child.left
             child.left = node.update()
             node = child
+
     return node.update()
 
 

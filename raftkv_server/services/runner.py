@@ -48,6 +48,7 @@ class ServiceRunner:
         await self._report_findings(self._plugin.name, [])
         with suppress(RequestError):
             await self._store.tell_figures(self._plugin.name, {})
+
         recovery = asyncio.ensure_future(self._recover())
         stopping = asyncio.ensure_future(stop.wait())
         started = asyncio.Event()
@@ -58,6 +59,7 @@ class ServiceRunner:
         has_failed = work.done() and not stop.is_set()
         for task in (tasks := (recovery, stopping, work, leading)):
             task.cancel()
+
         await asyncio.wait(tasks)
         error = None if work.cancelled() else work.exception()
         if error is not None:

@@ -39,6 +39,7 @@ def load_into(context: SSLContext, files: TlsFiles, keys: TlsFiles) -> None:
             raise ConfigError(
                 f"{key} cannot be read: {error}; expected a PEM file that this user may read"
             ) from error
+
     try:
         # without it, OpenSSL prompts for a password
         context.load_cert_chain(files.certificate, files.key, password="")
@@ -52,6 +53,7 @@ def load_into(context: SSLContext, files: TlsFiles, keys: TlsFiles) -> None:
             f"{keys.certificate} {files.certificate} or {keys.key} {files.key} is unusable: {error}; "
             "expected unencrypted PEM"
         ) from error
+
     if files.authority:
         try:
             context.load_verify_locations(files.authority)

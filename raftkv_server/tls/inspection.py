@@ -42,6 +42,7 @@ def inspect_files(files: TlsFiles, keys: TlsFiles, hosts: Sequence[str]) -> Insp
         authorities = read_certificates(files.authority) if files.authority else []
     except (OSError, ValueError) as error:  # OpenSSL is more lenient
         return Inspection(0.0, {}, [f"{keys.certificate} or its CA is malformed, so expiry is not checked: {error}"])
+
     end = own.not_valid_after_utc.timestamp()
     ends = {keys.certificate: min(end, ca_expiry(own, chain) or end)}
     faults = []
@@ -50,6 +51,7 @@ def inspect_files(files: TlsFiles, keys: TlsFiles, hosts: Sequence[str]) -> Insp
             f"{keys.certificate} lacks this node's name, {' or '.join(hosts)}, so whoever connects by that name "
             "refuses it; issue a certificate with the name in subjectAltName"
         )
+
     if keys == MEMBER_KEYS:
         signed = [until for each in (own, *chain) if (until := ca_expiry(each, authorities)) is not None]
         if signed:
@@ -60,4 +62,5 @@ def inspect_files(files: TlsFiles, keys: TlsFiles, hosts: Sequence[str]) -> Insp
             faults.append(f"{keys.certificate} must allow both serverAuth and clientAuth; members will refuse it")
     elif authorities:  # any of them may have signed the clients' certificates
         ends[keys.authority] = max(each.not_valid_after_utc.timestamp() for each in authorities)
+
     return Inspection(own.not_valid_before_utc.timestamp(), ends, faults, authorities)

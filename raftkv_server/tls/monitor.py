@@ -55,6 +55,7 @@ class TlsMonitor:
         if "replicated" in capabilities(config, registry):
             has_tls = self._follow(self._engine, engine, MEMBER_KEYS, own)
             self._members = "both" if engine.get("tls_accept_clear_text") else "tls" if has_tls else "clear"
+
         self._clients_have_tls = False
         bound = listeners(config, registry)
         for transport in config.transports:
@@ -78,6 +79,7 @@ class TlsMonitor:
         if isinstance(found, str):
             self._errors[table] = found
             return False
+
         self._errors.pop(table, None)
         before = self._found.get(table)
         self._found[table] = found
@@ -93,6 +95,7 @@ class TlsMonitor:
             if self._reload(table):
                 ends = map(_date, self._found[table].ends.values())
                 logger.info("new TLS files are in use", table=table, expires=min(ends, default=""))
+
         now = self._now_s()
         errors = [f"[{table}] {error}" for table, error in self._errors.items()]
         self._logged_at = {text: at for text, at in self._logged_at.items() if now - at < LOG_INTERVAL_S}
@@ -180,6 +183,7 @@ class TlsMonitor:
                 "cluster.previous_secret_file still admits members with the old secret; once all of them have the "
                 "new one, remove it and restart them one by one"
             )
+
         return found
 
     def metrics(self) -> dict[str, int | float]:

@@ -122,6 +122,7 @@ class _RealFile:
         else:
             descriptor = self._descriptor
             view = memoryview(data)
+
         done = 0
         while done < size:
             try:
@@ -131,6 +132,7 @@ class _RealFile:
                     raise
                 os.close(self._direct)  # this file system opens files for direct writes, but then rejects the writes
                 self._direct, descriptor = -1, self._descriptor
+
         if sync:
             system.sync_data(self._descriptor)
 

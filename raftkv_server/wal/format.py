@@ -144,21 +144,25 @@ def encode_frame(
     if base is not None:
         flags |= _OPENS
         parts.append(_BASE.pack(*base))
+
     if state is not None:
         flags |= _STATEFUL
         vote = b"" if state.vote is None else state.vote.encode()
         # The length plus one, so that 0 can mean that there is no vote.
         parts.append(_STATE.pack(state.term, 0 if state.vote is None else len(vote) + 1))
         parts.append(vote)
+
     payloads = []
     for _index, term, kind, data in entries:
         parts.append(_RECORD.pack(term, kind, len(data)))
         payloads.append(data)
+
     frame = bytearray().join(parts + payloads)
     size = len(frame)
     padding = -size % FRAME_ALIGN
     if prior_synced and size + padding + FRAME_ALIGN <= room_bytes:
         flags |= _ROOM_AFTER
+
     payload_crc = zlib.crc32(memoryview(frame)[HEADER_BYTES:], seed)
     _HEADER.pack_into(
         frame, 0, MAGIC, 0, payload_crc, size - HEADER_BYTES, sequence, first_index, len(entries), flags, FORMAT
@@ -194,6 +198,7 @@ def decode_content(seed: int, header: Header, payload: bytes) -> Content | None:
         table = _table(header, payload)
     except struct.error as error:
         raise ValueError("the log frame's payload is too short") from error
+
     used = _table_offset(header, payload) + header.entry_count * _RECORD.size + sum([size for _, _, size in table])
     if used != len(payload):
         raise ValueError(f"the log frame's payload has {len(payload)} bytes, but its fields add up to {used}")

@@ -196,6 +196,7 @@ class DurableLog(Contents):
             raise DataDirectoryError(self.failure)
         if self._resets:
             raise RuntimeError("cannot set the epoch id during a log reset: pass it to `reset`, or flush first")
+
         try:
             # The entry that begins the epoch must survive if its id does, with or without `sync`.
             for indexed in self._frames.segments:
@@ -205,6 +206,7 @@ class DurableLog(Contents):
             reason = f"the log's epoch id cannot be written: {error}"
             self._fail(reason)
             raise DataDirectoryError(f"{reason}; check the disk") from error
+
         self.history_id = history_id
 
     # Durability.
@@ -220,6 +222,7 @@ class DurableLog(Contents):
             return
         if self._ended is not None:
             raise DataDirectoryError(self._ended)
+
         future = asyncio.get_running_loop().create_future()
 
         def flushed() -> None:
@@ -323,10 +326,12 @@ class DurableLog(Contents):
             self._resets -= 1
             if report.reset_count == self._writer.reset_count:
                 self._frames.open_segment(report.segment, report.base)
+
         self._rechecked = False
         self._flushed = max(self._flushed, report.flushed)
         if self._flushed < self._writer.ticket:
             self._progress_at = self._executor.time()
+
         self.on_synced(self.synced_index)
         while self._waiters and self._waiters[0][0] <= self._flushed:
             self._waiters.popleft()[1]()
@@ -336,6 +341,7 @@ class DurableLog(Contents):
         self._timer = None
         if self._flushed == self._writer.ticket:
             return
+
         left_s = round(self._suspect_s - self.waiting_s, 3)
         if left_s > 0:
             self._timer = self._executor.call_later(left_s, self._check_stall)

@@ -228,9 +228,11 @@ class Contents:
             if entry.index != index or entry.term < term:
                 raise ValueError(f"entry {entry.index} of term {entry.term} cannot follow {self.last}")
             term = entry.term
+
         if term != self._terms.last:
             for entry in entries:
                 self._terms.append(entry.index, entry.term)
+
         self._recent.append(entries)
         self.last_index = index
 
@@ -286,6 +288,7 @@ class Contents:
                     return entries
                 entries.append(entry)
             index = entries[-1].index + 1
+
         return entries
 
     def _stored(self, index: int) -> list[Entry]:
@@ -311,6 +314,7 @@ def _read_frame(segment: Segment, extent: Extent) -> list[Entry]:
         with suppress(ValueError):
             if decode_content(segment.seed, header, payload) is not None:
                 return decode_entries(header, payload)
+
     raise LogDamaged(
         f"{segment.path} at offset {offset}: the frame with the entries {first} to {last} is damaged; {REPLACE}"
     )

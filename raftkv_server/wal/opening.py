@@ -64,6 +64,7 @@ def _create(disk: Disk, directory: Path, segment_bytes: int, random_bytes: Calla
                 f"{directory / POINTER_NAME} is missing, but log segment {segment_name(number)} was in use; "
                 f"put the file back, or {REPLACE}"
             )
+
     log_id = random_bytes(ID_BYTES)
     segment = SegmentFiles(disk, directory, segment_bytes, []).make(_FIRST)
     try:
@@ -80,6 +81,7 @@ def _create(disk: Disk, directory: Path, segment_bytes: int, random_bytes: Calla
         segment.file.write(0, frame, sync=True)
     finally:
         segment.file.close()
+
     pointer = PointerFile(disk, directory, Pointer(log_id, b"", _FIRST))
     pointer.update()
     return pointer

@@ -89,6 +89,7 @@ class PointerFile:
                 file.write(0, _encode(new), sync=True)
             finally:
                 file.close()
+
             self._disk.rename(temporary, self._directory / POINTER_NAME)
             self._disk.sync_directory(self._directory)
             self.value = new

@@ -79,21 +79,26 @@ def _recover(
             raise LogDamaged(
                 f"{directory / segment_name(expected)}, a segment of the log, is missing; put it back, or {REPLACE}"
             )
+
     reader = _Reader(beyond[0])
     while beyond and reader.read(beyond[0]):
         del beyond[0]
+
     strays = _find_strays(reader, beyond)
     _check_sizes(reader, strays, beyond)
     retired = [segment for segment in opened if segment.number < pointer.first]
     files = SegmentFiles(disk, directory, segment_bytes, retired)
     for stray in strays:
         files.erase(stray.segment, stray.offset)
+
     while len(beyond) > 1 or (beyond and beyond[0].size < segment_bytes):
         files.discard(beyond.pop())
         disk.sync_directory(directory)  # synced one by one, so that a crash leaves no gap
+
     files.next = beyond[0] if beyond else None
     if sync:
         _make_durable(reader, files.next)
+
     return Recovered(
         frames=reader.index,
         terms=reader.terms,
@@ -119,6 +124,7 @@ class _Reader:
             raise LogDamaged(
                 f"{first.path} at offset 0: the log's first segment is damaged or belongs to another log; {REPLACE}"
             )
+
         self.index = FrameIndex()
         self.terms = Terms(opening.content.base)
         self.last_index = opening.content.base.index
@@ -144,6 +150,7 @@ class _Reader:
         header, content, offset = frame
         if not self._base_index < header.first_index <= self.last_index + 1:
             raise _frame_order_error(segment, offset, f"begins at entry {header.first_index}")
+
         self.index.cut(header.first_index)
         self.terms.cut(header.first_index)
         if content.base is not None:
@@ -151,12 +158,15 @@ class _Reader:
                 raise _frame_order_error(segment, offset, f"continues after entry {content.base.index}")
             self.index.open_segment(segment, content.base)
             self.segments.append(segment)
+
         self.index.add(header.first_index, header.last_index, offset, header.size)
         for index, term in enumerate(content.terms, header.first_index):
             self.terms.append(index, term)
+
         self.last_index = header.last_index
         if content.state is not None:
             self.state = content.state
+
         self.offset = offset + header.size
         self.last = frame
         self._sequence += 1
@@ -195,6 +205,7 @@ def _frames(segment: Segment) -> Iterator[_Frame]:
                 f"{segment.path} at offset {offset}: a frame of log format {header.format}, this release reads "
                 f"{FORMAT}; start the release that wrote it"
             )
+
         payload = window.read(offset + HEADER_BYTES, min(header.payload_bytes, segment.size))
         try:
             content = decode_content(segment.seed, header, payload)
@@ -202,6 +213,7 @@ def _frames(segment: Segment) -> Iterator[_Frame]:
             raise LogDamaged(
                 f"{segment.path} at offset {offset}: the frame is malformed ({error}); {REPLACE}"
             ) from error
+
         if content is None:
             return
         yield _Frame(header, content, offset)
@@ -226,6 +238,7 @@ def _find_strays(reader: _Reader, beyond: list[Segment]) -> list[_Stray]:
             data = window.read(offset, HEADER_BYTES)
             if data.startswith(MAGIC) and (header := decode_header(segment.seed, data)) is not None:
                 found.append(_Stray(header, segment, offset))
+
     sequence = reader.last.header.sequence
     for stray in found:
         # The frame after the last valid one may have been spoiled by a crash. Any later frame proves that its
@@ -238,10 +251,12 @@ def _find_strays(reader: _Reader, beyond: list[Segment]) -> list[_Stray]:
                 # Only one frame is missing: the first one of the next segment.
                 path = end.path.with_name(segment_name(end.number + 1))
                 offset = 0
+
             raise LogDamaged(
                 f"{path} at offset {offset}: the frame that was synced here is damaged "
                 f"(a later one is in {stray.segment.path.name} at offset {stray.offset}); {REPLACE}"
             )
+
     return found
 
 

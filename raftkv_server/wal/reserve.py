@@ -33,6 +33,7 @@ class Reserve:
             self.release()
         if self.held_bytes == self.size:
             return True
+
         try:
             self._take()
         except OSError as error:
@@ -40,6 +41,7 @@ class Reserve:
             if not is_full(error):
                 raise
             return False
+
         self.held_bytes = self.size
         return True
 

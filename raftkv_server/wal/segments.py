@@ -104,6 +104,7 @@ class SegmentFiles:
                     raise
                 self._starved = True
             return True
+
         ahead = fill and (self.fill(last, offset) or (self.next is not None and self.fill(self.next, 0)))
         self.prepared = not ahead and not self._starved
         return ahead
@@ -116,6 +117,7 @@ class SegmentFiles:
             self._disk.rename(old.path, path)
             self._disk.sync_directory(self._directory)
             return Segment(number, path, old.file, old.size, old.size)
+
         size = self.segment_bytes  # read once, as the event loop may change it
         file = self._disk.open(path, create=True)
         try:
@@ -126,6 +128,7 @@ class SegmentFiles:
             file.close()
             self._disk.remove(path)
             raise
+
         return Segment(number, path, file, size, 0)
 
     def fill(self, segment: Segment, above: int) -> bool:

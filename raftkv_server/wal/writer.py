@@ -206,6 +206,7 @@ class Writer:
             self._fail(f"the log cannot be written, {what}: {error}", full=full)
         except Exception as error:  # noqa: BLE001 - nothing may be acknowledged after any error
             self._fail(f"the log cannot be written: {error!r}")
+
         with self._lock:
             self._scheduled = False
             if ahead or self._changed or self._trims_and_resets:
@@ -235,6 +236,7 @@ class Writer:
             if entries:
                 self._first += len(entries)
                 self._prior_term = entries[-1].term
+
         at = self._at
         began = self._executor.time()
         at.state = state or at.state
@@ -251,6 +253,7 @@ class Writer:
             frame = encode_frame(
                 segment.seed, sequence, first, entries, base=base, state=at.state, prior_synced=sync, room_bytes=room
             )
+
         offset = at.offset
         self._write_frame(frame, sync=sync)
         written = Written(

@@ -80,6 +80,7 @@ class BasicsContract(ConsensusKit):
         await cluster.settle()
         for member in cluster.members.values():
             member.machine.room = 0
+
         submissions = [await leader.submit() for _ in range(3)]
         await asyncio.sleep(0.1)
         submissions += [await leader.submit() for _ in range(2)]
@@ -87,6 +88,7 @@ class BasicsContract(ConsensusKit):
         cluster.referee.check()
         for member in cluster.members.values():
             member.machine.room = 1 << 30
+
         for submission in submissions:
             await leader.acknowledged(submission)
 
@@ -96,14 +98,17 @@ class BasicsContract(ConsensusKit):
         leader = await cluster.leader()
         for _ in range(5):
             await leader.write()
+
         await cluster.settle()
         for member in cluster.members.values():
             await member.stop()
+
         starting = [asyncio.ensure_future(member.start(room=0)) for member in cluster.members.values()]
         await asyncio.sleep(0.3)
         cluster.referee.check()
         for member in cluster.members.values():
             member.machine.room = 1 << 30
+
         await asyncio.gather(*starting)
         await cluster.settle()
 
@@ -117,9 +122,11 @@ class BasicsContract(ConsensusKit):
                 await cluster.settle()
                 for member in cluster.members.values():
                     member.machine.store()
+
         await cluster.settle()
         for member in cluster.members.values():
             await member.stop()
+
         await cluster.restart()
         await cluster.settle()
         await (await cluster.leader()).write()
@@ -178,6 +185,7 @@ class BasicsContract(ConsensusKit):
             assert member.machine.roles[-1][0] == "stopped", (
                 f"{member} stopped, but reported {member.machine.roles[-1]} last: call `on_role` at each change"
             )
+
         await cluster.restart()
         await cluster.leader()
         await _wait_for_roles(cluster)
@@ -210,6 +218,7 @@ class BasicsContract(ConsensusKit):
             for name, value in status.figures.items():
                 assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", name), f"metric {name!r} is not in snake_case"
                 assert isinstance(value, int | float), f"metric {name} is {value!r}, which is not a number"
+
             assert set(member.engine.members()) == set(cluster.configured), (
                 f"{member} lists the members {member.engine.members()}, but they are {cluster.configured}"
             )
@@ -248,6 +257,7 @@ class BasicsContract(ConsensusKit):
             assert submission.applied.term >= 4, (
                 f"an entry was applied in {submission.applied}, of a term before the base"
             )
+
         for member in cluster.members.values():
             await member.stop()
         await cluster.restart()
@@ -261,6 +271,7 @@ class BasicsContract(ConsensusKit):
                 await member.start()
             except ConfigError:
                 await member.abandon()
+
         if cluster.running:
             await asyncio.sleep(2.0)
         for member in cluster.running:
@@ -308,6 +319,7 @@ async def _refuses(cluster: ClusterUnderTest, member: ClusterMember, when: str) 
         pass
     else:
         raise AssertionError(f"{when} `submit` must raise NotApplied")
+
     for level in LEVELS:
         try:
             await member.read_index(level, timeout_s=0.2)

@@ -30,9 +30,11 @@ class CopiesContract(ConsensusKit):
             leader = await cluster.leader()
             for _ in range(2):
                 await leader.acknowledged(await leader.submit(cluster.new_entry(leader, 1_500_000)))
+
             await cluster.settle()
             if is_trimmed:
                 _trim(cluster)
+
             for other in cluster.others(away):
                 cluster.network.throttle(other.node_id, away.node_id, THIN_RATE_BYTES)
             needed_s = sum(len(entry.data) for entry in leader.machine.commands) / THIN_RATE_BYTES
@@ -41,6 +43,7 @@ class CopiesContract(ConsensusKit):
                 if away.machine.applied >= leader.machine.applied:
                     break
                 await asyncio.sleep(1.0)
+
             assert away.machine.applied >= leader.machine.applied, (
                 f"after three times the {needed_s:.0f} s that 1 Mbit/s needs, {away.where()}: a message that is "
                 "still arriving must not time out"
@@ -58,6 +61,7 @@ class CopiesContract(ConsensusKit):
         for _ in range(3):  # real connections have buffers, which a few bytes a second would never fill
             size = 3_000 if leader.is_simulated else 1_000_000
             await leader.acknowledged(await leader.submit(cluster.new_entry(leader, size)))
+
         for each in cluster.running:
             each.machine.snapshot_s = copy_s
         newcomer, member = cluster.add()
@@ -69,6 +73,7 @@ class CopiesContract(ConsensusKit):
                 _trim(cluster, but=newcomer)
         finally:
             adding.cancel()
+
         assert adding.exception() is None, (
             f"a member was not added with a snapshot that takes {copy_s:g} s: {adding.exception()!r}; a snapshot "
             "that advances has no time limit, and the entries after it must stay"

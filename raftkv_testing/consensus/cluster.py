@@ -127,6 +127,7 @@ class ClusterMember:
         )
         if room is not None:
             self.machine.room = room
+
         life = self._node.begin(
             members=self._cluster.configured,
             on_fatal=self.machine.fatal,
@@ -294,6 +295,7 @@ class ClusterMember:
             complain(f"submit did not end within {timeout_s:g} s: it must raise NotApplied or OutcomeUnknown in time")
         except Exception as error:  # noqa: BLE001 - whatever it is
             complain(f"submit raised {error!r}: it may raise NotApplied or OutcomeUnknown only")
+
         submission.returned = True
 
     async def write(self, *, timeout_s: float = TIMEOUT_S) -> Submission:
@@ -348,11 +350,14 @@ class ClusterMember:
                 if asyncio.get_running_loop().time() > patience:
                     break
                 await asyncio.sleep(POLL_S)
+
             for submission in tried:
                 if submission.applied is not None:
                     return submission
+
             await asyncio.sleep(0.02)
             self._cluster.referee.check()
+
         raise AssertionError(f"{self} did not apply the entries submitted to it in time: {self.where()}")
 
     async def read(self, level: Level = "linearizable", *, timeout_s: float = TIMEOUT_S) -> int:
@@ -377,6 +382,7 @@ class ClusterMember:
         )
         if machine.dead:
             raise Unavailable(f"{self} died")
+
         seen = max((entry.index for entry in machine.commands if entry.index <= index), default=0)
         referee.acknowledged = max(referee.acknowledged, seen)
         return index
@@ -421,6 +427,7 @@ class ClusterMember:
         except asyncio.CancelledError:
             task.cancel()
             raise
+
         if task.cancelled():
             raise Unavailable(f"{self} died")
         return task.result()
@@ -496,6 +503,7 @@ class ClusterUnderTest:
                 f"a cluster of {len(self.members)} could not be started: {error!r}; an engine that claims "
                 "`replicated` must support several members, and every engine must support one"
             ) from error
+
         leader = await self.leader()
         if written and len(self.members) > 1:
             await leader.write()

@@ -37,6 +37,7 @@ class DurabilityContract(ConsensusKit):
             )
             stalled.node.executor.stalled = False
             await leader.acknowledged(submission)
+
         await cluster.settle()
 
     @needs("simulatable")
@@ -61,14 +62,17 @@ class DurabilityContract(ConsensusKit):
         last_index = leader.engine.status().last_index
         for member in cluster.running:
             member.node.executor.stalled = True
+
         for _ in range(4):  # with and without `place`, and behind an unsynced entry
             await leader.submit(timeout_s=0.02)
         with suppress(Unavailable):
             await leader.read_index("linearizable", timeout_s=0.02)
+
         assert leader.engine.status().commit_index <= last_index, "`commit_index` must not count unsynced entries"
         for status in leader.engine.member_statuses():
             assert (status.match_index or 0) <= last_index, "`match_index` must not count unsynced entries"
             assert (status.lag or 0) >= 0, f"a lag is negative: {status}"
+
         for member in cluster.running:
             member.node.executor.stalled = False
         await leader.write_at_last()
@@ -86,14 +90,17 @@ class DurabilityContract(ConsensusKit):
         await cluster.settle()
         for member in cluster.running:
             member.machine.room = 0
+
         await leader.submit(timeout_s=0.1)
         await asyncio.sleep(0.1)
         for member in cluster.running:
             member.node.executor.stalled = True
+
         await leader.submit(timeout_s=0.02)
         await asyncio.sleep(0.02)
         for member in cluster.running:
             member.machine.room = 1 << 30
+
         await asyncio.sleep(0.02)
         cluster.referee.check()
         for member in cluster.running:
@@ -156,10 +163,12 @@ class DurabilityContract(ConsensusKit):
                 for member in cluster.members.values():
                     member.machine.store()
                     member.engine.trim(member.machine.durable.index)
+
         await leader.write()
         await cluster.settle()
         for member in cluster.members.values():
             _assert_log_reaches_storage(member)
+
         for member in cluster.running:
             await member.go_down()
         await cluster.restart()

@@ -76,12 +76,14 @@ async def _inject_faults(kit: ConsensusKit, cluster: ClusterUnderTest, seconds: 
         for member in cluster.members.values():
             if not member.running and choice.random() < 0.6:
                 await member.start()
+
     cluster.network.heal()
     for member in cluster.members.values():
         member.node.disk.crash_at = None
         if member.running:
             member.node.clock.thaw()
             member.node.executor.stalled = False
+
     await asyncio.gather(*clients)  # a read may wait for its index until the fault has ended
     await cluster.restart()
     await cluster.leader()

@@ -135,6 +135,7 @@ class ConsensusKit:
             return run_virtual(
                 self._run(work, lambda: ClusterUnderTest(self, Simulation(seed), size, base), started, seed)
             )
+
         directory = Path(tempfile.mkdtemp(prefix="raftkv-test-"))
         try:
             make = partial(ClusterUnderTest, self, RealNodes(directory), size, base)
@@ -156,4 +157,5 @@ class ConsensusKit:
             raise AssertionError("\n".join([*complaints, str(error), f"(seed {seed})"])) from error
         finally:
             await cluster.abandon()
+
         return cluster

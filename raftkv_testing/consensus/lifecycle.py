@@ -42,6 +42,7 @@ class LifecycleContract(ConsensusKit):
         members = [*cluster.others(leader), leader]
         for member in members:
             member.machine.room = 0
+
         await leader.submit()
         for member in members:
             reading = asyncio.ensure_future(_try_read_index(member, timeout_s=60.0))
@@ -49,6 +50,7 @@ class LifecycleContract(ConsensusKit):
             await member.stop()
             await reading
             member.machine.room = 1 << 30
+
         await asyncio.sleep(0.05)
 
     @on_cluster()
@@ -60,6 +62,7 @@ class LifecycleContract(ConsensusKit):
         acknowledged = cluster.referee.acknowledged
         for member in members:
             await member.stop()
+
         starting = asyncio.gather(*(member.start(room=0) for member in members))
         await asyncio.sleep(0.1)
         for member in members:
@@ -68,6 +71,7 @@ class LifecycleContract(ConsensusKit):
                 f"a read on {member} during replay returned index {index}, but {acknowledged} is acknowledged"
             )
             await member.submit(timeout_s=0.2)
+
         for member in members:
             member.machine.room = 1 << 30
         await starting
@@ -83,10 +87,12 @@ class LifecycleContract(ConsensusKit):
             for member in cluster.running:
                 member.machine.store()
                 member.engine.trim(member.machine.durable.index)
+
             if lacks_entry:
                 await leader.write()
             for member in cluster.running:
                 await member.go_down()
+
             await cluster.restart()
             await cluster.settle()
 
@@ -97,25 +103,30 @@ class LifecycleContract(ConsensusKit):
         members = cluster.running
         for member in members:
             member.machine.room = 0
+
         submissions = []
         for _ in range(BACKLOG_ENTRIES // 50):
             entries = [cluster.new_entry(leader, BACKLOG_ENTRY_BYTES) for _ in range(50)]
             submissions += await asyncio.gather(*map(leader.submit, entries))
             if submissions[-1].error:  # the engine may limit its backlog
                 break
+
         await asyncio.sleep(0.1)
         for member in members:
             member.machine.limit_to_one_batch()
+
         if leader.is_simulated and not submissions[-1].error:  # in real time, an election may have dropped it
             await leader.acknowledged(submissions[-1])
         await leader.write_at_last()
         await _check_batches(cluster)
         for member in members:
             await member.stop()
+
         starting = asyncio.gather(*(member.start(room=0) for member in members))
         await asyncio.sleep(0)  # each member creates its new state machine
         for member in members:
             member.machine.limit_to_one_batch()
+
         await starting
         await _check_batches(cluster)
 

@@ -70,14 +70,17 @@ class MembershipContract(ConsensusKit):
         await _join(cluster, leader)
         for _ in range(60):
             await leader.submit(cluster.new_entry(leader, 1_000))
+
         await leader.write()
         await cluster.settle()
         for running in cluster.running:
             running.machine.store()
             running.engine.trim(running.machine.durable.index)
+
         await leader.write()
         for running in cluster.running:
             await running.stop()
+
         await cluster.restart()
         await (await cluster.leader()).write()
         await _agree(cluster, set(cluster.members))
@@ -100,12 +103,14 @@ class MembershipContract(ConsensusKit):
         for member in members:
             member.machine.store()
             await member.stop()
+
         reported = []
         for member in members:
             member.make()
             work = member.engine.surviving_members(member.machine.engine_state)
             reported.append(await within(work, "surviving_members must end by itself"))
             await member.abandon()
+
         for member, listed in zip(members, reported, strict=True):
             assert listed is not None, "an engine that claims `membership` must list its stored members"
             assert {each.node_id: each.address for each in listed} == known, (
@@ -125,6 +130,7 @@ class MembershipContract(ConsensusKit):
         await cluster.settle()
         for member in cluster.running:
             await member.stop()
+
         await cluster.restart()
         await _agree(cluster, _ids(voters), _ids(observers))
         await cluster.until(
@@ -134,6 +140,7 @@ class MembershipContract(ConsensusKit):
         for observer in observers:
             await observer.write_at_last()
             await observer.read()
+
         for member in (*observers, voters[0]):
             await member.stop()
         await voters[1].write_at_last()
@@ -238,6 +245,7 @@ class MembershipContract(ConsensusKit):
             pass
         else:
             raise AssertionError(f"the engine reports a leadership transfer to {gone}, which is stopped")
+
         await leader.write()
         leader = await cluster.leader()
         (alive,) = cluster.others(gone, leader)
@@ -279,6 +287,7 @@ class MembershipContract(ConsensusKit):
                 assert written, "no write succeeded while one member of three was restarted"
                 for index in written:
                     await member.has_applied(index)
+
         await cluster.settle()
 
     @needs("membership", "replicated", "lease_reads", "simulatable")
@@ -294,6 +303,7 @@ class MembershipContract(ConsensusKit):
         cluster.network.cut(target.node_id, old.node_id)
         for other in cluster.others(old, target):
             cluster.network.slow(other.node_id, old.node_id, (0.02, 0.03))
+
         end = asyncio.get_running_loop().time() + 0.2
         handing = asyncio.ensure_future(old.engine.transfer_leadership(target.node_id, 1.0))
         await asyncio.gather(_read_until(end, old), _write_until(end, target))
@@ -388,6 +398,7 @@ async def _change(member: ClusterMember, change: Callable[..., Awaitable[None]],
             if arguments == (None,) and not member.leads:
                 return None  # another member leads now
             may_be_made = may_be_made or isinstance(error, OutcomeUnknown)
+
         await asyncio.sleep(0.02)
 
 

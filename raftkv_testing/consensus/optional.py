@@ -31,6 +31,7 @@ class OptionalContract(ConsensusKit):
                 listed = sorted((each.node_id, each.address) for each in statuses)
                 assert listed == voters, f"member statuses must list the voters {voters}, not {listed}"
                 assert all((each.lag or 0) >= 0 for each in statuses), f"a lag is negative: {statuses}"
+
         await cluster.until(
             lambda: all(_reports_leader(member.engine) for member in cluster.running),
             lambda: "`member_statuses` must report the role `leader` for the leader only",
@@ -100,6 +101,7 @@ class OptionalContract(ConsensusKit):
             found = [entry async for batch in log.read(start) for entry in batch if entry.kind == EntryKind.COMMAND]
             wanted = [entry for entry in member.machine.commands if entry.index >= start]
             assert found[: len(wanted)] == wanted, f"`SurvivingLog.read({start})` must yield all entries from there"
+
         await member.abandon()
         await member.start()
 

@@ -72,6 +72,7 @@ class ReadsContract(ConsensusKit):
                 assert index >= acknowledged, (
                     f"a read with a timeout of {timeout_s:g} s missed an acknowledged write: raise Unavailable"
                 )
+
         lagging.machine.room = room
 
     @needs("linearizable_reads", "replicated")
@@ -83,6 +84,7 @@ class ReadsContract(ConsensusKit):
             survivors = cluster.others(leader)
             for one, other in permutations(survivors, 2):
                 cluster.slow_link(one, other, (0.01, 0.02))
+
             await leader.write()
             await leader.go_down(loses_power=False)
             electing = asyncio.ensure_future(cluster.leader())
@@ -106,6 +108,7 @@ class ReadsContract(ConsensusKit):
             pass
         else:
             raise AssertionError(f"a linearizable read without a quorum must raise Unavailable; got index {index}")
+
         await _stays_fresh(cluster, old, "linearizable")
 
     @needs("lease_reads")
@@ -172,6 +175,7 @@ async def _overlap_reads_and_writes(cluster: ClusterUnderTest, level: Level) -> 
     leader = await cluster.leader()
     for follower in cluster.others(leader)[:1]:
         cluster.slow_link(leader, follower, (0.02, 0.03))
+
     reads: list[asyncio.Future[None]] = []
 
     async def read(member: ClusterMember) -> None:

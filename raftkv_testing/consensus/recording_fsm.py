@@ -85,6 +85,7 @@ class Referee:
         positions = self._positions.setdefault(entry.data, [])
         if position not in positions:
             positions.append(position)
+
         if before != entry:
             self.complain(
                 f"{machine.name} applied another entry at index {entry.index} (term {entry.term}) than was applied "
@@ -93,6 +94,7 @@ class Referee:
             )
         elif entry.index in self._passed:
             self._disagree(entry.index, machine.name, self._passed[entry.index])
+
         submission = self.submissions.get(entry.data)
         if submission is not None and submission.life == machine.life and submission.applied is None:
             self._check_alone(machine, entry)
@@ -133,6 +135,7 @@ class Referee:
             self.complain(f"one entry was applied at {at}: `submit` must propose an entry at most once")
         if not submission.returned:
             return
+
         error = submission.error
         position = submission.position
         if error is not None and at and isinstance(error, NotApplied):
@@ -145,6 +148,7 @@ class Referee:
                 f"submit returned {tuple(position)}, but the entry was applied at {tuple(at[0])}: the position is "
                 "the one at which it is applied, or something of another term is; index 0 stands for any of its term"
             )
+
         if position is not None and not at:
             there = self.commands.get(position.index)
             if there is not None and there.term == position.term:
@@ -258,16 +262,19 @@ class RecordingMachine:
             self.referee.complain(f"{self.name} received entries after `stop` had returned: it ends the engine")
         if self._ended:
             return
+
         self.referee.note(self.name, "apply", prev_index, [tuple(entry) for entry in entries])
         if not self._may_apply(prev_index, entries) or self.faults:
             return
         if any(entry.kind == EntryKind.COMMAND for entry in entries) and not self._has_epoch():
             return
+
         self.runs.append(len(entries))
         for entry in entries:
             self.handed.append(entry)
             if entry.index > self.applied.index:
                 self._take(entry)
+
         if self._holds_one_batch and sum(len(entry.data) for entry in entries) >= _FULL_BATCH_BYTES:
             self.room = 0
             asyncio.get_running_loop().call_later(0.001, self.limit_to_one_batch)
@@ -277,27 +284,32 @@ class RecordingMachine:
         complain = self.referee.complain
         if not self._room:
             complain(f"apply was called on {name} while `room` is 0: wait with `wait_for_room`")
+
         if prev_index > self.applied.index:
             complain(
                 f"{name} received entries after {prev_index}, but has applied {self.applied.index}: entries come "
                 "in order and without a gap; `advance` skips those that are not passed to `apply`"
             )
             return False
+
         indexes = [entry.index for entry in entries]
         if indexes != list(range(prev_index + 1, prev_index + 1 + len(entries))):
             complain(f"{name} received entries {indexes} after {prev_index}: entries come in order, without a gap")
             return False
+
         if indexes and indexes[0] <= self._started_at:
             complain(
                 f"{name} received entry {indexes[0]}, though its storage has everything up to {self._started_at}: "
                 "start replays what the machine lacks, from `applied` on"
             )
+
         synced = self._synced()
         if synced is not None and indexes and indexes[-1] > synced:
             complain(
                 f"{name} received entry {indexes[-1]} when its log had synced up to {synced}: only entries that "
                 "this node's own log has synced may be applied"
             )
+
         return True
 
     def _take(self, entry: Entry) -> None:
@@ -364,9 +376,11 @@ class RecordingMachine:
             return self.applied
         if not self._has_epoch():
             raise DataDirectoryError(self.faults[-1])
+
         self.commands = [Entry(*row) for row in rows]
         for entry in self.commands:
             self.referee.applied(self, entry)
+
         self._engine_state = state
         self._pending.clear()
         self.applied = Position(*position)

@@ -94,6 +94,7 @@ class ReplicationContract(ConsensusKit):
         await cluster.settle()
         for follower in cluster.others(leader):
             follower.node.executor.stalled = True
+
         submission = await leader.submit()
         await asyncio.sleep(0.05)
         assert submission.applied is None, (
@@ -102,6 +103,7 @@ class ReplicationContract(ConsensusKit):
         )
         for follower in cluster.others(leader):
             follower.node.executor.stalled = False
+
         await leader.write_at_last()
         await cluster.settle()
 
@@ -113,12 +115,14 @@ class ReplicationContract(ConsensusKit):
             await cluster.leader()
             for other in cluster.others(victim):
                 cluster.slow_link(victim, other, (0.02, 0.03))
+
             await asyncio.gather(*(member.write() for member in cluster.running))
             await victim.write()
             await victim.go_down()
             cluster.heal()
             for member in cluster.running:
                 await member.write_at_last()
+
             await cluster.settle()
             await victim.start()
             await (await cluster.leader()).write()
@@ -155,13 +159,16 @@ class ReplicationContract(ConsensusKit):
             cluster.network.isolate(lagging.node_id)
             for _ in range(3):
                 await leader.write()
+
             leader.power_loss()
             for other in others:
                 other.node.clock.freeze()
+
             cluster.network.heal()
             await asyncio.sleep(1.0)
             for other in others:
                 other.node.clock.thaw()
+
             await cluster.leader()
             await cluster.settle()
             await leader.start()
@@ -181,6 +188,7 @@ class ReplicationContract(ConsensusKit):
         new = await cluster.leader(cluster.others(old))
         for _ in range(10):
             await new.write()
+
         await asyncio.gather(*calls)
         assert len(old.machine.commands) == before, (
             f"{old} applied entries while it was cut off from the majority: only what a majority has is applied"
@@ -220,6 +228,7 @@ class ReplicationContract(ConsensusKit):
             for member in cluster.others(leader):
                 ends = (member.node_id, leader.node_id)
                 cluster.network.cut(*(ends if deaf else reversed(ends)))
+
             calls = [asyncio.ensure_future(leader.submit(timeout_s=1.0)) for _ in range(3)]
             await cluster.others(leader)[0].write_at_last()
             await asyncio.gather(*calls)
@@ -242,6 +251,7 @@ class ReplicationContract(ConsensusKit):
             for member in cluster.running:
                 member.machine.store()
                 member.engine.trim(member.machine.durable.index)
+
         await away.start()
         await cluster.leader()
         await cluster.settle()
@@ -275,6 +285,7 @@ class ReplicationContract(ConsensusKit):
         roles_before = len(faulty.machine.roles)
         with suppress(RaftkvError):
             await leader.engine.transfer_leadership(faulty.node_id, 1.0)
+
         holds = f"{faulty} leads, though it was told not to: `refuse_to_lead` holds for ever"
         leader = await cluster.leader()
         assert leader is not faulty, holds

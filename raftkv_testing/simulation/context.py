@@ -241,6 +241,7 @@ class Life:
         task = asyncio.ensure_future(work)
         if self._ended:
             task.cancel()
+
         self.tasks.add(task)
 
         def ended(task: asyncio.Task[None]) -> None:

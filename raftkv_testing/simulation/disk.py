@@ -71,6 +71,7 @@ class _Node:
                     _apply(self.durable, sector._replace(data=sector.data[: len(sector.data) // 3]))
                 elif share == 1.0 or (share and choice.random() < share):
                     _apply(self.durable, sector)
+
         self.unsynced.clear()
         self.seen = bytearray(self.durable)
 

@@ -209,6 +209,7 @@ class SimulatedThread(_SimulatedWorker, Executor):
         if self._dead or self._stalled:
             self._busy = False
             return
+
         future, job = self._jobs.popleft()
         try:
             result = job()
@@ -216,6 +217,7 @@ class SimulatedThread(_SimulatedWorker, Executor):
         except Exception as raised:  # noqa: BLE001 - passed on to the future
             result = None
             error = raised
+
         self._clock.call_later(self._latency_s() / 2, lambda: self._resolve(future, result, error))
 
     def _resolve(self, future: asyncio.Future[Any], result: Any, error: Exception | None) -> None:

@@ -169,9 +169,11 @@ class SimulatedNetwork:
         ):
             self._changed.clear()
             await self._changed.wait()
+
         await asyncio.sleep(self.delay(target, source.name))
         if address not in self._listening or target in self._refusing or source.dead:
             raise ConnectionRefusedError(errno.ECONNREFUSED, f"{os.strerror(errno.ECONNREFUSED)}: {address}")
+
         listener, accept = self._listening[address]
         ours = _Transport(self, source)
         theirs = _Transport(self, listener)
@@ -359,6 +361,7 @@ class _Transport(asyncio.Transport):
         arrives = self._loop.time() + self._network.delay(self.source.name, self.peer.source.name)
         if self._under_way:
             arrives = max(arrives, self._under_way[-1][0])
+
         was_idle = not self._under_way
         rate_bytes = self._network.rate_bytes(self.source.name, self.peer.source.name)
         if rate_bytes and isinstance(what, bytes):
@@ -368,6 +371,7 @@ class _Transport(asyncio.Transport):
                 self._under_way.append((arrives, packet))
         else:
             self._under_way.append((arrives, what))
+
         self._buffered += len(what) if isinstance(what, bytes) else 0
         if was_idle:
             self.pump()

@@ -110,18 +110,22 @@ class VirtualLoop(BaseEventLoop):
         timers = self._timers
         while timers and timers[0][CALLBACK] is None:
             heappop(timers)
+
         if not ready and not self._stopping:  # type: ignore[attr-defined]
             if not timers:
                 raise AssertionError("deadlock: no task can run and no timer is set")
             if timers[0][WHEN] > self._now:
                 self._pass_to(timers[0][WHEN])
+
         now = self._now
         while timers and timers[0][WHEN] <= now:
             ready.append(heappop(timers))
+
         self._turns += 1
         if self._turns > TURNS_MAX:
             self._turns = 0
             raise AssertionError(f"the loop ran {TURNS_MAX:,} iterations without time passing: a task never waits")
+
         for _ in range(len(ready)):
             _when, _number, callback, args, context = ready.popleft()
             if callback is None:

@@ -65,11 +65,13 @@ class BasicsContract(StorageKit):
                 assert txn.get("kv", b"key") == value, "get must return the last committed value"
                 assert txn.get("kv", b"ke") is None, "a prefix of a key is another key"
                 assert txn.get("meta", b"key") is None, "the same key in another table is another row"
+
         with storage.write() as txn:
             assert txn.delete("kv", b"key") is True, "delete must return True for an existing row"
             assert txn.delete("kv", b"key") is False, "delete must return False for a deleted row"
             assert txn.delete("kv", b"never was") is False, "delete must return False for a row that never existed"
             txn.commit()
+
         assert contents(storage) == {}, "deleted rows must be gone after the commit"
 
     def test_put_many_is_put_for_each(self, storage: Storage) -> None:
@@ -152,6 +154,7 @@ class BasicsContract(StorageKit):
         wanted = keys[100:2_900]
         if reverse:
             wanted.reverse()
+
         with storage.read() as txn:
             for limit in (None, 0, 1, 2, 15, 16, 17, 255, 1_000, 2_799, 2_800, 2_801, 5_000):
                 found = txn.scan("changes", keys[100], keys[2_900], reverse=reverse, limit=limit)
@@ -223,6 +226,7 @@ class BasicsContract(StorageKit):
                     f"scan must return each row once, however many there are ({reverse=}), but after {fault[0]} rows"
                     f" comes {fault[1]!r} instead of {fault[2]!r}"
                 )
+
             assert txn.scan_keys("kv", b"", b"z", GET_MANY_ROWS) == keys[:GET_MANY_ROWS], (
                 "scan_keys must return as many keys as its limit allows: fewer mean that the range has ended"
             )
@@ -248,11 +252,13 @@ class BasicsContract(StorageKit):
         rule = "when the storage was closed, its open transactions are invalid and new ones are refused"
         with raises(StorageError, rule):
             read.get("kv", b"k")
+
         with raises(StorageError, rule):
             list(read.scan("kv"))
         read.close()
         with raises(StorageError, rule):
             storage.read()
+
         with raises(StorageError, rule):
             storage.write()
 
@@ -274,6 +280,7 @@ class BasicsContract(StorageKit):
             began = time.perf_counter()
             storage.space()
             took.append(time.perf_counter() - began)
+
         took_s = statistics.median(took)
         assert took_s < 0.02, f"space() took {1000 * took_s:.1f} ms; it is called once a second on the node's loop"
 
@@ -284,10 +291,12 @@ class BasicsContract(StorageKit):
         held = storage.space().reserve_bytes
         for _twice in range(2):
             storage.release_reserve()
+
         assert storage.space().reserve_bytes == 0, "a released reserve must not be counted"
         fill(storage, {"kv": {b"m": b"v"}})
         for _twice in range(2):
             storage.restore_reserve()
+
         assert storage.space().reserve_bytes == held, "space is free, so the reserve must be held again"
         assert contents(storage) == {"kv": {b"k": b"v", b"m": b"v"}}, "the reserve must not touch the rows"
 
@@ -298,10 +307,12 @@ class BasicsContract(StorageKit):
         for name, value in storage.figures().items():
             assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", name), f"{name!r} is not in snake_case"
             assert isinstance(value, int | float), f"metric {name} is {value!r}, which is not a number"
+
         at_risk = storage.commits_at_risk
         assert at_risk is None or at_risk >= 0, f"commits_at_risk must be a count or None, not {at_risk!r}"
         if "durable" not in self.capabilities():
             assert at_risk is None, "commits_at_risk must be None for an engine that is not durable"
+
         storage.maintain()
         storage.sync()
         assert contents(storage) == {"kv": {b"k": b"v"}}, "maintain and sync must change no row"

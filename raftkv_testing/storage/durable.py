@@ -46,6 +46,7 @@ class DurableContract(StorageKit):
                 for _number in range(rounds):
                     reported.update([writer.receive()])
                 reported.update(writer.kill())
+
             storage = self.make(directory)
             found = contents(storage)
             at_risk = storage.commits_at_risk
@@ -119,6 +120,7 @@ class DurableContract(StorageKit):
                 _assert_rows(
                     witness, what, OLD, f"a reader stays with the old store until it reopens, also {_when(report)}"
                 )
+
             _assert_rows(then, "pinned", OLD, "a snapshot elsewhere must survive the next opening of the storage")
             _assert_rows(
                 witness,
@@ -193,6 +195,7 @@ class DurableContract(StorageKit):
                 f"the generation must say which store is valid, but {_when(report)} it is {generation}, with the"
                 f" {'new' if found == NEW else 'old'} rows"
             )
+
         assert seen == {"old", "new"}, (
             f"activate changes nothing on the disk: each of its crashes left the {seen} store"
         )
@@ -217,6 +220,7 @@ class DurableContract(StorageKit):
         reader = report["reader"]
         if report["where"] is None:
             assert "error" not in storage, f"the engine fails without a crash, on reopening: {storage}"
+
         assert "error" not in storage, f"a crash must leave a store that can be used, but {_when(report)}: {storage}"
         if "shared_readers" in self.capabilities():
             none_yet = reader.get("error") == "StorageError" and not storage["rows"]
@@ -224,6 +228,7 @@ class DurableContract(StorageKit):
                 f"a reader must find what the next writer finds, also {_when(report)} and before that writer has run"
                 f" its recovery, but it saw: {reader}"
             )
+
         return shown_rows(storage["rows"])
 
     def _after_crash(self, report: dict[str, Any]) -> Rows:

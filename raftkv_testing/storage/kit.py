@@ -67,6 +67,7 @@ class StorageKit:
             raise TypeError(
                 f"{cls.__name__} declares unknown capabilities {unknown}; known: {', '.join(cls.capabilities_known)}"
             )
+
         for name in dir(cls):
             needed = getattr(getattr(cls, name), "needs_capabilities", held)
             if not needed <= held:

@@ -65,6 +65,7 @@ class LongKeysContract(StorageKit):
         for _ in range(SHARING_KEYS):
             ending = bytes(choice.choices(b"\0rst\xff", k=choice.randrange(9)))
             keys.append((choice.choice(stems[: choice.choice((2, len(stems)))]) + ending)[:longest])
+
         rows = {key: b"%d" % number for number, key in enumerate(keys)}
         fill(storage, {"kv": rows, "meta": dict.fromkeys(keys[:100], b"of another table")})
         _check(storage, rows, keys, scans=SCANS)
@@ -79,6 +80,7 @@ class LongKeysContract(StorageKit):
             _check_in(txn, rows, keys, scans=SCANS // 4)
             txn.delete_many("kv", rows)
             txn.commit()
+
         _check(storage, {}, keys, scans=SCANS)
         assert contents(storage).keys() == {"meta"}, "the same keys in another table must stay"
 

@@ -230,6 +230,7 @@ class StorageMachine(RuleBasedStateMachine):
         possible = [_without_empty(rows) for rows in self.possible]
         if at_risk is not None:
             possible = possible[-1 - at_risk :]
+
         assert found in possible, (
             "a crash must leave the rows of the last sync and of a prefix of the commits since, each whole"
             f" (commits_at_risk is {at_risk})"

@@ -87,6 +87,7 @@ class Child:
         assert self._process.stderr is not None
         if not self._process.stdout.closed:
             reported = [msgspec.json.decode(line) for line in self._process.stdout if line.endswith(b"\n")]
+
         with suppress(BrokenPipeError):
             self._process.stdin.close()
         self._process.stdout.close()
@@ -169,6 +170,7 @@ class ProcessesContract(StorageKit):
                 fill(restore, NEW)
                 restore.activate()
                 fill(storage, {"kv": {b"round": b"%d" % round_}})
+
             assert reader.rows("pinned") == OLD, "transactions in other processes must stay valid across activate"
             assert reader.rows("newest") == OLD, "a reader of an older generation must see its rows until it reopens"
             reader.ask("close")

@@ -62,6 +62,7 @@ class RestoresContract(StorageKit):
             again = filler.submit(storage.begin_restore).result()
             filler.submit(fill, again, OLD).result()
             again.discard()
+
         assert contents(storage)["kv"] == {**NEW["kv"], b"later": b"3"}, "the activated store must accept commits"
 
     def test_an_empty_restore_can_be_activated(self, storage: Storage) -> None:
@@ -83,6 +84,7 @@ class RestoresContract(StorageKit):
                 fill(storage, {"kv": {b"old": b"%d" % round_}})
                 storage.maintain()
                 assert_rows(old, OLD, "what is open on an old store must stay valid until it is closed")
+
         assert contents(storage)["kv"][b"old"] == b"1", "commits after activate must go to the new store"
 
     def test_discard_leaves_the_live_store(self, storage: Storage) -> None:
@@ -95,6 +97,7 @@ class RestoresContract(StorageKit):
         assert contents(storage) == OLD, "discard must remove the restore and leave the live store alone"
         with raises(StorageError, "a restore that was discarded takes no more rows"):
             restore.write()
+
         again = storage.begin_restore()
         assert contents(again) == {}, "a new restore must not contain rows of a discarded one"
         again.discard()
@@ -108,6 +111,7 @@ class RestoresContract(StorageKit):
         assert contents(second) == {}, "a restore must begin empty, whatever an older unfinished one holds"
         with raises(StorageError, "a restore that a newer one has replaced cannot be activated"):
             first.activate()
+
         assert contents(storage) == OLD, "activating a discarded restore must do nothing"
         fill(second, {"kv": {b"second": b"2"}})
         second.activate()
@@ -124,12 +128,15 @@ class RestoresContract(StorageKit):
                 _assert_refuses(ended, ending)
             elif ending == "activated":
                 ended.activate()
+
             current = storage.begin_restore()
             fill(current, NEW)
             if ending != "activated":
                 _assert_refuses(ended, ending)
+
             ended.discard()
             assert_activates(storage, current, NEW, f"discard of a restore that was {ending} must do nothing")
+
         unfinished = storage.begin_restore()
         storage.close()
         _assert_refuses(unfinished, "discarded by close")
@@ -143,11 +150,13 @@ class RestoresContract(StorageKit):
             filling = filler.submit(lambda: fill(restore.result(), rows))
             wait([filling], 1.0)  # an engine with a single file may wait for the commit
             live.commit()
+
         filling.result()
         with restore.result().write() as txn:
             txn.put("kv", b"uncommitted", b"v")
             with raises(StorageError, "a restore has at most one write transaction"):
                 restore.result().write()
+
         for call in (storage.sync, storage.maintain, storage.release_reserve, storage.exceed_limit):
             call()
         assert_activates(
@@ -174,6 +183,7 @@ class RestoresContract(StorageKit):
                     restore.activate()
             finally:
                 stop.set()
+
         for reader in readers:
             assert reader.exception() is None, f"readers must continue during activate: {reader.exception()!r}"
 
@@ -204,11 +214,13 @@ class RestoresContract(StorageKit):
                 wanted.update(put)
                 for key in removed:
                     wanted.pop(key, None)
+
             storage.sync()
             generation = storage.generation
             with storage.read() as before:
                 storage.maintain()
                 assert_rows(before, {"kv": wanted}, f"{rule} an open snapshot must be what it was")
+
             assert storage.generation == generation, f"{rule} the generation must be unchanged"
             assert_rows(storage, {"kv": wanted}, f"{rule} all rows must be what they were")
             fill(storage, {"kv": {b"since": b"%d" % round_}})
@@ -219,6 +231,7 @@ class RestoresContract(StorageKit):
                 storage.close()
                 storage = self.make(directory)
                 assert_rows(storage, {"kv": wanted}, f"{rule} and a sync, a reopening must find every row")
+
         storage.close()
 
     @needs("durable")
@@ -242,6 +255,7 @@ class RestoresContract(StorageKit):
             assert storage.generation == generation, "durable: the generation must survive a reopening"
             with storage.write() as txn:
                 txn.put("kv", b"dropped", b"not committed")
+
             synced = bool(round_ % 2)
             rule = (
                 "a commit that was synced must be there after close and a reopening"
@@ -253,6 +267,7 @@ class RestoresContract(StorageKit):
                 txn.put("kv", b"always", b"%d" % round_)
                 txn.delete("kv", b"%d" % (round_ - 2))
                 txn.commit()
+
             wanted.update({b"%d" % round_: b"v", b"always": b"%d" % round_})
             wanted.pop(b"%d" % (round_ - 2), None)
             if synced:
@@ -277,6 +292,7 @@ class RestoresContract(StorageKit):
                 "durable: a storage that is opened again must be the one that was activated last"
             )
             assert storage.generation == first + round_, "durable: the generation must survive a reopening"
+
         storage.close()
 
 

@@ -42,6 +42,7 @@ class SnapshotsContract(StorageKit):
             assert list(txn.scan("kv", b"1", b"4", reverse=True, limit=2)) == [wanted[3], wanted[2]], rule
             assert list(txn.scan("kv", limit=4)) == wanted[:4], rule
             txn.commit()
+
         assert contents(storage) == {"kv": dict(wanted)}, "a commit must leave what its transaction saw"
 
     def test_what_is_not_committed_never_happened(self, storage: Storage) -> None:
@@ -56,6 +57,7 @@ class SnapshotsContract(StorageKit):
         with suppress(ZeroDivisionError), storage.write() as txn:
             _change_all(txn)
             raise ZeroDivisionError
+
         assert contents(storage) == before, "leaving the with block without commit must drop what was written"
         fill(storage, {"kv": {b"next": b"2"}})
         assert contents(storage) == {"kv": {b"kept": b"1", b"next": b"2"}}, "the next transaction must start clean"
@@ -73,6 +75,7 @@ class SnapshotsContract(StorageKit):
                 txn.put_many("kv", [(b"%03d+" % number, b"added") for number in range(400)])
                 txn.put("meta", b"state", b"new")
                 txn.commit()
+
             assert old.get("meta", b"state") == b"old", "a snapshot must never see a commit made after it began"
             assert old.get("kv", b"001") == b"old", "a snapshot must still see a row deleted later"
             assert old.get("kv", b"001+") is None, "a snapshot must not see a row added later"
@@ -99,11 +102,13 @@ class SnapshotsContract(StorageKit):
                     txn.put("kv", b"always", b"%d" % round_)
                     txn.delete("kv", b"%d" % (round_ - 2))
                     txn.commit()
+
             for closing in order:
                 for txn_, wanted in opened:
                     assert contents(txn_) == wanted, "a snapshot changed when another was closed"
                 opened[closing][0].close()
                 opened[closing] = (storage.read(), contents(storage))
+
             for txn_, wanted in opened:
                 assert contents(txn_) == wanted, "each snapshot must keep its own state, however many there are"
                 txn_.close()
@@ -143,6 +148,7 @@ class SnapshotsContract(StorageKit):
                 write.commit,
             )
             write.close()
+
         assert b"y" not in contents(storage)["kv"], "a put after the end of its transaction must store nothing"
 
     def test_one_write_transaction_at_a_time(self, storage: Storage) -> None:
@@ -184,6 +190,7 @@ class SnapshotsContract(StorageKit):
         threads = [threading.Thread(target=_noting(read_on, faults)) for _number in range(4)]
         for thread in threads:
             thread.start()
+
         for number in range(1, 150):
             commit(number)
         stop.set()

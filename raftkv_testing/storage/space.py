@@ -43,6 +43,7 @@ class SpaceContract(StorageKit):
             with storage.write() as txn:
                 txn.delete_many("kv", rows["kv"])
                 txn.commit()
+
         assert max(growths[1:]) >= DATA_BYTES // 2, (
             f"used_bytes must not count free pages, but each new MiB of rows added {growths} bytes"
         )

@@ -46,6 +46,7 @@ class TransactionsContract(StorageKit):
             own = _read_in_each_way(writing)
             writing.commit()
             assert _read_in_each_way(old) == before, "no read method may see a later commit"
+
         with storage.read() as new:
             assert _read_in_each_way(new) == own, "each read method must see the writes of its own transaction"
             for name, read in _READS.items():
@@ -120,6 +121,7 @@ class TransactionsContract(StorageKit):
         for key in (b"", longest + b"k"):
             with storage.read() as txn, suppress(StorageError):
                 assert txn.get("kv", key) is None, f"get must find nothing for a key of {len(key)} bytes"
+
         for key, row in ((longest + b"k", b"v"), (longest, bytes(storage.value_bytes_max + 1))):
             for method, arguments in (("put", (key, row)), ("put_many", ([(key, row)],))):
                 with storage.write() as txn:
@@ -144,6 +146,7 @@ class TransactionsContract(StorageKit):
                 "a second write transaction must be refused at once, without waiting for a lock"
             )
             current.commit()
+
         assert_rows(storage, {"kv": {b"k": b"v"}}, "closing an ended transaction must not affect the next one")
 
     def test_close_invalidates_the_write_transaction(self, storage: Storage) -> None:
@@ -174,6 +177,7 @@ class TransactionsContract(StorageKit):
                 assert result.exception() is None, f"{rule}, but it raises {result.exception()!r}"
             assert_rows(storage, {}, "no other thread's call may commit the write transaction")
             txn.commit()
+
         assert_rows(storage, {"kv": {b"k": b"v"}}, "no other thread's call may roll back the write transaction")
 
 

@@ -118,6 +118,7 @@ def _at_each_step(
         beside = Process(partial(_witness, spec, directory)) if witness else None
         if beside is not None:
             fault = fault or beside.receive()
+
         death = Death(fault) if fault else kill_at(step, writer, directory)
         if fault or (step >= 0 and death.where is None):
             if fault:
@@ -126,18 +127,22 @@ def _at_each_step(
             if beside is not None:
                 beside.end()
             return
+
         report: dict[str, Any] = {"where": death.where, "done": death.done}
         if beside is not None:
             report["witness"] = beside.ask()
+
         torn = list(_torn(directory, death)) if cut else []
         report.update(inspect(spec, directory))
         if beside is not None:
             report["witness_then"] = beside.ask()
             beside.end()
+
         print_report(report)
         for where, copy in torn:
             print_report({"where": where, "done": death.done_before, **inspect(spec, copy)})
             shutil.rmtree(copy)
+
         shutil.rmtree(directory, ignore_errors=True)
         if isinstance(death.where, dict):
             return
@@ -215,6 +220,7 @@ def _refused(spec: Spec, directory: Path, taken_bytes: int, _parent: Parent) -> 
     no_room(commit_and_sync, taken_bytes)
     with storage.read() as txn:
         found["rows"] = shown(txn)
+
     fill(storage, {"kv": {b"room": b"again"}})
     storage.sync()
     return found
@@ -231,9 +237,11 @@ def _find_missing_sync(spec: Spec, directory: Path, with_sync: bool, _parent: Pa
     at_risk = storage.commits_at_risk
     if not (with_sync or (at_risk is not None and at_risk < AT_RISK_MAX)) or not die_at_a_sync():
         return {"broken": ""}
+
     count = 1 if with_sync or at_risk is None else at_risk + 1
     for number in range(count):
         commit_number(storage, number + 2)
+
     if not with_sync:
         return {"broken": f"commits_at_risk is {at_risk}, but {count} commit(s) returned"}
     storage.sync()
@@ -249,6 +257,7 @@ def _read_corrupt_store(spec: Spec, directory: Path, intact: float, _parent: Par
             with path.open("r+b") as file:
                 start = file.seek(int(size * intact))
                 file.write(b"\xff" * min(size - start, 1 << 20))
+
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a C library may crash on such files
     try:
         storage = spec.storage(directory)
@@ -257,6 +266,7 @@ def _read_corrupt_store(spec: Spec, directory: Path, intact: float, _parent: Par
     except StorageError as error:
         if isinstance(error, StorageFull):
             raise
+
     return {}
 
 
@@ -301,6 +311,7 @@ def _use(spec: Spec, directory: Path, _parent: Parent) -> dict[str, Any]:
     storage = spec.storage(directory)
     with storage.read() as txn:
         found: dict[str, Any] = {"rows": shown(txn), "generation": storage.generation}
+
     fill(storage, OLD)
     restore = storage.begin_restore()
     fill(restore, NEW)
@@ -317,6 +328,7 @@ def _go_on(spec: Spec, directory: Path, key: bytes, _parent: Parent) -> dict[str
     storage = spec.storage(directory)
     with storage.read() as txn:
         found: dict[str, Any] = {"rows": shown(txn), "at_risk": storage.commits_at_risk}
+
     fill(storage, {"lease": {key: b"later"}})
     storage.sync()
     if key == b"second":
@@ -324,6 +336,7 @@ def _go_on(spec: Spec, directory: Path, key: bytes, _parent: Parent) -> dict[str
         storage = spec.storage(directory)
         with storage.read() as txn:
             found["rows_then"] = shown(txn)
+
     return found
 
 

@@ -187,6 +187,7 @@ def kill_at(step: int, writer: Process, directory: Path) -> Death:
                 return Death(reported[0], reported[1], done_before, appended)
         done_before = reported[1]
         reported = writer.ask()
+
     writer.end()
     return Death(reported) if "error" in reported else Death(None, reported["done"])
 
@@ -233,6 +234,7 @@ def _state(directory: Path) -> _State:
                     found[entry.name] = (size, zlib.crc32(path.read_bytes()) if size <= _READ_WHOLE_BYTES else 0)
     except OSError:  # the directory does not exist (yet)
         return {}
+
     found[""] = _FOLDER
     return found
 
@@ -245,14 +247,17 @@ def _appended(directory: Path, before: _State, after: _State) -> Appended | None
     changed = [name for name in before.keys() | after.keys() if before.get(name) != after.get(name)]
     if len(changed) != 1 or changed[0] not in after:
         return None
+
     old_bytes, old_sum = before.get(changed[0], (0, 0))
     new_bytes, _sum = after[changed[0]]
     if not old_bytes < new_bytes <= _READ_WHOLE_BYTES:
         return None
+
     try:
         content = (directory / changed[0]).read_bytes()
     except FileNotFoundError:  # a thread of the engine has just removed it
         return None
+
     if zlib.crc32(content[:old_bytes]) != old_sum or not any(content[old_bytes:]):
         return None
     return Appended(Path(changed[0]), old_bytes, new_bytes)

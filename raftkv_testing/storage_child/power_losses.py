@@ -66,10 +66,12 @@ def _sync_each_commit(spec: Spec, directory: Path, parent: Parent) -> None:
     for commit in _commit_in_each_way(storage):
         storage.sync()
         parent.send_and_wait({"after": f"{commit} and sync", "allowed": [_rows(storage)]})
+
     with storage.read():
         fill(storage, OLD)
         storage.sync()
         parent.send_and_wait({"after": "a sync beside an open snapshot", "allowed": [_rows(storage)]})
+
     restore = storage.begin_restore()
     fill(restore, NEW)
     restore.activate()
@@ -107,6 +109,7 @@ def _commit_in_each_way(storage: Storage) -> Iterator[str]:
             getattr(txn, method)("kv", *arguments)
             txn.commit()
         yield f"a commit of {method}"
+
     fill(storage, {"meta": {b"step": b"rollback"}})
     storage.write().close()
     yield "a commit before a rollback"

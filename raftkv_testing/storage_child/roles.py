@@ -210,6 +210,7 @@ def reader(spec: Spec) -> None:
                 opened.close()
         except (StorageError, NotImplementedError) as error:
             answer = {"error": type(error).__name__, "message": str(error)}
+
         print_report(answer)
 
 

@@ -70,6 +70,7 @@ def _refuse_writes(taken_bytes: int) -> None:
     for position, call in enumerate(calls):
         after = len(calls) - position - 1
         program.append(_instruction(_IF_EQUAL, call, then=after + (1 if call in sized else 4)))
+
     program += [
         _instruction(_RETURN, _ALLOW),
         _instruction(_LOAD, _THIRD_ARGUMENT_AT),
@@ -114,6 +115,7 @@ def _filter_syncs(action: int, flags: int) -> int:
     machine = platform.machine()
     if machine not in _SYNCS:
         return -1
+
     syncs = _SYNCS[machine]
     program = [
         _instruction(_LOAD, _CALL_AT),

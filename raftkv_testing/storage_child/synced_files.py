@@ -63,6 +63,7 @@ class SyncedFiles:
             listeners = socket.recv_fds(ours, 1, 1)[1]
             if not listeners:
                 raise Unobservable("this kernel cannot report fsync calls through seccomp")
+
             stack.callback(os.close, listeners[0])
             while message := self._receive(process, listeners[0]):
                 yield message
@@ -75,6 +76,7 @@ class SyncedFiles:
         inodes = self._list_inodes()
         while inodes != (again := self._list_inodes()):  # a thread of the engine has renamed or removed a file
             inodes = again
+
         target.mkdir()
         for path, inode in inodes.items():
             copy = target / path.relative_to(self._directory)

@@ -48,9 +48,11 @@ class ConnectionsContract(TransportKit):
         keys = [b"mixed-%d" % number for number in range(CLIENTS)]
         for key in keys:
             served.put(key, b"value of " + key)
+
         clients = [served.client() for _ in keys]
         for client in clients:
             client.get(b"connected")
+
         reads = self._at_once(served, [partial(client.get, key) for client, key in zip(clients, keys, strict=True)])
         values = [got.value for got in reads]
         assert values == [b"value of " + key for key in keys], f"each read must get its own response: {values}"
@@ -96,15 +98,18 @@ class ConnectionsContract(TransportKit):
         request = served.put_on_the_wire()
         if when != "at once":
             served.call(served.store.hold)
+
         with served.connect() as connection:
             connection.sendall(request)
             if when != "at once":
                 eventually(lambda: served.store.held, "a request that was sent whole must be carried out, which")
+
         served.call(served.store.release)
         if when == "at once" and self.drops_abandoned:
             served.client().get(b"k")
             assert len(served.store.commands) <= 1, "a complete request must cause at most one command"
             return
+
         eventually(lambda: served.store.commands, "a request that was sent whole must be carried out, which")
         served.assert_proposed(1, "a request that was sent whole is one command")
         served.assert_goes_on("a client that did not wait")

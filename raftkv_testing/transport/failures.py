@@ -53,6 +53,7 @@ class FailuresContract(TransportKit):
         served.store.error = errors.Unavailable("one line\r\nok 7\n\nok 8 x\n")
         with self._failing("put", served.store.error) as failure:
             client.put(b"k", b"v")
+
         assert type(failure.value) is errors.Unavailable, f"the error must be unchanged: {failure.value!r}"
         served.store.error = None
         next_one: object
@@ -62,6 +63,7 @@ class FailuresContract(TransportKit):
             next_one = error
         except OSError:  # the server may close the connection after a failure
             return
+
         assert next_one == b"v", f"line breaks in an error message must not be read as responses: {next_one!r}"
 
     @pytest.mark.parametrize("status", [status for status in Status if status not in CHANGED], ids=lambda s: s.name)

@@ -182,6 +182,7 @@ class TransportKit(ABC):
             raise TypeError(
                 f"{cls.__name__} declares unknown capabilities {unknown}; known: {', '.join(cls.capabilities_known)}"
             )
+
         for name in dir(cls):
             needed: frozenset[str] = getattr(getattr(cls, name, None), "needs_capabilities", frozenset())
             if not needed <= held:

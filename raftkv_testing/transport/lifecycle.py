@@ -86,10 +86,12 @@ class LifecycleContract(TransportKit):
                 assert not stop.done(), "a stop must wait for in-flight requests"
             finally:
                 served.call(served.store.release)
+
             try:
                 assert put.result(DEADLINE_S) == self.told(1)
             except (OSError, RequestError) as error:
                 raise AssertionError(f"a stop must finish in-flight requests; the client got {error!r}") from error
+
             stop.result(DEADLINE_S)
             self._assert_over(served.host)
 
@@ -104,6 +106,7 @@ class LifecycleContract(TransportKit):
                 error = put.exception(DEADLINE_S)
             finally:
                 served.call(served.store.release)
+
             unknown = isinstance(error, OSError) or (isinstance(error, RequestError) and error.outcome == "unknown")
             assert unknown, f"a request aborted by a stop must have an unknown outcome; the client got {error!r}"
             self._assert_over(served.host)
@@ -153,6 +156,7 @@ class LifecycleContract(TransportKit):
             host.stop(LONG_S)
             if isinstance(host, InProcessHost):
                 assert not host.misused, f"a transport must use nothing of its store but Store: {host.misused}"
+
             imported = [line.rpartition("|")[2].strip() for line in host.output().splitlines()]
             assert ENGINE not in imported, "a transport must not open a storage engine: it imported the node's"
 
@@ -190,6 +194,7 @@ class LifecycleContract(TransportKit):
         requests = {operation.name: operation.run for operation in self.operations()}
         if "watch" in self.claims:
             requests["watch"] = lambda client: next(client.watch(0))
+
         for name, request in requests.items():
             refusal: Exception | None = None
             try:

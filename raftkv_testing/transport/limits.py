@@ -63,6 +63,7 @@ class LimitsContract(TransportKit):
                 raise AssertionError(
                     f"request size must be limited: {ENDLESS_BYTES} bytes were accepted in one request"
                 )
+
         served.assert_goes_on("an endless request")
 
     @needs("limits")
@@ -72,6 +73,7 @@ class LimitsContract(TransportKit):
         with recorded(served.address) as wire, closing(served.client(address=wire.address)) as client:  # noqa: SIM117
             with suppress(Exception):
                 client.put(b"huge", b"v" * ENDLESS_BYTES)
+
         unfinished = memoryview(wire.sent)[: ENDLESS_BYTES * 7 // 8]
         served.assert_goes_on("a huge value")
         before = memory_bytes(served.host.pids())

@@ -110,6 +110,7 @@ class BytesContract(TransportKit):
         ]
         for key in keys:
             client.put(key, b"of " + key)
+
         first = keys[0]
         middle = keys[4]
         above = b"\xfes"

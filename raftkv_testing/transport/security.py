@@ -70,6 +70,7 @@ class SecurityContract(TransportKit):
             if "access" in self.plugin.settings.__struct_fields__:
                 self.unchecked = "the permissions of users: implement `connect_with_token` in the test class"
             return
+
         with self._serving_if_accepted(tmp_path, {"access": "names"}) as served:
             if not served:
                 return
@@ -79,6 +80,7 @@ class SecurityContract(TransportKit):
             if not self._accepts_token(served, admin):
                 self.unchecked = "the permissions of users: the transport refuses even an admin's token"
                 return
+
             revision = served.store.revision
             for name, result in self._try_operations(partial(self.connect_with_token, served.address, user)):
                 changes = served.call(lambda: served.store.all_changes(revision))

@@ -61,9 +61,11 @@ class WatchesContract(TransportKit):
         self._change(served, 5)
         for stream in streams:
             next(stream)
+
         leaver.close()
         for _ in range(20):
             served.put(b"watched-0", bytes(256 << 10))
+
         for stream in streams[2:]:
             received = _expected(served, before)[:1]
             self._assert_received(served, before, received, stream)

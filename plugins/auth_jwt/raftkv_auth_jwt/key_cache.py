@@ -48,9 +48,11 @@ class KeyCache:
         found = [key for key in self._keys if kid is None or key.kid in (None, kid)]
         if found or self._settings.keys_file:
             return found
+
         if self._wake and not self._wake.done() and monotonic() >= self._early_fetch_at + UNKNOWN_KID_INTERVAL_S:
             self._is_early_fetch, self._early_fetch_at = True, monotonic()
             self._wake.set_result(None)
+
         if self._is_early_fetch:
             raise Unavailable("this node is fetching the JWT issuer's keys; retry", code="issuer_keys_missing")
         return []

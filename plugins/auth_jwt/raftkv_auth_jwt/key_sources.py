@@ -80,6 +80,7 @@ def _fetch(settings: IssuerSettings, url: str) -> bytes:
     request = urllib.request.Request(url, headers=headers)  # noqa: S310 - checked scheme
     with opener.open(request, timeout=FETCH_TIMEOUT_S) as answer:
         data: bytes = answer.read(JWKS_BYTES_MAX + 1)
+
     if len(data) > JWKS_BYTES_MAX:
         raise ValueError(f"the issuer's response has more than {JWKS_BYTES_MAX} bytes")
     return data

@@ -57,17 +57,20 @@ class JwtSignIn(SignIn):
             unverified = jwt.decode_complete(credential, options={"verify_signature": False})
         except _MALFORMED:
             return None
+
         given = unverified["payload"].get("iss")
         if not isinstance(given, str):
             return None
         if given in self._issuers:
             return self._issuers[given].identify(credential, unverified["header"])
+
         for issuer in self._issuers:
             if issuer.rstrip("/") == given.rstrip("/"):
                 raise InvalidRequest(
                     f"the token's iss is {given!r:.{SHOWN_MAX}}, not {issuer!r}; an admin corrects issuer in "
                     "[sign_in.jwt]"
                 )
+
         return None
 
 
@@ -92,9 +95,11 @@ class _Issuer:
                     exchange_s=settings.exchange_s,
                     issuer=settings.issuer,
                 )
+
         asked = sorted({claim for match in self._matches for claim in match.claims})
         if is_unverified and "email" in asked:
             raise InvalidRequest("the token's email is not verified; verify the address with its issuer")
+
         shown = " with ".join(f"{claim}, {_find_claim(claims, claim)!r:.{SHOWN_MAX}}," for claim in asked)
         where = "match" if settings.match else "names"
         raise InvalidRequest(f"the token's {shown} maps to no user; an admin lists it in sign_in.jwt.{where}")
@@ -104,6 +109,7 @@ class _Issuer:
         algorithm = header.get("alg")
         if algorithm not in settings.algorithms:
             raise InvalidRequest(f"the token must be signed with {' or '.join(settings.algorithms)}")
+
         for key in self.keys.find(header.get("kid")):
             try:
                 claims = jwt.decode(
@@ -123,6 +129,7 @@ class _Issuer:
                 raise InvalidRequest(f"the token's audience must be {settings.audience!r}") from None
             except _MALFORMED as error:
                 raise InvalidRequest(f"the token is not valid: {error!s:.{SHOWN_MAX}}") from None
+
         raise InvalidRequest("the token is not signed by a key of its issuer")
 
 

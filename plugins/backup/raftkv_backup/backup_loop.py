@@ -125,10 +125,12 @@ class Leader:
             if cuts and await self._is_behind(cuts[-1]):  # in this chain, a new backup would not count as the newest
                 self._start_next_chain(f"log index {cuts[-1].log_index}")
             return
+
         full, last = found
         if await self._has_diverged(last.position):
             self._start_next_chain(f"revision {last.position.revision}")
             return
+
         self.full, self.saved, self._inspect_at = full.position, last.position, 0.0
         self._has_new_key = any(each.recipients != self._fingerprints for each in found)
         self._follower = Follower(self._store, self.saved)
@@ -175,6 +177,7 @@ class Leader:
             except Damaged as error:
                 _logger.warning("%s", error)
                 damaged.add(cut)
+
         return None
 
     async def _run_backups(self) -> None:
@@ -308,6 +311,7 @@ class Leader:
             async with self._follower.open_backup() as backup:
                 self._has_begun.set()
                 parts = await write_parts(backup.chunks(), self._recipients, put)
+
             cut, manifest = Manifest(
                 kind="full",
                 cluster=self._cluster,
@@ -326,6 +330,7 @@ class Leader:
             return False
         finally:
             self.is_making_full = False
+
         _logger.info("a full backup at revision %d is uploaded", backup.position.revision)
         self._connection.failures.pop(FULL, None)
         self.full = backup.position
@@ -347,6 +352,7 @@ class Leader:
             await asyncio.sleep(min(1.0, self._settings.interval_s))
             if time.monotonic() < self._inspect_at:
                 continue
+
             self._inspect_at = time.monotonic() + min(INSPECTION_INTERVAL_S, self._settings.full_interval_s)
             try:
                 found = await self._connection.call(self._find_newest)
@@ -381,6 +387,7 @@ class Leader:
         if not (is_whole or self._needs_full) and full is self.full:
             self._needs_full = True
             self._note_gap(f"backup objects have vanished from {self._settings.target}")
+
         await self._replace_if_archived(catalog)
         await self.retention.delete_expired(catalog, dissenters, waiting_since_s - ABANDONED_S)
 

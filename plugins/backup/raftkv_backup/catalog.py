@@ -37,8 +37,10 @@ def link(cuts: Iterable[Cut], twins: Mapping[int, int] | None = None) -> Links:
             links[cut] = fulls[earlier - 1]
         elif since in increments:
             links[cut] = increments[since]
+
         if cut in links and not cut.is_full:
             increments[cut.log_index] = cut
+
     return links
 
 

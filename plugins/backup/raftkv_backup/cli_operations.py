@@ -148,6 +148,7 @@ def fetch(
         time = None if at is None else parse_time(at, datetime.now(timezone.utc))
     except InvalidRequest as error:
         raise ConfigError(str(error)) from None
+
     if isinstance(file, Path) and not file.parent.is_dir():
         raise ConfigError(f"the folder {file.parent} does not exist")
     identities = read_identities(key_file)
@@ -160,6 +161,7 @@ def fetch(
                 Path(folder, "backup").replace(file)
         else:
             fetched = restore.fetch(target, chosen, identities, file, progress, at=time)
+
     for warning in filter(None, (*fetched.faults, fetched.gap)):
         typer.echo(printable(f"warning: {warning}"), err=True)
     return fetched

@@ -85,6 +85,7 @@ def list_backups(
         ]
         print_result(msgspec.to_builtins(epochs), "", as_json=True)
         return
+
     for number, (each, rows, faults) in enumerate(found):
         typer.echo(f"{chr(10) if number else ''}{each}")
         if rows:
@@ -129,6 +130,7 @@ def verify(
         raise ConfigError("a backup file holds a single point in time; leave out --at and --epoch")
     if at and max_age:
         raise ConfigError("--max-age cannot be combined with --at")
+
     due_s = max(0.0, time.time() - parse_duration(max_age or MAX_AGE))
     own_epoch = "" if file or epoch else _ask_epoch_of_cluster(connect, context)
     choose = partial(verify_and_revert.choose_own, own_epoch, at) if own_epoch else cli_operations.ask_epoch
@@ -145,6 +147,7 @@ def verify(
 
             check_position(found := verify_backup(Path(folder, "backup"), restored), fetched.position)
             facts, about = _facts(fetched), str(fetched)
+
     if own_epoch and not at:
         with connect() as db:
             verify_and_revert.check_current(db, fetched, datetime.fromtimestamp(due_s, timezone.utc))
@@ -152,6 +155,7 @@ def verify(
         raise BackupError(f"{about} is older than {max_age}; check that backups are still made")
     elif max_age and found.complete_s > time.time() + parse_duration(max_age):
         raise BackupError(f"{about} is dated in the future, so its age is unknown; check the clocks")
+
     facts = {
         "epoch": found.epoch,
         **facts,
@@ -162,6 +166,7 @@ def verify(
     print_result(facts, f"verified {about}, digest {found.keys_digest}", as_json=as_json)
     if facts.get("faults"):
         raise Damaged("this point in time can be restored, but other backup objects are damaged or missing")
+
     if target and key_file and not file:
         for name in cli_operations.find_archived(target, fetched.epoch, credentials_file):
             typer.echo(f"warning: the backup {name} is archived; retrieve it before a restore of its time", err=True)
@@ -187,6 +192,7 @@ def _ask_epoch_of_cluster(connect: Connect, context: typer.Context) -> str:
             if not _is_outage(error):
                 raise
             typer.echo(printable(f"warning: the backups are not compared with the cluster: {error}"), err=True)
+
     return ""
 
 
@@ -250,6 +256,7 @@ def now(connect: Connect, as_json: Json = False) -> None:
                 if why or is_late:
                     raise BackupError(printable(why) or "no backup has started; `raftkv doctor` may say why")
             time.sleep(POLL_INTERVAL_S)
+
     revision = int(figures["full_revision"])
     print_result({"revision": revision}, f"a full backup at revision {revision} is uploaded", as_json=as_json)
 

@@ -44,11 +44,13 @@ def read_identities(key_file: Path) -> list[Any]:
         raise ConfigError(f"cannot read the key file {key_file}: {error.strerror}") from None
     except pyrage.IdentityError:
         found = []
+
     if not found:
         raise ConfigError(
             f"{key_file} is not an age private key file; each line must be a comment, or one key that begins with "
             "AGE-SECRET-KEY-1"
         )
+
     return found
 
 

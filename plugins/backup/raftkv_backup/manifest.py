@@ -153,12 +153,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
             raise Damaged(f"{cut.name} is missing")
         if _checksum(data) != cut.checksum:
             raise Damaged(f"{cut.name} is damaged")
+
         try:
             manifest = msgspec.json.decode(data, type=cls)
             if manifest.format == FORMAT:
                 return manifest
         except msgspec.DecodeError:
             pass
+
         raise BackupError(f"backup {cut.name} has an unknown file format; read it with the release that wrote it")
 
 

@@ -78,6 +78,7 @@ def fetch(
     cuts, is_ambiguous = epoch.cuts_until(at) if at else (catalog.cuts, False)
     if not cuts or (cuts[-1] < min(catalog.links(), default=cuts[0]) and not catalog.missing()):
         raise BackupError(f"the oldest backup is from {format_time(epoch.oldest)}; give a later time with --at")
+
     faults = catalog.missing()
     reached = None
     position = None
@@ -92,6 +93,7 @@ def fetch(
             position = _merge(target, path_to(reached, links), identities, file, progress)
         except _Unusable as error:
             faults[error.cut] = error.why
+
     if reached and position and reached.log_index >= twins.get(cuts[-1].log_index, cuts[-1].log_index):
         gap = _gap_warning(target, catalog.cuts, cuts[-1], at) if at else ""
         if is_ambiguous:
@@ -100,12 +102,14 @@ def fetch(
                 f"{position.revision}. Check its data"
             )
         return Fetched(epoch, time_of(reached), position, list(faults.values()), gap)
+
     start = reached.log_index if reached else -1
     causes = [why for cut, why in sorted(faults.items()) if start < cut.log_index <= cuts[-1].log_index]
     following = next(cut for cut in cuts if cut.log_index > start)
     cause = ", ".join(causes[:3]) or f"the backup that {following.name} builds on is missing, or still uploading"
     if reached is None:
         raise Damaged(f"{cause}; no backup at or before the requested time can be restored")
+
     moment = time_of(reached).astimezone().isoformat(" ", "milliseconds")
     raise Damaged(f'{cause}; the latest time that can still be restored is --at "{moment}"')
 
@@ -137,9 +141,11 @@ def _gap_warning(target: Target, cuts: Sequence[Cut], reached: Cut, at: datetime
     known_s = max(reached.time_ms / 1_000, manifest.after.complete_s if manifest and manifest.after else 0)
     if at.timestamp() - known_s < (1 if later and not following else USUAL_LAG_S):
         return ""
+
     known = format_time(datetime.fromtimestamp(known_s, timezone.utc))
     if not later:
         return f"the backups end at {known}; if the store changed after that, those changes are missing"
+
     return (
         f"the backups have no restore point between {known} and {format_time(time_of(later[0]))}, because of an "
         "outage, a gap or their retention; using the earlier one"
@@ -193,6 +199,7 @@ def _merge(
         raise Damaged(f"the backups up to {path[-1].name} are inconsistent ({error}); {remedy}") from None
     finally:
         pool.shutdown(cancel_futures=True)
+
     check_position(merged, manifests[path[-1]].position)
     return manifests[path[-1]].position
 

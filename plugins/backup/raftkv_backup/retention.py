@@ -70,6 +70,7 @@ class Retention:
             limit_s = min(start + CATCH_UP * (times[-1] - end) for start, end in intervals if end >= horizon_s)
             if clock_s < min(_ordered_times(catalog.cuts), default=0):
                 return limit_s
+
         now_s = min(limit_s, clock_s)
         self._trusted_s, self._monotonic_s = max(self._trusted_s, now_s), time.monotonic()
         return now_s
@@ -92,11 +93,13 @@ class Retention:
         then = Catalog([cut for cut in catalog.cuts if cut.time_ms < then_s * 1_000], catalog.parts)
         if not {*expired(then, self._rules, then_s, 0)}.difference(deleted):
             return None
+
         summary = "backups that expired more than a day ago are kept, because "
         if dissenters:
             summary += f"the same `keep` setting is not confirmed by {', '.join(dissenters)}"
             remedy = "Give every member release 0.1.5 or newer and the same [service.backup], and start it"
             return Finding("backup_retention", "warning", summary, remedy)
+
         summary += "the clock has jumped ahead, or nothing was uploaded for a long time"
         return Finding("backup_retention", "note", summary, "Check the clock. Retention catches up by itself")
 
@@ -143,6 +146,7 @@ def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
     fulls = [cut for cut in links if cut.is_full]
     if not fulls:
         return set(catalog.cuts)
+
     wanted = [fulls[-1], *(cut for cut in catalog.cuts if cut.log_index > fulls[-1].log_index)]
     for period_s, age_s in rules:
         start_ms = (now_s - age_s) * 1_000
@@ -160,10 +164,12 @@ def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
             first_index = start.position if start else -1
             wanted += [cut for cut in links if cut.log_index == first_index and cut.time_ms < start_ms][-1:]
             wanted += [cut for cut in links if cut.log_index > first_index]  # whatever their dates are
+
     kept: set[Cut] = set()
     while wanted:
         cut = wanted.pop()
         if cut not in kept:
             kept.add(cut)
             wanted += filter(None, [links.get(cut)])
+
     return kept

@@ -54,6 +54,7 @@ def open_bucket(address: str, variables: Mapping[str, str]) -> ObjectStore:
         for ending, (form, wanted) in _FORMS.items():
             if re.search(ending, name) and not re.fullmatch(form, value):
                 raise TargetError(f"{name} in the credentials file must be {wanted}")
+
     conflicts = [each for own, each in _CONFLICTS.items() if any(re.search(own, name) for name in variables)]
     with _environment_lock:  # obstore always reads the environment
         names = [name for name in os.environ if name.startswith(prefix)]
@@ -81,10 +82,12 @@ def _open(address: str, variables: Mapping[str, str], prefix: str) -> ObjectStor
             client[option] = value
         else:
             config[name.lower()] = value
+
     authorities = client.pop("ca_bundle", "")
     if authorities:
         try:
             client["root_certificate"] = Path(authorities).read_bytes()
         except OSError as error:
             raise TargetError(f"cannot read the file in {prefix}CA_BUNDLE: {error.strerror}") from None
+
     return from_url(address, config=config, client_options=client, retry_config=_RETRIES)

@@ -76,6 +76,7 @@ def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
             cluster, revision = (last.cluster, last.position.revision) if last else ("?", 0)
             oldest = next((cut for cut in cuts if cut.time_ms <= time.time() * 1_000), cuts[0])
             found.append(Epoch(epoch, cluster, time_of(oldest), time_of(cuts[-1]), revision, catalog))
+
     if not found and prefix:
         raise BackupError(f"{target.address} has no backups for --epoch {prefix!r}; see `raftkv backups list`")
     if not found:
@@ -104,14 +105,17 @@ def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], 
     fulls: dict[Cut, Cut] = {}
     for cut, before in links.items():
         fulls[cut] = fulls[before] if before else cut
+
     ends = {full: cut for cut, full in fulls.items()}
     with ThreadPoolExecutor(READERS) as pool:
         wanted = sorted({*ends, *ends.values()})
         manifests = dict(zip(wanted, pool.map(lambda cut: find_manifest(target, cut), wanted), strict=True))
+
     faults = [*catalog.missing().values()]
     for cut in wanted:
         if not manifests[cut]:
             faults.append(f"{cut.name} is {'archived' if cut.name in target.archived else 'damaged'}")
+
     if catalog.cuts[-1].log_index > max((cut.log_index for cut in links), default=-1):
         faults.append("the newest changes cannot be restored: an earlier backup is missing, or still uploading")
     rows = [

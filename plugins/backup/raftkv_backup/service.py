@@ -71,6 +71,7 @@ class _Member:
                     self._outage.note(0.0)
                 await self._store.tell_figures(BACKUP.name, self._metrics())
                 await self._store.tell_findings(BACKUP.name, list(dict.fromkeys(self._findings())))
+
             await asyncio.sleep(self._poll_s)
 
     def _led_epoch(self) -> str:
@@ -101,6 +102,7 @@ class _Member:
             if not (self._status.get("history_id") and (leader := self._status["leader"])):
                 await asyncio.sleep(self._poll_s)
                 continue
+
             own, leaders = (
                 f"{self._status['history_id']}/members/{each}" for each in (self._status["node_id"], leader)
             )
@@ -114,12 +116,14 @@ class _Member:
                 missing_since = time.monotonic()
             elif time.monotonic() - missing_since >= MARKER_PATIENCE * interval_s:
                 self._leader_with_other_target = leader
+
             await asyncio.sleep(interval_s * (MARKER_PATIENCE if missing_since is None else 1))
 
     def _metrics(self) -> dict[str, float]:
         figures: dict[str, float] = {"failures_total": self._connection.failures_total}
         for number, public_key in enumerate(self._settings.recipients, 1):
             figures[f"recipient_{number}"] = fingerprint(public_key)
+
         leader = self._leader
         if leader:
             figures["unsaved_s"] = round(leader.unsaved_s(), 3)
@@ -130,6 +134,7 @@ class _Member:
                 figures["saved_revision"] = leader.saved.revision
                 figures["full_revision"] = leader.full.revision
                 figures["full_age_s"] = round(max(0.0, time.time() - leader.full.complete_s), 3)
+
         return figures
 
     def _findings(self) -> Iterator[Finding]:
@@ -137,28 +142,33 @@ class _Member:
         for error in self._connection.failures.values():
             remedy = "The service keeps trying, and reads its credentials again each time. Writes are not affected"
             yield Finding("backup_failed", "warning", f"backups fail: {error}", remedy)
+
         if self._leader_with_other_target:
             summary = f"{target} is not where the leader {self._leader_with_other_target} writes backups"
             remedy = "Mount one shared folder there on every member, or use a bucket" if is_folder(target) else ""
             remedy = remedy or "Give every member the same [service.backup] and endpoint"
             yield Finding("backup_target", "warning", summary, remedy, member=self._leader_with_other_target)
+
         leader = self._leader
         if leader is None:
             return
         if leader.retention.finding:
             yield leader.retention.finding
+
         if leader.divergence and time.monotonic() - self._leads_since < DIVERGENCE_SHOWN_S:
             remedy = (
                 "Machines were reverted to a snapshot, or a clone writes to the target. Both epochs can be restored; "
                 "`raftkv revert --from-backups --epoch ID` brings lost keys back. This warning ends after an hour"
             )
             yield Finding("backup_diverged", "warning", leader.divergence, remedy)
+
         if leader.gap not in ("", leader.divergence):
             remedy = (
                 "A full backup closes the gap. If this repeats, the target is too slow, or the history too short "
                 "for the rate of writes: `raftkv settings` shows and changes its length"
             )
             yield Finding("backup_gap", "warning", f"the backups have a gap: {leader.gap}", remedy)
+
         age_s = leader.unsaved_s()
         if age_s > self._settings.late_after_s:
             summary = f"changes of the last {age_s:,.0f} s are not backed up"

@@ -61,6 +61,7 @@ class Target:
         self._variables = read_credentials(address, credentials_file)
         if silence_s and not self._folder:
             self._variables.setdefault(f"{variable_prefix(address)}READ_TIMEOUT", f"{silence_s * 1000:.0f}ms")
+
         with self._translate_errors("use"):
             self._store: ObjectStore = LocalStore(address) if self._folder else open_bucket(address, self._variables)
 
@@ -72,6 +73,7 @@ class Target:
                     f"{self.address} has only {size(free)} left, too little for backups, which must leave "
                     f"{size(self.reserve_bytes)} free; free some space"
                 )
+
             try:
                 self._store.put(name, data, use_multipart=False)
             except (AlreadyExistsError, PermissionDeniedError):
@@ -84,9 +86,11 @@ class Target:
                     raise
                 self._store = open_bucket(self.address, self._variables | {"AWS_CHECKSUM_ALGORITHM": "sha256"})
                 self._store.put(name, data, use_multipart=False)
+
             if self._folder:  # obstore syncs nothing
                 for each in (Path(name), *Path(name).parents):
                     _sync(self._folder / each)
+
         if self.get(name) != data:
             raise TargetError(f"{self.address} returns other data for {name} than was uploaded")
 
@@ -164,13 +168,16 @@ def _reason(error: BaseException) -> str:
     text = str(error)
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno)
+
     known = [reason for phrase, reason in _PHRASES.items() if phrase in text]
     if known:
         return known[0]
+
     status = re.search(r"status(?: code)?: (\d{3})\b", text)
     if status:
         code = re.search(r"<Code>((?:[A-Z][a-z]+){1,8})</Code>", text)
         return f"it answers {status[1]} {code[1] if code else ''}".strip()
+
     number = re.search(r"Os \{\s*code: (\d+)", text)
     if number:
         return os.strerror(int(number[1]))

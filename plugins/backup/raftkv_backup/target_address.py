@@ -87,6 +87,7 @@ def read_credentials(address: str, file: Path | None) -> dict[str, str]:
         text = read_secret(file).decode("utf-8-sig", "replace")
     except OSError as error:
         raise ConfigError(f"cannot read the credentials file {file}: {error.strerror}") from None
+
     prefix = variable_prefix(address)
     values = {}
     for name, value, (source, line), is_bad in parse_stream(StringIO(text, newline=None)):
@@ -99,4 +100,5 @@ def read_credentials(address: str, file: Path | None) -> dict[str, str]:
             )
         if name:
             values[name] = value
+
     return {name: value for name, value in values.items() if value}

@@ -49,6 +49,7 @@ def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[st
                     f"{key_file} cannot read {len(lost)} of the {len(cuts)} full backups of epoch {epoch[:8]} "
                     f"({span}), nor the changes that build on them"
                 )
+
     return found
 
 
@@ -60,12 +61,14 @@ def read_key_history(target: Target, public_keys: Sequence[str]) -> KeyHistory:
     cuts = sorted((cut for epoch in epoch_ids(target) for cut in full_cuts(target, epoch)), key=time_of)
     with ThreadPoolExecutor(READERS) as pool:
         manifests = [*filter(None, pool.map(partial(find_manifest, target), cuts))]
+
     newest: dict[str, frozenset[int]] = {}
     given_up: set[int] = set()
     for each in manifests:
         if each.recipients:
             given_up = given_up.union(newest.get(each.cluster, ())) - each.recipients
             newest[each.cluster] = each.recipients
+
     recipients = manifests[-1].recipients if manifests else frozenset()
     return KeyHistory(
         replaced=[key for key in public_keys if fingerprint(key) in given_up],
@@ -80,9 +83,11 @@ def _lacks_key(target: Target, cluster: str, identities: Sequence[Any], cut: Cut
         return False
     if manifest.recipients:
         return manifest.recipients.isdisjoint(fingerprint(str(each.to_public())) for each in identities)
+
     try:
         with suppress(Damaged, Archived):  # neither is a key problem
             decrypt(name := cut.part_names[-1], target.get(name) or b"", identities)
     except ConfigError:
         return True
+
     return False

@@ -42,6 +42,7 @@ async def write_parts(
         pending += chunk
         while len(pending) >= part_bytes:
             await flush()
+
     if pending:
         await flush()
     return parts

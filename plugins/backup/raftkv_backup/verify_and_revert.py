@@ -55,6 +55,7 @@ def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
             f"{status['history_id'][:8]}, revision {revision}); `raftkv doctor` may say why. Pass --epoch to verify "
             "it anyway"
         )
+
     now = datetime.now(timezone.utc)
     if abs(now - fetched.time) > now - due and fetched.revision < revision:  # a date far ahead proves nothing
         with suppress(Compacted):  # then no change is known to be recent
@@ -81,6 +82,7 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
             "Run `raftkv doctor` on a machine that has the key",
         )
         return
+
     others = ", ".join(node_id for node_id, each in recipients.items() if not each & held)
     if others:
         summary = f"{key_file} cannot read the backups of {others}: they are encrypted for other keys"
@@ -107,6 +109,7 @@ def _kept_findings(survey: Survey, address: str, key_file: Path) -> Iterator[Fin
         remedy = "Run `raftkv backups verify` where the target can be reached"
         yield Finding("backup_key", "note", None, f"the keys of the kept backups are not checked: {error}", remedy)
         return
+
     own = newest_chain(survey.own["history_id"], unreadable)
     for epoch, summary in unreadable.items():
         yield Finding("backup_key", "warning" if epoch == own else "note", None, summary, FIND_KEY)
@@ -122,6 +125,7 @@ def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> It
     address, key_file = (os.environ.get(f"RAFTKV_BACKUP_{name}") for name in ("TARGET", "KEY_FILE"))
     if not (address and key_file):
         raise ConfigError("RAFTKV_BACKUP_TARGET or RAFTKV_BACKUP_KEY_FILE is not set; set both, or source admin.env")
+
     status = ask_node(db).own
     with TemporaryFile() as file:  # it has no name, so even SIGKILL leaves nothing decrypted
         try:
@@ -137,6 +141,7 @@ def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> It
         except RaftkvError as error:
             error.args = (str(error).replace(" --at", " --to"),)  # as `revert` calls that option
             raise
+
         if not epoch and fetched.epoch.cluster != status["cluster_name"]:
             raise ConfigError(f"{fetched} is from another cluster; pass --epoch {fetched.epoch.id[:8]} to use it")
         file.seek(0)

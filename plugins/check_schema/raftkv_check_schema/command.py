@@ -66,6 +66,7 @@ def _set(connect: Connect, prefix: str, schema: bytes, *, dry_run: bool, as_json
         raise InvalidRequest(why)
     if prefix.endswith("*"):
         raise InvalidRequest(f"a prefix must not end with *; use {prefix.rstrip('*')!r}")
+
     revision = None
     asyncio.run(_require_usable(schema))
     with connect() as db:
@@ -75,6 +76,7 @@ def _set(connect: Connect, prefix: str, schema: bytes, *, dry_run: bool, as_json
             if not as_json:
                 typer.echo(f"revision {revision}: puts under {printable(repr(prefix))} must fit the schema")
         broken = asyncio.run(_find_violations(schema, prefix, db.range(prefix)))
+
     lines = [printable(f"{each['key']}: {each['fault']}") for each in broken]
     lines.append(f"{len(broken) or 'no'} {'key breaks' if len(broken) < 2 else 'keys break'} it")
     print_result({"prefix": prefix, "revision": revision, "broken": broken}, "\n".join(lines), as_json=as_json)
@@ -104,6 +106,7 @@ def list_schemas(connect: Connect, as_json: Json = False) -> None:
             keys = {rule[:at] for rule in rules for at in range(len(SCHEMAS), len(rule)) if rule[at - 1] == "/"}
             entries = [*filter(None, map(db.get, keys | {rule.removesuffix("*") for rule in rules}))]
             entries += [each for rule in rules if rule[-1] == "*" for each in db.range(rule[:-1], keys_only=True)]
+
     found = sorted({(each.key.removeprefix(SCHEMAS), each.revision) for each in entries})
     if as_json or not found:
         rows = [{"prefix": prefix, "revision": revision} for prefix, revision in found]
@@ -165,6 +168,7 @@ async def _find_violations(schema: bytes, prefix: str, entries: Iterable[Entry])
             broken += [{"key": each.key, "fault": fault} for each, fault in zip(batch, faults, strict=True) if fault]
     finally:
         await validator.close()
+
     return broken
 
 

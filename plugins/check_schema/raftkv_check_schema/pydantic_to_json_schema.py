@@ -31,6 +31,7 @@ def import_model(name: str) -> Any:
         ) from error
     finally:
         sys.path.remove("")
+
     if not hasattr(model, "model_json_schema"):
         raise InvalidRequest(f"{name!r} is not a pydantic 2 model; give one such as config:Settings")
     return model
@@ -42,6 +43,7 @@ def schema_of(model: Any) -> dict[str, Any]:
         root = model.model_json_schema()
     except (TypeError, RuntimeError) as error:
         raise InvalidRequest(f"a model field has no JSON Schema; mark it SkipJsonSchema: {error}") from error
+
     folds = not model.model_config.get("case_sensitive")
     definitions = {
         name + _PART * is_part: _convert(each, is_part=is_part, folds=folds)
@@ -70,13 +72,16 @@ def _convert(schema: Any, *, is_part: bool, folds: bool) -> Any:
         return [_convert(each, is_part=is_part, folds=folds) for each in schema]
     if not isinstance(schema, dict):
         return schema
+
     found = {word: value for word, value in schema.items() if word not in _STRIPPED_KEYWORDS}
     if _NOT_LINEAR.search(found.get("pattern", "")):
         del found["pattern"]
+
     for word in found.keys() & {"items", "prefixItems", "propertyNames", "contentSchema"}:
         found[word] = _convert(found[word], is_part=False, folds=folds)
     for word in found.keys() & {"anyOf", "oneOf", "allOf", "additionalProperties"}:
         found[word] = _convert(found[word], is_part=is_part, folds=folds)
+
     for word in found.keys() & {"properties", "patternProperties"}:
         found[word] = {name: _convert(each, is_part=is_part, folds=folds) for name, each in found[word].items()}
     if is_part:
@@ -88,6 +93,7 @@ def _convert(schema: Any, *, is_part: bool, folds: bool) -> Any:
             found["anyOf"] = found.pop("oneOf")
         if folds and "properties" in found:
             found["patternProperties"] = {_in_any_case(name): each for name, each in found.pop("properties").items()}
+
     return found
 
 
@@ -124,6 +130,7 @@ def _unchecked_constraints(node: Any, path: str) -> Iterator[str]:
             yield f"additional aliases and paths of {where}"
         if node.get("validate_by_name") or node.get("populate_by_name"):
             yield f"keys that use a field's name instead of its alias in {where}"
+
         for word, inner in node.items():
             if word == "fields" and isinstance(inner, dict):
                 for name, field in inner.items():

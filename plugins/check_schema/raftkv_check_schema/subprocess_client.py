@@ -73,6 +73,7 @@ class Validator:
                 answer = batch.popleft().answer
                 if not answer.done():
                     answer.set_exception(error)
+
             line.extendleft(reversed(batch))
             if self._waiting.pop(caller):
                 self._waiting[caller] = line
@@ -97,11 +98,13 @@ class Validator:
             self._process = await asyncio.create_subprocess_exec(
                 sys.executable, validation.__file__, stdin=pipe, stdout=pipe
             )
+
         process = self._process
         assert process.stdin is not None
         assert process.stdout is not None
         if not process.stdin.is_closing():
             process.stdin.write(b"".join(validation.encode(each.schema, each.rest, each.value) for each in batch))
+
         while batch and (line := await process.stdout.readline()):
             _answer(batch.popleft(), json.loads(line))
         if batch:

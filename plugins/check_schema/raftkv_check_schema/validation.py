@@ -69,6 +69,7 @@ def _compile(text: bytes) -> Any:
         schema = _parse(text)
     except (ValueError, RecursionError) as error:
         return f"the schema is not JSON: {_describe(error)}"
+
     if not isinstance(schema, dict | bool):
         return "a schema must be a JSON object"
     try:
@@ -88,12 +89,14 @@ def _fault(schema: bytes, rest: bytes, text: bytes | None) -> str:
     compiled = _compile(schema)
     if isinstance(compiled, str) or text is None:
         return compiled if isinstance(compiled, str) else ""
+
     validator, folder = compiled
     signal.setitimer(signal.ITIMER_PROF, LIMIT_S)
     try:
         value = _parse(text)
     except (ValueError, RecursionError) as error:
         return f"the value is not JSON: {_describe(error)}"
+
     try:
         validator.validate(value)
         if folder is not None:
@@ -102,6 +105,7 @@ def _fault(schema: bytes, rest: bytes, text: bytes | None) -> str:
             folder.validate(value)
     except ValueError as error:
         return _describe(error)
+
     return ""
 
 
@@ -111,9 +115,11 @@ def main() -> None:
         signal.signal(number, signal.SIG_IGN)
     for number in (signal.SIGPROF, signal.SIGPIPE):
         signal.signal(number, signal.SIG_DFL)
+
     for kind, limit in ((resource.RLIMIT_AS, MEMORY_BYTES_MAX), (resource.RLIMIT_CORE, 0)):
         hard = resource.getrlimit(kind)[1]
         resource.setrlimit(kind, (limit if hard == resource.RLIM_INFINITY else min(limit, hard), hard))
+
     read = sys.stdin.buffer.read
     while len(head := read(_HEAD.size)) == _HEAD.size:
         schema_bytes, rest_bytes, value_bytes = _HEAD.unpack(head)

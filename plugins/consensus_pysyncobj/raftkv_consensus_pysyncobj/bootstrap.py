@@ -85,6 +85,7 @@ class BootstrapCheck:
             if peer:
                 raise IdentityMismatch(f"cannot bootstrap: {peer} knows this node, and {lost_disk_message(me)}")
             return True
+
         log.info("checking before bootstrap that no peer is already in a cluster", peers=list(waiting))
         log_at = clock.monotonic() + LOG_INTERVAL_S
         while waiting:
@@ -99,6 +100,7 @@ class BootstrapCheck:
                     log.info("a peer has already bootstrapped this cluster; waiting to join", peer=node_id)
                     return False
                 log.info("bootstrap check: peer is not in a cluster yet", peer=node_id, still_asked=list(waiting))
+
             if waiting:
                 if clock.monotonic() >= log_at:
                     log_at = clock.monotonic() + LOG_INTERVAL_S
@@ -108,6 +110,7 @@ class BootstrapCheck:
                         remedy=_REMEDY,
                     )
                 await clock.sleep(RETRY_INTERVAL_S)
+
         return True
 
     async def _query(self, node_id: str) -> BootstrapStatus:
@@ -141,10 +144,12 @@ class BootstrapCheck:
             if node_id in status.directories:
                 self.directories[node_id] = status.directories[node_id]
             return True
+
         if me in status.members and status.directories.get(me, mine) == mine:
             return False
         if me in status.members:
             raise IdentityMismatch(f"cannot bootstrap: according to {node_id}, {lost_disk_message(me)}")
+
         raise IdentityMismatch(
             f"cannot bootstrap: {node_id} is already in a cluster, whose members are "
             f"{_format_members(status.members)}; to join it, set node.bootstrap = false, and node.join_addr "

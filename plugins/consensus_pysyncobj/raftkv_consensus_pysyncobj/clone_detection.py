@@ -55,11 +55,13 @@ class CloneDetector:
             return await self._check_address(hello)
         if not link.reaches_other_process(hello):
             return ""
+
         address, process = await self._locate(link.node_id, link.directory_id, link.addresses)
         if link.process != process:  # the member has restarted, or is back at its address
             link.reconnect()
         if process in (None, hello.process):
             return ""
+
         self._record_refusal(hello, address, challenged_at)
         return f"{hello.node_id} runs at {address}, and the caller is a clone of it; stop the clone"
 
@@ -71,11 +73,13 @@ class CloneDetector:
         addresses = self._dial_addresses.candidates(hello.node_id, hello.address)
         if not self._peers.is_member(hello.node_id) or hello.address in addresses or not is_dialable(hello.address):
             return ""
+
         try:
             locating = self._locate(hello.node_id, hello.directory_id, addresses)
             _address, process = await self._peers.with_timeout(locating, DIAL_BACK_TIMEOUT_S)
         except PeerError:
             return ""  # the member may only have a high latency
+
         if process == hello.process:
             return ""
         return (

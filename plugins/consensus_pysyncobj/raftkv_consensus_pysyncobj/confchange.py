@@ -59,6 +59,7 @@ class ConfChanger:
             else:
                 await self._change_as_leader(what, node_id, address, deadline)
                 return
+
             if answer.code != MOVED:
                 _raise_for_error(answer)
                 return
@@ -105,11 +106,13 @@ class ConfChanger:
         if what == TRANSFER:
             await self.transfer(node_id or None, deadline - self._engine.context.clock.monotonic())
             return
+
         await self._wait_until_settled(deadline)
         members = self._engine.membership.latest
         if what == ADD:
             await self._add(node_id, address, deadline)
             return
+
         with self._exclusive():
             if node_id not in members:
                 raise InvalidRequest(
@@ -139,9 +142,11 @@ class ConfChanger:
             if address not in (members.get(node_id), *engine.addresses(node_id)):
                 raise _address_error(node_id, engine.addresses(node_id)[0])
             return
+
         if node_id in members:
             await self._check_member(node_id, address, deadline)
             return
+
         if self._changing or node_id in engine.adding:
             raise _busy_error()
         raft = engine.raft
@@ -167,6 +172,7 @@ class ConfChanger:
                         )
                     if engine.context.clock.monotonic() - began <= CATCH_UP_ROUND_S:
                         break
+
                 directories = {**engine.membership.directories, node_id: link.directory_id}
                 await self._commit({**engine.membership.latest, node_id: address}, directories, deadline)
         finally:
@@ -211,6 +217,7 @@ class ConfChanger:
             await engine.until(lambda: link.connected or link.lost_disk, deadline)
             if link.connected:
                 return
+
         if link.lost_disk:
             raise InvalidRequest(link.refusal, code="member_exists")
         if is_there:
@@ -258,11 +265,13 @@ class ConfChanger:
             raise InvalidRequest(f"{node_id} is not a member", code="no_such_member")
         if not others:
             raise InvalidRequest("cannot transfer leadership: there is no other voting member", code="last_member")
+
         deadline = engine.deadline(min(timeout_s, TRANSFER_TIMEOUT_S))
         if node_id is not None:
             await self._wait_for_successor(node_id, deadline)
         if engine.transferring:
             raise Unavailable("a leadership transfer is already in progress; retry")
+
         asked: set[str] = set()
         engine.transferring = True
         try:
@@ -277,9 +286,11 @@ class ConfChanger:
                     await engine.until(
                         lambda: not engine.leads_in(term), min(deadline, engine.deadline(RETRY_INTERVAL_S))
                     )
+
             if not engine.leads_in(term):
                 await self._check_leader(node_id, deadline)
                 return
+
             reason = f"{node_id or 'the other members'} did not take over in time; {engine.me} is still the leader"
             if asked:  # a suspended member may still take over when it resumes
                 raise OutcomeUnknown(f"{reason}; list the members to see the result")

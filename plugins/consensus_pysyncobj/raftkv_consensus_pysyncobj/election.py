@@ -277,12 +277,14 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
         now = self._enter()
         if now <= self.deadline:
             return  # PySyncObj would have nothing to do
+
         self._SyncObj__raftLeader = None  # it is silent; PySyncObj would forget it only as a candidate
         if not self.voter:
             self.reset_timer()
         elif self._cleared_to_lead_in != self.term + 1:
             self.reset_timer()
             self.on_timeout()
+
         self._onTick()
         if not self.leads and self._SyncObj__raftElectionDeadline < now:
             self._cleared_to_lead_in = -1  # a majority would have voted for this node, but no peer is connected now

@@ -166,18 +166,21 @@ class Handshaker:
         if welcome.refused and welcome.introduction is None:
             error = OtherSecret if welcome.refused.startswith(SECRETS_DIFFER) else PeerError
             raise error(f"{node_id} refused: {welcome.refused}")
+
         directory = welcome.directory_id
         proof = self.proof("welcome", nonce, challenge, node_id, me.node_id, directory, previous=previous)
         if not hmac.compare_digest(welcome.proof, proof):
             raise PeerError(f"{node_id} does not know the cluster's secret")
         if kind != "ask" and self.has_other_directory(node_id, directory):
             raise OtherDirectory(lost_disk_message(node_id))
+
         if kind != "ask" and self.rollback:
             refused = (
                 self.rollback.check_logs(node_id, directory, mark, welcome.introduction, address) or welcome.refused
             )
             if refused:
                 raise PeerError(f"{node_id} and this node failed their log consistency check: {refused}")
+
         connection.process = welcome.introduction.process if welcome.introduction else b""
         return directory
 
@@ -194,6 +197,7 @@ class Handshaker:
         me = self.context.identity.node_id
         if self.directory_of(me) != self.context.identity.directory_id:
             return  # it has lost its disk, and was not added again
+
         for node_id, refusal in refusals.items():
             if f"refused: {me} is {OTHER_DIRECTORY}" in refusal:
                 yield Finding(
@@ -241,12 +245,14 @@ class Handshaker:
             refused = self._refusal_reason(hello)
             if not refused and self.check_clone:
                 refused = await self.check_clone(hello, challenged_at)
+
         parts = hello.nonce, challenge, me.node_id, hello.node_id, me.directory_id
         proof = b"" if refused else self.proof("welcome", *parts, previous=previous)
         mark = marks.get(hello.node_id)
         introduction = None if refused else self._introduce(challenge, mark)
         if not refused and hello.kind != "ask" and self.rollback:
             refused = self.rollback.check_logs(hello.node_id, hello.directory_id, mark, hello.introduction, None)
+
         self.refusal = "" if refused == self.closed_reason else refused
         connection.send_bytes(_encode(Welcome(refused, me.directory_id, proof, introduction)))
         if refused:

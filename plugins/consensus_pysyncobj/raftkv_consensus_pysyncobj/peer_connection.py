@@ -55,9 +55,11 @@ def _take_frame(unread: bytearray, bytes_max: int) -> bytes | None:
         if unread.startswith(TLS_PREFIX):
             raise UnexpectedTls("the peer uses TLS, but this node has no tls_certificate_file")
         raise PeerError(f"a peer message has {size} bytes; the limit is {bytes_max}")
+
     end = LENGTH_BYTES + size
     if len(unread) < end:
         return None
+
     frame = bytes(unread[LENGTH_BYTES:end])
     del unread[:end]
     return frame
@@ -112,6 +114,7 @@ class PeerConnection:
             raise
         except (*CONNECTION_ERRORS, PeerError) as error:
             raise TlsError(f"the peer does not use TLS, or has disconnected; {CLEAR_TEXT_HINT}") from error
+
         self._tls = session
         self._unread += session.decrypt(b"")
 
@@ -155,6 +158,7 @@ class PeerConnection:
             more = await self._reader.read(READ_BYTES)
             outer.data_received(more)
             size = len(more)
+
         self.transport.set_protocol(outer)
         if self._reader.at_eof() or self.closing:
             protocol.eof_received()

@@ -48,9 +48,11 @@ class PeerStatus:
             role = "learner"
         elif raft.election.leader is not None:
             role = "leader" if node_id == raft.election.leader else "follower"
+
         match: int | None = None
         if engine.leads:
             match = engine.log.synced_index if mine else raft.match(node_id)
+
         return MemberStatus(
             node_id,
             address,

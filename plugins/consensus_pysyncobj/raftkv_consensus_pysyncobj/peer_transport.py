@@ -125,9 +125,11 @@ class Link:
                 await self._peers.context.clock.sleep(delay)
                 delay = min(2 * delay, BACKOFF_S[1])
                 continue
+
             if self._is_closed():
                 connection.close()
                 return
+
             delay = BACKOFF_S[0]
             self.refusal = ""
             self.lost_disk = False
@@ -137,6 +139,7 @@ class Link:
             self._peers.record_connected(self)
             with suppress(OSError):
                 await connection.until_closed()
+
             self._on_disconnected()
             await self._peers.context.clock.sleep(delay)
 
@@ -379,9 +382,11 @@ class PeerTransport:
             reader, writer = await self.context.network.connect(address, CONNECT_TIMEOUT_S)
         except (ValueError, ConfigError) as error:  # the name cannot be looked up
             raise PeerError(f"{address!r} is not a valid address ({error}); correct it") from error
+
         connection = PeerConnection(reader, writer, self.traffic)
         if kind == "messages":  # with a snapshot, both ends send keepalives themselves
             connection.set_user_timeout(self._silence_s)
+
         try:
             connection.directory_id = await self.with_timeout(initiate(), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}")
         except UNDECODABLE as error:
@@ -390,6 +395,7 @@ class PeerTransport:
         except BaseException:
             connection.close()
             raise
+
         return connection
 
     async def _accept_handshake(self, connection: PeerConnection) -> Hello:
@@ -422,10 +428,12 @@ class PeerTransport:
                 await connection.drain()
                 await self.with_timeout(connection.until_closed(), HANDSHAKE_TIMEOUT_S)
                 return
+
             self.on_inbound(hello.node_id, hello.address)
             if not self._is_dialled_back(hello):
                 hint = f"; {hello.node_id} connected, but is unreachable at its listed address, and may be a clone"
                 await self.with_timeout(self._wait_for_dial_back(hello), DIAL_BACK_TIMEOUT_S, hint)
+
             if hello.kind == "stream":
                 await self.on_snapshot(hello.node_id, connection)
             else:

@@ -40,6 +40,7 @@ def handle_forward(engine: RaftNode, peer: str, message: Forward) -> None:
         check_entry(message.data)
     except MachineFault as error:
         refused = str(error)
+
     if not engine.leads or message.term != engine.raft.term or engine.transferring:
         refused = f"{engine.me} is no longer the leader"
     if not refused:

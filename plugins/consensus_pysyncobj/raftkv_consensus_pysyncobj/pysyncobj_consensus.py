@@ -125,11 +125,13 @@ class PySyncObjConsensus(RaftNode, Consensus):
             log.reset(base)
         elif log.last_index > base.index:
             return  # an earlier bootstrap was interrupted after its first entry
+
         term = max(1, base.term)
         log.set_state(term, self.me)
         directories = self.bootstrap_check.directories
         if base.index:  # every member writes this entry itself, so it holds only configuration that all members share
             directories = {member.node_id: member.directory_id for member in members}
+
         state = encode_members({member.node_id: member.address for member in members}, directories)
         first = Entry(base.index + 1, term, EntryKind.CONFIG, state)
         log.append([first])
@@ -182,9 +184,11 @@ class PySyncObjConsensus(RaftNode, Consensus):
         # a sole member may use any address, and a new member has no clone
         if self.others() and self.log.last_index > 1:
             self.dial_addresses.check_own_address()
+
         await self.peers.listen()  # peers connect back when they are called, perhaps only once
         if self.dial_addresses.unverified_address:
             self.context.spawn(self._verify_own_address(), "own address")
+
         self.apply_membership()
         self.peers.handshaker.closed_reason = ""
         election.reset_timer()
@@ -197,17 +201,21 @@ class PySyncObjConsensus(RaftNode, Consensus):
         if transfer and self.leads and self.others():
             with suppress(RequestError):  # without a successor, the other members hold an election
                 await self.confchange.transfer(None, min(STEP_DOWN_TIMEOUT_S, deadline_s / 2))
+
         started = self._role != "starting"
         self._role = "stopped"
         if started:
             self.replicator.stop()
             self._report_role()
+
         for _condition, _deadline, future in self._waits:
             if not future.done():
                 future.set_result(False)
+
         for _peer, answer in self._pending.values():
             if not answer.done():
                 answer.set_result(None)
+
         self.peers.close()
         self.log.close(deadline_s)
         try:
@@ -276,21 +284,26 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self._step_is_due = False
         if self._role == "stopped":
             return
+
         try:
             if self._time_passed:
                 self._time_passed = False
                 self._tick()
+
             self._advance()
             replicator = self.replicator
             if not self.raft.leads:
                 return
+
             if not replicator.may_lead and not self._stepping_down:
                 self._stepping_down = True
                 self.context.spawn(self._give_up_leadership(), "handing over")
+
             if replicator.unsent:
                 replicator.begin_round()
             elif self.raft.commit != replicator.sent_commit:
                 replicator.send_commit()
+
             if replicator.lagging:
                 replicator.send_to_lagging()
         except Exception as error:  # noqa: BLE001 - `fail` logs it
@@ -338,13 +351,16 @@ class PySyncObjConsensus(RaftNode, Consensus):
             return False
         if not machine.room:
             return True
+
         entries = self.log.read(before + 1, APPLY_BATCH_BYTES)
         if entries[-1].index > end:
             entries = [entry for entry in entries if entry.index <= end]
+
         for entry in entries:
             if entry.kind == EntryKind.CONFIG:
                 machine.set_engine_state(entry.data, Position(entry.index, entry.term))
                 self.membership.applied(entry.index)
+
         machine.apply(before, entries)
         self._applied = entries[-1].index
         if raft.leads and raft.followers:
@@ -384,6 +400,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             check_entry(entry)
         except MachineFault as error:
             raise NotApplied(str(error), retryable=False) from error
+
         deadline = self.deadline(timeout_s)
         boottime = self.context.clock.boottime
         late_at = boottime() + timeout_s
@@ -438,6 +455,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             link = self.peers.links[peer]
             self.rollback.record_link(peer, link.address, link.process)
             self.record_meeting(link)
+
         if not connected and peer == self.raft.election.leader:
             self._hurry_election(peer)
         if not connected:
@@ -445,6 +463,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             for asked, future in self._pending.values():
                 if asked == peer and not future.done():
                     future.set_result(None)
+
         self.send_soon()
 
     def _hurry_election(self, leader: str) -> None:
@@ -562,6 +581,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         awaited = self.rollback.awaited_witnesses()
         if awaited:
             return f"it does not vote until it has checked its log against {', '.join(awaited)}"
+
         # A failed handshake, whose error begins with the peer's id, is more informative than a closed port.
         links = sorted(self.peers.links.values(), key=lambda link: not link.refusal.startswith(f"{link.node_id} "))
         if not links and not self.membership.latest:
@@ -572,6 +592,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
                 f"no member has connected to {self.me} yet: that happens when the cluster is bootstrapped or "
                 "`raftkv members add` names it, unless another node has the same id"
             )
+
         if links and all(link.connected for link in links):
             return "the other members are reachable and are electing a leader"
         return next((f"{link.node_id} is unreachable: {link.refusal}" for link in links if link.refusal), "")

@@ -68,11 +68,13 @@ async def _confirm_index(engine: RaftNode, level: Level, deadline: float, confir
         await engine.until(lambda: not engine.leads_in(term) or raft.commit >= raft.term_start, deadline)
     if not engine.leads_in(term) or raft.commit < raft.term_start:
         raise Unavailable("the new leader has not committed an entry yet; retry")
+
     index = raft.commit
     if confirmed_by and rounds.is_majority_with(confirmed_by):
         return index
     if level == "lease" and rounds.has_lease():
         return index
+
     # begin at once: waiting for the next event loop iteration would delay the read
     engine.replicator.begin_read_round()
     read_round = raft.round
@@ -94,4 +96,5 @@ async def handle_read(engine: RaftNode, peer: str, message: ReadIndex) -> None:
         index = await _confirm_index(engine, level, engine.deadline(message.timeout_ms / 1_000), confirmed_by)
     except RequestError as error:
         refused = str(error)
+
     engine.send(peer, Answer(message.id, index, 0, refused, ""))

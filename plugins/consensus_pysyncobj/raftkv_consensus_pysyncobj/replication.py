@@ -152,27 +152,33 @@ class Replicator(Votes):
         raft.synced[peer] = append.term, append.commit  # a leader commits only what it has synced
         if append.marks:
             self._rollback.merge(peer, append.marks)
+
         if self.installing:
             self._send(peer, Ack(append.term, append.round, False, 0))
             return
+
         end = append.prev_index + len(entries)  # entries after this may exist here, and stay
         if (append.prev_index, append.prev_term) != log.last:  # otherwise all of them are new
             new = self._resolve_conflicts(peer, append)
             if new is None:
                 return
             entries = new
+
         if entries:
             log.append(entries)
             for entry in entries:
                 if entry.kind == EntryKind.CONFIG:
                     raft.on_config(entry)
+
         if self._matched_term != append.term:  # within its term a leader only appends, so matched entries stay
             self._matched_term = append.term
             self._matched_index = 0
+
         self._matched_index = max(end, self._matched_index)
         raft.commit = max(raft.commit, min(append.commit, end))
         if log.waiting_s > self._election_max_s / 4:  # a sign of life that does not wait for the slow disk
             self._send(peer, Ack(append.term, append.round, False, 0))
+
         ack = self._newest_ack = Ack(append.term, append.round, True, end)
         self._once_synced(partial(self._acknowledge, peer, ack))
 
@@ -192,14 +198,17 @@ class Replicator(Votes):
             else:
                 self._send(peer, Ack(append.term, append.round, False, self._conflict_index(prev)))
             return None
+
         for index, term, _kind, _data in append.entries:
             if index > log.base.index and log.term_at(index) != term:
                 break
             known += 1
+
         new = append.entries[known:]
         if new and new[0].index <= committed:
             self._rollback.refuse_divergence(peer, new[0].index)
             return None
+
         if new and new[0].index <= log.last_index:
             raft.truncate(new[0].index)
         return new
@@ -257,6 +266,7 @@ class Replicator(Votes):
             self._takeover = False
             self._election.follow(peer, term)
             self._led_by = peer, term, self._election.state
+
         self._heard_at = clock.boottime()
         self._election.heard_at = clock.monotonic()
         return True
@@ -287,11 +297,13 @@ class Replicator(Votes):
         log.append((entry,))
         if kind == EntryKind.CONFIG:
             raft.on_config(entry)
+
         if raft.followers:
             if self.throttle.buckets:
                 self.throttle.written(len(data))
             self.unsent = True
             self._changed()
+
         return position
 
     def begin_round(self) -> None:
@@ -311,11 +323,13 @@ class Replicator(Votes):
                 self.lagging.add(peer)  # serve it once it may be sent more
                 self._send(peer, self._probe(follower) or Beat(raft.term, raft.round))
                 continue
+
             if append is None or append.prev_index != follower.next - 1:  # most followers lack the same entries
                 append, size = self._build_append(follower.next)
                 if self.marks_due and append is not None:
                     append.marks = self._rollback.collect()
             self._send_append(follower, append, size)
+
         self.marks_due = False
 
     def begin_read_round(self) -> None:
@@ -359,6 +373,7 @@ class Replicator(Votes):
             self._send(peer, Beat(self.raft.term, self.raft.round))
             self._needs_snapshot(peer)
             return
+
         if append.entries:
             last_index = append.entries[-1].index
             follower.next = last_index + 1
@@ -369,6 +384,7 @@ class Replicator(Votes):
             if last_index < self._log.last_index:
                 self.lagging.add(peer)
                 self._changed()
+
         self._send(peer, append)
 
     def _probe(self, follower: Follower) -> Append | None:
@@ -411,19 +427,23 @@ class Replicator(Votes):
             ]
             if len(current) < (len(voters) + 1) // 2:
                 return 0.0
+
         return wait_s
 
     def _on_ack(self, peer: str, ack: Ack) -> None:
         raft = self.raft
         if ack.term > raft.term:
             self._election.step_down(ack.term)
+
         follower = raft.followers.get(peer)
         if ack.term != raft.term or not raft.leads or follower is None:
             return
+
         if follower.acked_round < ack.round <= raft.round:
             follower.acked_round = ack.round
             self.round_trips += 1
             self.round_trips_s += self._context.clock.boottime() - ack.round / ROUNDS_PER_SECOND
+
         follower.heard_at = self._context.clock.monotonic()
         if ack.matched:
             raft.synced[peer] = ack.term, ack.index
@@ -436,6 +456,7 @@ class Replicator(Votes):
                 self.advance_commit()
         elif ack.index:
             follower.rewind(ack.index)
+
         if follower.next <= self._log.last_index and (ack.matched or ack.index):
             self.lagging.add(peer)
             self._changed()

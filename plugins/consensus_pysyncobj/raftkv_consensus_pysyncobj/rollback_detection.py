@@ -116,6 +116,7 @@ class RollbackDetector:
             self._saved = self._context.notes.load()
         except OSError as error:
             self._context.logger.warning("cannot read the rollback detection state; rebuilding it", reason=str(error))
+
         saved = msgspec.msgpack.decode(self._saved, type=_Saved) if self._saved else _Saved()
         self._marks, self._forgotten = saved.marks, saved.forgotten
         self._engine.dial_addresses.meetings = saved.meetings
@@ -131,6 +132,7 @@ class RollbackDetector:
         self._load()
         if not self._refusal.reason:
             return None
+
         confirm(self._refusal)
         saved = _Saved(
             self._marks,
@@ -143,6 +145,7 @@ class RollbackDetector:
             raise DataDirectoryError(
                 f"cannot write to the data directory: {error}; correct that, and retry"
             ) from error
+
         return self._refusal
 
     def awaited_witnesses(self) -> list[str]:
@@ -185,6 +188,7 @@ class RollbackDetector:
                 # After that term, another leader may have replaced the entries before they were committed.
                 if term == raft.term and directory_id and (entry_term := self._log.term_at(index)):
                     self._advance(node_id, Mark(directory_id, index, entry_term, syncs))
+
         return dict(self._marks)
 
     def merge(self, leader: str, marks: Mapping[str, Mark]) -> None:
@@ -212,11 +216,13 @@ class RollbackDetector:
             return
         if not self.awaited_witnesses():
             self._forgotten = []
+
         data = msgspec.msgpack.encode(
             _Saved(self.collect(), *self._refusal, self._forgotten, self._engine.dial_addresses.meetings)
         )
         if data == self._saved:
             return
+
         try:
             await self._context.notes.save(data)
         except OSError as error:
@@ -254,6 +260,7 @@ class RollbackDetector:
                 f"{node_id} conflicts with the Raft log of {self._me}, and was not reached at its own member "
                 "address; stop it if it is a clone, else set its address in cluster.members of every node"
             )
+
         refusal = self._check_peer(node_id, directory_id, mark, peer) or loss
         if not refusal and self._processes.get(node_id) != process:
             self._processes[node_id] = process
@@ -264,6 +271,7 @@ class RollbackDetector:
         if peer is None:  # earlier releases do not say whether they sync
             self._directories.pop(node_id, None)
             return ""
+
         if (
             mark
             and mark.directory_id == directory_id
@@ -273,6 +281,7 @@ class RollbackDetector:
                 self._refused[node_id] = _refusal_finding(node_id, mark)
                 return _describe_loss(node_id, mark)
             self._marks.pop(node_id, None)
+
         self._directories[node_id] = directory_id, peer.syncs
         self._refused.pop(node_id, None)
         return ""
@@ -291,6 +300,7 @@ class RollbackDetector:
                 f"data directory, then `raftkv members replace {self._me} NEW_ID ADDRESS`. If no majority is left, "
                 f"{_RECOVER_ADVICE} on the newest"
             )
+
         self._context.logger.warning("acknowledged entries were lost, as log.sync was false", index=mark.index)
         self._lost_at = self._context.clock.monotonic()
         self._marks.pop(self._me, None)

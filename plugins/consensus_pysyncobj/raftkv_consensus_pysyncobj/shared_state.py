@@ -124,6 +124,7 @@ class RaftNode(ABC):
                 future.set_result(False)
             else:
                 left.append(wait)
+
         self._waits = left
 
     def deadline(self, timeout_s: float) -> float:
@@ -148,6 +149,7 @@ class RaftNode(ABC):
                     raise Unavailable(f"{self.me} cannot reach a leader; retry later")
             finally:
                 timer.cancel()
+
         return leader
 
     def _reachable_leader(self) -> str | None:
@@ -178,6 +180,7 @@ class RaftNode(ABC):
         number = next(self._ids)
         if not self.send(peer, request(number)):
             raise Unavailable(f"{peer} is not connected; retry")
+
         future: asyncio.Future[Answer | None] = self._loop.create_future()
         self._pending[number] = peer, future
         try:

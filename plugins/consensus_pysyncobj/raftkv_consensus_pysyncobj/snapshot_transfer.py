@@ -78,6 +78,7 @@ class SnapshotTransfer:
             link = engine.peers.links.get(peer)
             if link is None:
                 return
+
             term = engine.raft.term
             connection = await engine.peers.connect(peer, link.address, "stream")
             sending = asyncio.ensure_future(self._send_snapshot(connection, term, peer))
@@ -88,6 +89,7 @@ class SnapshotTransfer:
                 sending.cancel()
                 connection.close()
                 await asyncio.gather(sending, return_exceptions=True)
+
             if not sending.cancelled() and (error := sending.exception()) is not None:
                 raise error
         except (*CONNECTION_ERRORS, PeerError, RaftkvError) as error:
@@ -131,6 +133,7 @@ class SnapshotTransfer:
                         engine.replicator.throttle.sent(peer, round(counted * len(frame)))
                         connection.send_bytes(frame)
                         await connection.drain()
+
                 connection.send_bytes(b"")
                 await connection.drain()
             finally:
@@ -167,6 +170,7 @@ class SnapshotTransfer:
         lowest = index
         if not (engine.started and budget.away_entries and budget.away_bytes):
             return index
+
         for peer in engine.others():
             link = engine.peers.links.get(peer)
             match = engine.raft.match(peer) if engine.leads else 0
@@ -174,6 +178,7 @@ class SnapshotTransfer:
                 lowest = min(lowest, match)
             elif not match and (engine.leads or link is None or not link.connected):  # it may need any entry
                 lowest = 0
+
         return min(index, max(lowest, log.last_index - budget.away_entries, log.index_behind(budget.away_bytes)))
 
     def _is_catching_up(self, peer: str) -> bool:
@@ -211,6 +216,7 @@ class SnapshotTransfer:
         machine = engine.machine
         if replicator.installing or header.term < engine.raft.term or engine.raft.leads:
             return
+
         replicator.installing = True
         self._source = peer, connection
         before = machine.applied
@@ -223,6 +229,7 @@ class SnapshotTransfer:
             replicator.installing = False
             self._source = None
             engine.installs += machine.applied != before  # counts even if a full disk kept it from becoming durable
+
         self._installed(position)
         engine.context.logger.info("a snapshot was installed", peer=peer, index=position.index, term=position.term)
         await self._acknowledge(peer, position.index)

@@ -44,6 +44,7 @@ class TlsSession:
             return False
         except ssl.SSLError as error:
             raise TlsError(_explain(error)) from error
+
         if self._tls.server_side and not MemberContexts.is_for_members(self._tls.getpeercert(True) or b""):
             raise TlsError(
                 "TLS: the peer's certificate is not a member's: it must allow both serverAuth and clientAuth"
@@ -75,6 +76,7 @@ class TlsSession:
             pass  # the session keeps the beginning of the next record
         except ssl.SSLError as error:
             raise TlsError(_explain(error)) from error
+
         return b"".join(parts)
 
 

@@ -128,10 +128,12 @@ class Votes(ABC):
         self.elections += 1
         if not takeover:
             self.unrequested_term = term
+
         self._votes = {self._me}
         if self._voters():
             self._election.campaign(term)
             return
+
         # Without peers, PySyncObj leads at once. Save the term first, or a crash could let it lead twice in one term.
         self._log.set_state(term, self._me)
         self._once_synced(lambda: self._election.campaign(term))
@@ -141,11 +143,13 @@ class Votes(ABC):
         if request.term < raft.term:
             self._send(peer, Newer(raft.term))
             return
+
         is_takeover = request.takeover and peer in self._voters()  # a removed node must not depose a leader
         if ((raft.leads or self.has_leader) and not is_takeover) or self._rollback.awaited_witnesses():
             return
         if not is_takeover:
             self.unrequested_term = request.term
+
         is_current = self._is_current(request.last_term, request.last_index)
         if request.term == raft.term and self._log.vote == peer and is_current:
             # PySyncObj responds only once, and that response may have been lost.

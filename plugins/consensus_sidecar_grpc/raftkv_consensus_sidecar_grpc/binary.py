@@ -62,6 +62,7 @@ def find_program(program_file: str) -> Path:
             )
         first = "" if _SOURCES is None else "; the first start of a node builds it, with Go"
         raise ConfigError(f"the sidecar binary {path} is missing{first}. {REMEDY}")
+
     if not os.access(path, os.X_OK):
         raise ConfigError(f"the sidecar binary {path} is not executable: chmod +x {path}")
     return path

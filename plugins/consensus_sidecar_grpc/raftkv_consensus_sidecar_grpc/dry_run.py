@@ -55,6 +55,7 @@ def _run(program: Path, request: Mapping[str, Any]) -> _Result | None:
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ConfigError(f"the sidecar binary cannot be run: {error}") from error
+
     if ended.stdout.startswith(b"{"):
         return msgspec.json.decode(ended.stdout, type=_Result)
     if ended.stderr.startswith(b"usage: "):

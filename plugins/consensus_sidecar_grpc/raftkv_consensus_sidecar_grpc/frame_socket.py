@@ -121,15 +121,19 @@ class FrameSocket(asyncio.Protocol):
             if not _COUNTED_BYTES <= length <= _COUNTED_BYTES + MESSAGE_BYTES_MAX:
                 self.close()  # this ends the sidecar, and the node starts another one
                 return
+
             end = start + _LENGTH_BYTES + length
             if end > len(received):
                 break
+
             try:
                 self._dispatch(kind, number, bytes(memoryview(received)[start + _HEADER.size : end]))
             except DecodeError:
                 self.close()
                 return
+
             start = end
+
         del received[:start]
 
     def _dispatch(self, kind: int, number: int, message: bytes) -> None:
@@ -143,6 +147,7 @@ class FrameSocket(asyncio.Protocol):
                 failure = pb.Failure.FromString(message)
                 response.set_exception(CallFailed(failure.reason, _CODES.get(failure.code, grpc.StatusCode.UNKNOWN)))
             return
+
         task = self._loop.create_task(self._serve(kind, number, message))
         self._handler_tasks.add(task)
         task.add_done_callback(self._handler_tasks.discard)

@@ -83,6 +83,7 @@ class FsmService(StateMachineServicer):
                 f"the node cannot listen for its sidecar at {address}: {error}; choose another address with "
                 "[consensus.sidecar] node_bind, or turn tcp off"
             ) from error
+
         await server.start()
         self._server = server
 
@@ -121,6 +122,7 @@ class FsmService(StateMachineServicer):
         machine = self.machine
         if machine is None:
             raise CallFailed(STARTING, grpc.StatusCode.UNAVAILABLE)
+
         request = pb.ApplyEntriesRequest.FromString(message)
         entries = entries_of(request.entries)
         state = await self._run_handler(machine, lambda machine: self._apply(machine, entries))
@@ -179,6 +181,7 @@ class FsmService(StateMachineServicer):
             while missing and not machine.room:
                 await machine.wait_for_room()
                 missing = _missing_entries(machine, entries)
+
             if missing and self.session_id:
                 before = machine.applied
                 for entry in missing:
@@ -189,6 +192,7 @@ class FsmService(StateMachineServicer):
                     raise _Refused("the node has failed and is stopping; its log says why")
                 self.batches += 1
                 self._on_applied(missing)
+
             return node_state(machine)
 
     async def _restore(self, machine: Machine, requests: AsyncIterator[pb.RestoreRequest]) -> pb.NodeState:
@@ -253,10 +257,12 @@ def _missing_entries(machine: Machine, entries: Sequence[Entry]) -> list[Entry]:
         raise _Refused(f"Raft log entries {indexes} are not consecutive")
     if indexes[0] > applied.index + 1:
         raise _Refused(f"Raft log gap: got entry {indexes[0]}, but the last applied entry is {applied.index}")
+
     for entry in entries:
         if entry.index == applied.index and entry.term != applied.term:
             raise _Refused(
                 f"entry {entry.index} has term {entry.term} in the Raft log but {applied.term} in the store: they "
                 "have diverged"
             )
+
     return [entry for entry in entries if entry.index > applied.index]

@@ -30,6 +30,7 @@ class Sockets:
             self.node = settings.node_bind
             self.sidecar = settings.sidecar_bind
             return
+
         recorded = socketdir.read_record(self._record)
         self._node_socket = socketdir.reuse(recorded) or socketdir.create(directory)
         self._record.write_text(str(self._node_socket), "utf-8")

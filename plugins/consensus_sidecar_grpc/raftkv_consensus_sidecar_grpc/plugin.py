@@ -176,6 +176,7 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
             raise ValueError(
                 f"peer_timeout_ms must be at least election_timeout_ms: set it to {self.election_timeout_ms} or more"
             )
+
         super().__post_init__()
         if self.tcp:
             self._check_ports()

@@ -94,6 +94,7 @@ class Child:
             except BaseException:
                 frames.close()
                 raise
+
         return cls(process, logger)
 
     async def _wait_for_exit(self) -> ExitStatus:
@@ -139,10 +140,12 @@ class Child:
             self._reason = self._reason or text
             self._logger.error(text)
             return
+
         message = str(fields.pop("msg", ""))
         why = str(fields.get(_REFUSAL_FIELDS.get(message, ""), ""))
         if " refused: " in why or "certificate" in why:  # false if nothing listens there
             self.refusal = why
+
         level = _LEVELS.get(str(fields.pop("level", "INFO")), "info")
         fields.pop("time", None)
         if fields.pop("fatal", False):

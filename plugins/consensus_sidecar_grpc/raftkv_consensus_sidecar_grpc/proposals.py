@@ -37,6 +37,7 @@ class Proposals:
             check_entry(entry)
         except MachineFault as error:
             raise NotApplied(str(error), retryable=False) from error
+
         session = self._serving()  # raises before anything is sent
         until_ns = int((self._context.clock.monotonic() + timeout_s) * 1e9)
         request = pb.SubmitRequest(entries=[entry], timeout_ms=timeout_ms(timeout_s), until_ns=until_ns)
@@ -45,6 +46,7 @@ class Proposals:
             (result,) = (await session.call_framed(pb.FRAME_SUBMIT, request, pb.SubmitResponse, timeout_s)).results
         except CallFailed as error:
             raise (Unavailable if error.refused else OutcomeUnknown)(str(error)) from error
+
         if result.outcome == pb.OUTCOME_NOT_APPLIED:
             raise Unavailable(result.reason, retryable=result.retryable)
         if not result.position.term:

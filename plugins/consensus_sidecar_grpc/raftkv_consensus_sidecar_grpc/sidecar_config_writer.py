@@ -30,6 +30,7 @@ class Configuration:
         members = {member.node_id: member.address for member in context.members}
         if not context.lists_itself:
             del members[identity.node_id]
+
         lease_ms = settings.leader_lease_timeout_ms or settings.heartbeat_timeout_ms
         self._line: dict[str, Any] = {
             "protocol": PROTOCOL,

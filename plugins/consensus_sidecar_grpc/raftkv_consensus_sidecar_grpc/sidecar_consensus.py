@@ -115,6 +115,7 @@ class SidecarConsensus(Consensus):
             session, hello = await self.supervisor.spawn_first()
             if hello.begun:
                 return False  # an earlier bootstrap was interrupted
+
             try:
                 response: pb.AskBeforeBootstrapResponse = await session.call(
                     session.stub.AskBeforeBootstrap, request, None
@@ -246,9 +247,11 @@ class SidecarConsensus(Consensus):
             status.term = max(status.term, self._status.term)
             if status.commit_index < self._members_at:  # sent before the newest membership change was applied here
                 status.membership.CopyFrom(self._status.membership)
+
             self._status, self._status_metrics = status, metrics_of(status.figures)
             if status.leader:
                 session.child.refusal = ""
+
             self._report_role()
             self._has_status.set()
 
@@ -299,6 +302,7 @@ class SidecarConsensus(Consensus):
                 self._batcher.skip_pauses_until(response.index)
         except CallFailed as error:
             raise Unavailable(f"{error}; retry") from error
+
         if not response.index:
             raise Unavailable(response.reason if "; retry" in response.reason else f"{response.reason}; retry")
         return int(response.index)
@@ -424,6 +428,7 @@ class SidecarConsensus(Consensus):
             if error.refused:
                 raise Unavailable(str(error)) from error
             raise OutcomeUnknown(f"{error}; list the members to see if the change was made") from error
+
         if response.outcome == pb.OUTCOME_DONE:
             return
         if response.outcome != pb.OUTCOME_NOT_APPLIED:

@@ -31,6 +31,7 @@ async def parts(machine: Machine) -> AsyncIterator[pb.SnapshotResponse]:
                 break
             for start in range(0, len(chunk), CHUNK_BYTES_MAX):
                 yield pb.SnapshotResponse(chunk=chunk[start : start + CHUNK_BYTES_MAX])
+
         if left:
             raise StorageError(f"the snapshot's length differs from its header by {-left:+} bytes")
     finally:
@@ -78,6 +79,7 @@ async def install(
         chunks.put_nowait(gone)
         await asyncio.wait((installing,))
         raise
+
     return await asyncio.shield(installing)
 
 

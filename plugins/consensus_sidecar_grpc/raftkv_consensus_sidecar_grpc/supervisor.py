@@ -109,6 +109,7 @@ class Supervisor:
                 if tries == FIRST_START_ATTEMPTS:
                     raise Unavailable(str(error)) from error
                 await self._back_off()
+
         return self._first
 
     async def prepare_respawn(self, ended: SidecarExited) -> None:
@@ -139,6 +140,7 @@ class Supervisor:
         reported = self._refusal
         if reported is not None:  # before it could campaign
             await self._refuse_to_lead(session, reported)
+
         await session.call(session.stub.Start, pb.StartRequest(state=node_state(machine)), None)
         self.serving = session
         if self._refusal is not None and reported is None:  # the refusal came during the start
@@ -179,6 +181,7 @@ class Supervisor:
                     "[consensus.sidecar]",
                     addresses=[self._sockets.node, self._sockets.sidecar],
                 )
+
         await self._close()
         self._sockets.clear()
         session_id = context.random.randbytes(16).hex()
@@ -245,9 +248,11 @@ class Supervisor:
             await self._back_off()
             if self.stopping:
                 return False
+
             if self._stamp_program() != self._program_stamp:
                 self._fatal(f"{self._program} was replaced while the node ran, and may be of another release")
                 return False
+
             try:
                 session, _hello = await self._new_session()
                 await self.start(session)
@@ -262,6 +267,7 @@ class Supervisor:
                     return False
                 assert self._session is not None
                 self._session_failed(self._session, error)
+
             return True
 
     def _stamp_program(self) -> tuple[int, int] | None:
@@ -296,9 +302,11 @@ class Supervisor:
         if self._supervising is not None:
             self._supervising.cancel()  # otherwise it could start another sidecar
             await asyncio.wait((self._supervising,))
+
         session = self._session
         if session is not None and not session.has_exited:
             await self._shut_down(session, transfer, deadline_s)
+
         self.serving = None
         await self._close()
         if self._sockets is not None:
@@ -313,10 +321,12 @@ class Supervisor:
             await session.call(session.stub.Stop, request, transfer_s)
         except CallFailed:
             session.child.terminate()
+
         await asyncio.wait((session.child.ended,), timeout=max(0.0, deadline - clock.monotonic()))
         if not session.has_exited:
             self._context.logger.warning("killing the sidecar: it did not exit in time")
             session.child.kill()
+
         exited = await session.child.ended
         if exited.status > 0:
             self._context.logger.error("sidecar shutdown failed", status=exited.status, reason=exited.reason)
@@ -346,12 +356,15 @@ def startup_error(error: CallFailed) -> RaftkvError:
                 else ""
             )
             return ConfigError(f"the sidecar refused its configuration: {exited.reason}{remedy}")
+
         if exited.status == BAD_ADDRESS:
             return ConfigError(
                 f"the sidecar cannot listen: {exited.reason}; free the port or choose another: node.raft_bind "
                 "for bind, [consensus.sidecar] sidecar_bind for sidecar_address"
             )
+
         return IdentityMismatch(exited.reason) if exited.is_permanent else Unavailable(f"{exited}; see the log above")
+
     if error.refused:
         return IdentityMismatch(str(error))
     if error.code is grpc.StatusCode.OUT_OF_RANGE:

@@ -61,6 +61,7 @@ class SoloConsensus(Consensus):
             return
         if base != Position(0, 0):
             self._log.reset(base)
+
         self._log.set_state(max(1, base.term), self._node_id)
         await self._log.wait_flushed()
 
@@ -96,6 +97,7 @@ class SoloConsensus(Consensus):
             check_entry(entry)
         except MachineFault:
             return None
+
         if self._role != "leader":
             return None
         index = self._log.last_index + 1
@@ -169,6 +171,7 @@ class SoloConsensus(Consensus):
             while unapplied and unapplied[0].index <= index and size < APPLY_BATCH_BYTES:
                 batch.append(unapplied.popleft())
                 size += len(batch[-1].data)
+
         if batch:
             self._machine.apply(batch[0].index - 1, batch)
         if unapplied and unapplied[0].index <= index:

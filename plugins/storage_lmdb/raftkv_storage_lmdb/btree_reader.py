@@ -141,6 +141,7 @@ class BTreeReader:
         if depth == 1:
             yield len(nodes)
             return
+
         if not nodes:
             raise _corruption_error(f"the B-tree branch at page {number} has an invalid header")
         children = [*chain.from_iterable(map(_CHILD.unpack_from, repeat(page), nodes))]
@@ -148,9 +149,11 @@ class BTreeReader:
             yield from self._count(children.pop(0), depth - 1, start, None if children else end, sum_keys)
         if end is not None and children:
             yield from self._count(children.pop(), depth - 1, None, end, sum_keys)
+
         if depth == 2 and children and (keys := sum_keys(children)) is not None:
             yield keys
             return
+
         for child in children:
             yield from self._count(child, depth - 1, None, None, sum_keys)
 
@@ -162,11 +165,13 @@ class BTreeReader:
         if bound is not None:
             at = _bisect_nodes(page, nodes, bound, depth)
             nodes = nodes[:at] if reverse else nodes[at - (depth > 1) :]
+
         if reverse:
             nodes = nodes[::-1]
         if depth == 1:
             yield page, nodes
             return
+
         for node in nodes:
             low, high, _key_bytes = _NODE.unpack_from(page, node)
             yield from self._leaves(high << 32 | low, depth - 1, bound, reverse)

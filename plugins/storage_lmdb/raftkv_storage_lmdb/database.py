@@ -80,6 +80,7 @@ class Database:
         except StorageError:
             self._env.close()
             raise
+
         self._map_bytes = self._env.info()["map_size"]
         self._page_bytes = self._env.stat()["psize"]
         self._has_known_format = IS_SUPPORTED and settings.engine == "0.9"
@@ -94,11 +95,13 @@ class Database:
                 raise StorageError(_CLOSED)
             if self.read_ahead.until_s:
                 self.read_ahead.end_if_due()
+
             try:
                 txn = self._env.begin()
             except lmdb.Error:
                 with storage_errors("beginning a read transaction"):
                     txn = self._begin()
+
             read = LmdbRead(self, txn, self._tables)
             self.reads.add(read)
             return read
@@ -113,12 +116,14 @@ class Database:
                     raise StorageError("lmdb: a write transaction is already open; commit or close it first")
                 self._grow_if_nearly_full()
                 self._writing = True
+
             with ExitStack() as undo:
                 undo.callback(self.end_write)
                 txn = self._env.begin(write=True)
                 undo.callback(txn.abort)  # or `close` would wait for it for ever
                 left = budget(measure(self._env, txn, self._tables.values()))
                 undo.pop_all()
+
             return LmdbWrite(self, txn, self._tables, left)
 
     def end_write(self) -> None:
@@ -289,6 +294,7 @@ class Database:
         with storage_errors("reading the database statistics"):
             info = self._env.info()
             slots = self._env.readers()
+
         return {
             "commits": info["last_txnid"],
             "depth": pages.depth,

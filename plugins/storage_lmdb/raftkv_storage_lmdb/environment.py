@@ -79,6 +79,7 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
                 if error.code == errno.ENOMEM and _file_bytes(folder) and can_map(map_size + _UNWRITTEN_BYTES_MAX):
                     raise _too_short(folder) from error  # LMDB maps as much as the header says
                 raise to_storage_error(error, f"opening {folder}") from error
+
         map_size //= 2
 
 
@@ -125,6 +126,7 @@ def to_storage_error(error: lmdb.Error, operation: str) -> StorageError:
             f"lmdb: {operation}: the file is damaged, or was written by another LMDB version than"
             f" [storage.lmdb] engine expects: {error}"
         )
+
     return StorageError(f"lmdb: {operation} failed: {error}")
 
 

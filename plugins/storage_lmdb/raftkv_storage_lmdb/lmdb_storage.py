@@ -218,6 +218,7 @@ class _LmdbRestore(Restore):
             storage._database = live
             storage._restore = None
             self._database = None
+
         storage._retired[-1].retire()
         storage._generations.tidy()
         storage._close_retired()

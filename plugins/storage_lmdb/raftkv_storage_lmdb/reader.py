@@ -52,6 +52,7 @@ class LmdbReader(StorageReader):
         except StorageError:
             self._held.close()
             raise
+
         self._database: Database | None = database
 
     def read(self) -> ReadTransaction:

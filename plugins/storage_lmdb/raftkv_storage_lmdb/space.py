@@ -109,6 +109,7 @@ class Reserve:
             return
         if free_bytes(self._path.parent) < 2 * self.size_bytes:
             return
+
         descriptor = open_file(self._path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         try:
             allocate(descriptor, 0, self.size_bytes)

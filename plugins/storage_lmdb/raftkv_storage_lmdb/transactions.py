@@ -151,6 +151,7 @@ class LmdbRead(_BaseTransaction):
         except lmdb.Error as error:
             self._raise_unless_renewed(txn, error)
             return self.scan_keys(table, start, end, limit)
+
         return super().scan_keys(table, start, end, limit) if has_branch else keys
 
     def count_keys(self, table: str, start: bytes, end: bytes) -> Iterator[int]:
@@ -206,15 +207,18 @@ class LmdbRead(_BaseTransaction):
                     if len(row[1]) > LARGE_VALUE_BYTES:
                         self._owner.read_ahead.begin()
                     yield row
+
                 for row in rows:
                     if btree is None:
                         self._owner.read_ahead.begin()
                     yield row
                     for row in islice(rows, LONG_SCAN_ROWS):  # noqa: PLW2901 - the last one is needed below
                         yield row
+
                 return
             except lmdb.Error as error:
                 self._raise_unless_renewed(txn, error)
+
             if row is not None:  # continue after the last row
                 start, end = (start, row[0]) if reverse else (row[0] + b"\x00", end)
 
@@ -285,6 +289,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         rows = [*rows]
         if set(map(type, rows)) - {tuple}:  # LMDB only accepts tuples
             rows = [(key, value) for key, value in rows]
+
         longest_key, sizes = self._check_limits(table, rows)
         try:
             if longest_key >= BRANCH_BYTES:
@@ -392,6 +397,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             first.update(branches[:1])
             further.update(branches[1:])
             leaves.append((leaf, value))
+
         self._put(self._tables[table], [*first.items()], overwrite=False)
         self._put(None, [*further.items()], overwrite=False)
         self._put_values(None, leaves, [len(value) for _leaf, value in leaves])
@@ -460,6 +466,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             raise self._mark_failed(
                 StorageError(f"lmdb: a row for table {table} is longer than {LARGE_ROW_BYTES_MAX} bytes")
             )
+
         if self._budget.put_bytes is not None:
             self._budget.put_bytes -= sum(key_sizes) + sum(value_sizes) + _ROW_COST_BYTES * len(rows)
             if self._budget.put_bytes < 0:
@@ -469,6 +476,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
                         "file system, or raise [storage.lmdb] size_max if it is set"
                     )
                 )
+
         return longest_key, value_sizes
 
     def _mark_failed(self, error: StorageError) -> StorageError:

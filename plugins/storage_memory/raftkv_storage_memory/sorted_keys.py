@@ -39,6 +39,7 @@ class SortedKeys:
         if not lasts or key > lasts[-1]:
             self._append(key)
             return
+
         at = bisect_left(lasts, key)
         block = self._blocks[at]
         insort(block, key)
@@ -73,6 +74,7 @@ class SortedKeys:
             if stop < len(block):
                 break
             at += 1
+
         return found
 
     def descending(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
@@ -81,6 +83,7 @@ class SortedKeys:
         at = len(self._blocks) - 1
         if end is not None:
             at = min(at, bisect_left(self._lasts, end))
+
         while at >= 0 and len(found) < limit:
             block = self._blocks[at]
             first = bisect_left(block, start)
@@ -89,6 +92,7 @@ class SortedKeys:
             if first > 0:
                 break
             at -= 1
+
         return found
 
     def _append(self, key: bytes) -> None:

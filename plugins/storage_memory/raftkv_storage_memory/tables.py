@@ -116,9 +116,11 @@ class MemoryTables:
                 else:
                     keys = table.index.ascending(start, end, chunk)
                 rows = [(key, _row_at(table, key, pin)) for key in keys]
+
             for key, row in rows:
                 if row is not None:
                     yield key, row
+
             if len(keys) < chunk:
                 return
             if reverse:
@@ -148,12 +150,14 @@ class MemoryTables:
             pin.open -= 1
             if pin.open:
                 return
+
             older = pin.older
             newer = pin.newer
             if newer is not None:
                 newer.older = older
             else:
                 self._newest_pin = older
+
             if older is not None:
                 older.newer = newer
                 _merge_notes(pin.notes, older.notes)
@@ -222,11 +226,13 @@ class MemoryTables:
                 notes[key] = old
             if old is not None:
                 grown -= len(key) + len(old) + ROW_COST_BYTES
+
             if row is None:
                 if old is not None:
                     del rows[key]
                     tombstones.add(key)
                 continue
+
             rows[key] = row
             grown += len(key) + len(row) + ROW_COST_BYTES
             if old is None:
@@ -234,6 +240,7 @@ class MemoryTables:
                     tombstones.remove(key)
                 else:
                     index.add(key)
+
         self.used_bytes += grown
 
     # ---------------------------------------------------------------- lifecycle

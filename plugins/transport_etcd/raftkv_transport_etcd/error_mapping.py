@@ -121,10 +121,12 @@ def failure_of(error: Exception, *, is_write: bool = False) -> Failure:
     detail = str(request_error)[:TEXT_CHARACTERS_MAX]
     if request_error.code == "too_large" and "touches more than" in detail:
         detail += _IN_PARTS
+
     otherwise = GrpcStatus.UNAVAILABLE if request_error.retryable else GrpcStatus.FAILED_PRECONDITION, ""
     status, text = _BY_CODE.get(request_error.code) or _BY_KIND.get(type(request_error), otherwise)
     if is_write and request_error.code == "node_away":
         status, text = _NEVER_SENT
+
     headers = {b"raftkv-code": request_error.code, b"raftkv-outcome": request_error.outcome, b"raftkv-detail": detail}
     return Failure(
         status, text or f"raftkv: {detail}", tuple((name, printable(each)) for name, each in headers.items())

@@ -125,6 +125,7 @@ def _requests(counters: Counters) -> Iterator[Any]:
         counts = totals[start + _CLASSES : start + _PER_ROUTE]
         if any(counts):
             seconds.add_metric([route], _cumulative(counts[:-1]), counts[-1] / 1e6)
+
     yield responses
     yield seconds
 

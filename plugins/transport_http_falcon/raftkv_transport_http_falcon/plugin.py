@@ -107,6 +107,7 @@ class HttpSettings(ListenerSettings, kw_only=True):
             )
         if self.bodies_bytes_max < self.body_bytes_max:
             raise ValueError("bodies_bytes_max must be at least body_bytes_max")
+
         for proxy in self.trusted_proxies:
             try:
                 ip_network(proxy)
@@ -137,6 +138,7 @@ def _listeners(settings: HttpSettings) -> Sequence[Listener]:
     )
     if not settings.management_bind:
         return [clients]
+
     asks = both_ask or bool(settings.management_token_file)
     management = Listener(
         "management",

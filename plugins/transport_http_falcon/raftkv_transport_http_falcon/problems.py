@@ -144,4 +144,5 @@ def from_error(error: RequestError) -> Problem:
     elif isinstance(error, RateLimited):
         problem.members = {"retry_after_s": round(error.retry_after_s, 3)}
         problem.headers["retry-after"] = str(ceil(error.retry_after_s))
+
     return problem

@@ -56,10 +56,12 @@ def doctor(
             with connect() as db:
                 db.ask("POST", "/v1/scrub", read=lambda _answer: None)
         _wait_for_scrubs(lambda: ask()[0])
+
     survey, more = _poll_until_checked(ask)
     key_file = os.environ.get("RAFTKV_BACKUP_KEY_FILE")
     if key_file and (backups := find_backups()):
         more += backups.findings(survey, Path(key_file))
+
     found = report(survey, more, needs_all=True)
     use_folder(found)
     if as_json:
@@ -67,6 +69,7 @@ def doctor(
     else:
         _print_findings(found["findings"])
         typer.echo(printable(_verdict(found)))
+
     if found["state"] != "ok":
         raise typer.Exit(1)
 
@@ -86,6 +89,7 @@ def _wait_for_scrubs(ask: Callable[[], Survey]) -> None:
             typer.echo(printable(f"scrubbing: {', '.join(running)}"), err=True)
             said = running
         time.sleep(0.5)
+
     older = sorted(name for name, state in states.items() if state is None)
     if older:
         typer.echo(printable(f"not scrubbed, as that needs release 0.1.5: {', '.join(older)}"), err=True)

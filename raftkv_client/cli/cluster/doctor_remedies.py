@@ -26,6 +26,7 @@ def use_folder(report: dict[str, Any]) -> None:
     with suppress(OSError):  # there is no such folder
         hosts = {path.name: path.read_text("utf-8", "replace").strip() for path in folder.glob("hosts/node*[0-9]")}
         choices = (folder / "cluster.toml").read_text("utf-8", "replace")
+
     if f'"{report["cluster_id"]}"' not in choices:
         return
     name = shlex.quote(str(folder.absolute()))
@@ -43,6 +44,7 @@ def use_folder(report: dict[str, Any]) -> None:
             then = install
         elif finding["check"] == "observer_away" and not is_trial:
             command = command.replace("raftkv members remove", f"raftkv init {name} --remove")
+
         if command.startswith("raftkv init ") and not is_trial:  # for a trial, `init` prints the next steps
             command += f" && {then}"
         elif not command and _CONFIGURATION_CHECKS.fullmatch(finding["check"]):
@@ -50,4 +52,5 @@ def use_folder(report: dict[str, Any]) -> None:
             command = f"raftkv init {name} --update" if is_trial else deploy
         elif not (command or is_trial) and finding["check"] == "releases":
             command = install
+
         finding["command"] = command

@@ -79,17 +79,21 @@ class Newcomer:
         node_id = self._node_id
         with self._connect() as db:
             members = db.ask("GET", "/v1/members", read=document)["members"]
+
         member = next((each for each in members if each["node_id"] == node_id), None)
         if member is None or member["role"] != "learner":
             return
+
         if member["match_index"] and member["lag"] is not None:
             self._record_progress(self._done_bytes, member["lag"])
             self.say("log", f"{node_id}: {member['lag']:,} entries behind")
             return
+
         self._survey()
         copy = self._snapshot_progress
         if copy is not None:
             self._record_progress(copy["done_bytes"], self._lag)
+
         if self._failure:
             self.say("failure", self._failure + (f"; now {copy_text(copy)}" if copy else ""))
         elif copy is not None:

@@ -62,6 +62,7 @@ def ask_node(db: CliClient, *, needs_right: bool = False) -> Survey:
             raise
         status, members = (db.ask("GET", path, read=document) for path in ("/v1/status", "/v1/members"))
         return Survey(status["node_id"], {status["node_id"]: status}, members["members"], has_asked_all=False)
+
     for status in found["statuses"].values():
         if "members" in status:
             status["members"] = without_unused_ports(db, status["members"])
@@ -89,6 +90,7 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
             if isinstance(error, Unavailable) and len(errors) > 1:
                 raise Unavailable(f"all {len(errors)} URLs fail; {error}", code=error.code) from error
             raise error
+
         summary = "no node that answers has a leader: writes and default reads fail, and tokens cannot be checked"
         remedy = (
             "Start the nodes that are down, and give them a few seconds to elect a leader. To see more without a "
@@ -96,6 +98,7 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
         )
         quorum = Finding("quorum", "critical", None, summary, remedy, "raftkv doctor --config FILE")
         return Survey("", {}, []), [quorum, *findings]
+
     histories = Counter(status.get("history_id") for status in statuses.values())
     given_up = {status.get("succeeds") for status in statuses.values()} - {None, ""}
 
@@ -117,6 +120,7 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
         findings.append(_url_finding(best, error))
         own = statuses[best]
         survey = Survey(own["node_id"], {own["node_id"]: own}, own["members"], has_asked_all=False)
+
     merged = dict(survey.statuses)
     for url, status in statuses.items():
         stranger = _check_membership(url, status, survey)
@@ -124,6 +128,7 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
             findings.append(stranger)
         elif not merged.get(status["node_id"]):
             merged[status["node_id"]] = status
+
     return survey._replace(statuses=merged), findings
 
 
@@ -142,6 +147,7 @@ def _statuses_by_url(connect: Connect) -> dict[str, dict[str, Any] | ClientError
     threads = [threading.Thread(target=ask, args=(url,), daemon=True) for url in urls]
     for thread in threads:
         thread.start()
+
     for thread in threads:
         thread.join()
     return {url: found[url] for url in urls}
@@ -183,6 +189,7 @@ def _url_finding(url: str, error: ClientError, reason: str = "") -> Finding:
         )
     elif isinstance(error, Unavailable) and isinstance(error.__cause__, NotSent):
         summary = f"nothing answers at {url} ({error.__cause__})"
+
     return Finding("url", "warning", None, summary, remedy)
 
 
@@ -197,10 +204,12 @@ def _check_membership(url: str, status: dict[str, Any], survey: Survey) -> Findi
         )
         remedy = "Stop it, keep its data for the writes that only it has, and take its URL away from all clients"
         return Finding("superseded", "critical", None, summary, remedy)
+
     if history_id and history_id != survey.own.get("history_id"):
         summary = f"{node_id} at {url} belongs to another cluster or epoch than {survey.asked}, with other data"
         remedy = "Clients must not use both. Take the wrong URL out of RAFTKV_URL, or stop that node"
         return Finding("url", "critical", None, summary, remedy)
+
     if survey.members and all(member["node_id"] != node_id for member in survey.members):
         remedy = "If it was removed, stop it and take its URL out of RAFTKV_URL. If it is new, add it"
         command = f"raftkv members add {node_id} HOST:PORT"

@@ -224,12 +224,14 @@ def _check_newcomer(old: str, new: str, address: str, found: Members) -> None:
     known = {each["node_id"]: each["address"] for each in found if each["role"] != "learner"}
     if new not in known or known[new] == (address or known.get(old)):
         return
+
     again = f"if this replacement was interrupted, add the address: replace {old} {new} {known[new]}"
     if old in known:
         raise InvalidRequest(
             f"{new} is already a member, so it cannot replace {old}; nothing was changed. To remove {old} without a "
             f"replacement, use `raftkv members remove {old}`; {again}"
         )
+
     raise InvalidRequest(
         f"{new} is already a member and {old} is not; nothing was changed. Give the old member first; {again}"
     )

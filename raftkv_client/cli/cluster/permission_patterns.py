@@ -30,6 +30,7 @@ def team_rules(teams: Iterable[str]) -> list[str]:
                 f"the prefix {team}/ is reserved for the {team} of all teams; choose another team name"
             )
         rules += [f"{team}/*", *(f"{kind}/{team}%2F*" for kind in _KINDS)]
+
     return rules
 
 

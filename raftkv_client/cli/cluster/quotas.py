@@ -64,11 +64,13 @@ def set_quota(
     prefixes = _prefixes(prefix, team)
     if bytes_max is None and keys_max is None:
         raise InvalidRequest("no limit given; pass one, such as --bytes 1GiB or --keys 100000")
+
     keys = _limit(keys_max, _parse_keys)
     most_bytes = _limit(bytes_max, parse_size)
     if prefix and prefix.endswith("*"):
         warning = f"a prefix is not a pattern: only keys that begin with {prefix!r} count, with the star"
         typer.echo(f"warning: {printable(warning)}", err=True)
+
     with connect() as db:
         for each in prefixes:
             db.set_quota(each, keys_max=keys, bytes_max=most_bytes)
@@ -76,6 +78,7 @@ def set_quota(
             quotas = db.quotas()
         except RequestError as error:  # its exit code would say that nothing was applied
             raise ClientError(f"the quota was set, but its usage cannot be shown: {error}") from error
+
     _show([each for each in quotas if octets(each.prefix) in prefixes], as_json=as_json)
 
 

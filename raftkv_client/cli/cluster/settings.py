@@ -50,9 +50,11 @@ def settings(
             content = {"content-type": "application/json"}
             db.ask("PUT", _PATH, json.dumps(wanted).encode(), content, read=lambda _answer: None)
         found: dict[str, int] = db.ask("GET", _PATH, read=document)["settings"]
+
     if as_json:
         typer.echo(json.dumps(found, indent=2))
         return
+
     found.pop("format", None)  # it has only one value
     meanings = context.obj() if context.obj else {}  # only the server has them
     rows = [

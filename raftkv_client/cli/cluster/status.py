@@ -37,19 +37,23 @@ def status(
     else:
         with suggesting_config("status"), connect(if_missing=IfMissing.REFUSE) as db:
             survey = ask_node(db)
+
     found = report(survey)
     if as_json:
         typer.echo(json.dumps({**survey.own, "cluster": found}, indent=2))
         return
+
     print_table([*_summary_rows(survey.own), *_backups(found["backups"])])
     if found["members"]:
         typer.echo()
         rows = [_row(member, member["node_id"] in survey.unreachable) for member in found["members"]]
         print_table(rows, ("member", "address", "role", "state", "lag", "release", "used", "free"))
+
     for member in found["members"]:
         copy = member["copy"]
         if copy:
             typer.echo(printable(f"{member['node_id']}: {copy_text(copy)}"))
+
     if found["state"] != "ok":
         typer.echo()
         print_table(
@@ -78,9 +82,11 @@ def _summary_rows(own: Mapping[str, Any]) -> list[tuple[str, str]]:
     ]
     if "format" in own:
         facts.append(("format", str(own["format"])))
+
     scrub = own.get("scrub")
     if scrub:
         facts.append(("scrub", _describe_scrub(scrub)))
+
     python = own.get("python")
     if python:  # missing from nodes of the first release
         facts.append(("python", f"{python['version']}, {'' if python['optimised'] else 'un'}optimised build"))
@@ -123,6 +129,7 @@ def _row(member: Mapping[str, Any], is_away: bool) -> list[str]:
             state += f", impaired ({member['impairment']['reason']})"
     else:
         state = "connected" if member["reachable"] else "-"
+
     lag = "-" if member["lag"] is None or is_away else f"{member['lag']:,}"
     space = ["-" if member[name] is None else size(member[name]) for name in ("used_bytes", "free_bytes")]
     return [member["node_id"], member["address"], member["role"] or "-", state, lag, member["release"] or "-", *space]

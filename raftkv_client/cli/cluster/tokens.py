@@ -75,12 +75,14 @@ def add(
         given["backup"] = True
     if expires is not None:
         given["ttl_s"] = parse_duration(expires)
+
     request = Request("POST", f"/v1/names/{quoted(name)}", document=given)
     done = ask_node(connect, context, config, request, lambda users: users.add(name, **given))
     warn_of_rules([*(read or []), *(write or [])])
     if not (no_token or as_json):
         until = f", valid until {_format_time(done['expires'])}" if "expires" in done else ""
         typer.echo(f"{name} has a new token with the id {done['id']}{until}; it is shown only once", err=True)
+
     print_result(done, done["token"] or f"{name} is updated", as_json=as_json)
     note_unconfirmed(done)
 

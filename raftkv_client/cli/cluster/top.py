@@ -73,6 +73,7 @@ def _show(found: Mapping[str, Any], rows_max: int) -> None:
     typer.echo(printable(f"the last {found['window_s']} s on {', '.join(found['members'])}"))
     for each in found["missing"]:
         typer.echo(printable(f"{each['node_id']} is missing: {each['reason']}"))
+
     prefixes = found["prefixes"][: max(1, rows_max // 3)]
     callers = found["callers"][: max(1, rows_max - len(prefixes))]
     typer.echo()
@@ -84,6 +85,7 @@ def _show(found: Mapping[str, Any], rows_max: int) -> None:
                 typer.echo(printable(f"{each['name']} must wait {debt_s:,.0f} s for its next read of a range"))
     else:
         typer.echo("no requests")
+
     if prefixes:
         typer.echo()
         print_table([[each["prefix"] or "(others)", *_rates(each)] for each in prefixes], ("prefix", *_RATES))

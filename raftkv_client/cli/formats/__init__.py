@@ -38,15 +38,18 @@ def read(data: bytes, name: str, given: Format | None, *, typed: bool = False) -
     text = decode(data)
     if not text.strip():
         return Contents(Format.env, [])
+
     if not given and not typed and is_properties(text, name):
         contents = _read_properties(text, name)
     else:
         contents = _read_as(text, given or detect(text, name), is_given=given is not None, typed=typed)
+
     found = contents.format
     if typed and contents.rows and not found.has_types:
         raise BadFile(f"the file was read as {found.value}, which has no types; --typed needs JSON, YAML or TOML")
     if found is Format.ndjson and not given and (warning := warn_of_base64(text)):
         contents.notes.append(warning)
+
     is_handwritten = found.is_relative or found.is_line_based  # unlike an export
     if is_handwritten and (padded := [row.key for row in contents.rows if _PADDED.search(row.key.decode())]):
         contents.notes.append(f"spaces around a name are part of the key, as in {key_name(padded[0])}")

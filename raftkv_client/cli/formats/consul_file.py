@@ -25,6 +25,7 @@ def read(text: str) -> Contents:
                 raise BadFile(f'expected a "key" as text and a "value" in {json.dumps(fields)[:80]}', line)
             contents.rows.append(Row(fields["key"].encode(), base64_field(fields, "value", line), line))
             flagged += bool(fields.get("flags"))
+
     if flagged:
         contents.notes.append(f"RaftKV does not store Consul's flags; keys that have some: {flagged:,}")
     return contents

@@ -46,6 +46,7 @@ def read(text: str, delimiter: str) -> Contents:
     if hint:  # Excel's way to name it
         delimiters = hint[1]
         text = text[hint.end() :]
+
     contents = Contents(Format.csv, [])
     layout = _find_header(text, delimiters) or _Layout(_find_delimiter(text, delimiters, contents.notes))
     for line, cells in _records(text, layout.delimiter, is_padded=layout.is_padded):
@@ -53,20 +54,25 @@ def read(text: str, delimiter: str) -> Contents:
             contents.notes.append(f"line {line} is above the header, and was ignored")
         elif line > layout.header_line:
             contents.rows.append(_row(cells, line, layout))
+
     if contents.rows and not layout.header_line:
         first = key_name(contents.rows[0].key)
         contents.notes.append(f"it has no header `key,value`, so the first row was read as the key {first}")
+
     others = [name for at, name in enumerate(layout.headings) if name and at not in (layout.key, layout.value)]
     if others:
         contents.notes.append(f"these columns were ignored: {', '.join(others)}")
+
     for row in contents.rows:
         if row.key.lower() == b"key" and row.value.lower() == b"value":
             contents.notes.append(f"line {row.line} looks like a second header, but was read as a key")
+
     if not layout.is_padded and (padded := [row for row in contents.rows if re.match(rb' +"', row.value)]):
         contents.notes.append(
             f"line {padded[0].line} has a space before its quotes, so both are part of the value; to drop them, "
             f"begin the file with the header `key{layout.delimiter} value`"
         )
+
     return contents
 
 
@@ -115,6 +121,7 @@ def _find_delimiter(text: str, delimiters: str, notes: list[str]) -> str:
     found = list(dict.fromkeys(re.findall(f"[{re.escape(delimiters)}]", first)))
     if delimiters[0] == "\t" and "\t" in found:
         return "\t"
+
     found.sort(key=lambda each: (each != "\t", f"{each} " in first))  # text has few tabs, and spaces after commas
     fitting = [each for each in found if _has_two_columns(text, each)]
     if len(fitting) > 1:
@@ -122,6 +129,7 @@ def _find_delimiter(text: str, delimiters: str, notes: list[str]) -> str:
             f"the rows were split at {fitting[0]!r}, but {fitting[1]!r} would fit too; to choose, begin the file "
             f"with a header such as {f'key{fitting[1]}value'!r}"
         )
+
     return (fitting or found or delimiters)[0]
 
 
@@ -160,4 +168,5 @@ def write(rows: Sequence[Row], delimiter: str) -> str:
         cells = [f"'{cell}" if _FORMULA.match(cell) else cell for cell in row.texts()]
         # A spreadsheet may divide at any of these, and the rest of the cell could be a formula.
         (quoting if re.search(r"[,;\t\r\ufeff]", "".join(cells)) else plain).writerow(cells)
+
     return output.getvalue()

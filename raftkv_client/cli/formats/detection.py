@@ -87,6 +87,7 @@ def decode(data: bytes) -> str:
         line = data[: error.start].decode(encoding).count("\n") + 1
         cause = f"byte {data[error.start]:#04x} is not {encoding.upper()} text; save the file as UTF-8"
         raise BadFile(cause, line) from error
+
     if "\0" in text:
         line = text.count("\n", 0, text.index("\0")) + 1
         raise BadFile("the file has a zero byte, so it is binary, damaged or UTF-16; save the file as UTF-8", line)
@@ -155,6 +156,7 @@ def warn_of_base64(text: str) -> str | None:
     rows = [row for row in _first_objects(text) if "end" not in row]
     if not rows or list(rows[0])[:3] == ["key", "value", "create_revision"]:  # our own export
         return None
+
     keys = [_decoded(row.get("key")) or b"" for row in rows]
     if (
         all(re.fullmatch(rb"[ -~]+", key) for key in keys)
@@ -165,6 +167,7 @@ def warn_of_base64(text: str) -> str | None:
             f"the keys and values look like base64, as etcd writes them: {rows[0]['key']!r} is {keys[0].decode()!r}. "
             "They are taken as they are; pass --format etcd to decode them, or --format ndjson to hide this warning"
         )
+
     return None
 
 
@@ -188,6 +191,7 @@ def _format_of_document(text: str) -> Format:
         first, end = json.JSONDecoder().raw_decode(text)
     except (ValueError, RecursionError):
         return Format.json  # its reader names line and cause
+
     match first:
         case [{"key": _, "flags": _}, *_]:
             return Format.consul

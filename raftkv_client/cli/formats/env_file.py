@@ -40,6 +40,7 @@ def warn_of_readers(rows: Sequence[Row]) -> Iterator[str]:
     names = [row.key for row in rows if re.search(rb"[.-]", row.key)]
     if names:
         yield f"a shell cannot set a name with a dot or dash, such as {key_name(names[0])}; use `raftkv run --env`"
+
     for pattern, what in (
         (rb"\$\{[^}]*\}", "python-dotenv replaces ${...} even in quotes, unless you pass interpolate=False"),
         (rb"\r", "a shell does not read \\r as a carriage return"),

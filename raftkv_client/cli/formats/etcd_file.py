@@ -42,9 +42,11 @@ def read_parts(parts: Iterable[bytes], take: Callable[[Row], None]) -> int:
         whole, brace, rest = (rest + part).rpartition(b"{")
         frame += _ROW.sub(cut, whole)
         rest = brace + rest
+
     contents = read((frame + _ROW.sub(cut, rest)).decode(errors="replace"))
     for row in contents.rows:
         take(row)
+
     if not has_values:
         raise BadFile(_NO_VALUES)
     return contents.revision
@@ -73,6 +75,7 @@ def read(text: str) -> Contents:
         elif isinstance(value, dict):
             contents.maybe_cut = "bare rows have no end marker. Import the whole output of etcdctl"
         found += [(0, each) for each in value] if isinstance(value, list) else [(line, value)]
+
     contents.rows += [_row(row_object(value, line), line) for line, value in found]
     contents.notes += [leased_note(row) for row in contents.rows if row.is_leased]
     if found and not any("value" in fields for _line, fields in found):  # etcd leaves out empty values

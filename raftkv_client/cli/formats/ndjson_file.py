@@ -34,6 +34,7 @@ def read(text: str) -> Contents:
         else:
             last = row_object(value, line)
             contents.rows.append(_row(last, line))
+
     if "mod_revision" in last:
         raise BadFile(f"the export file is truncated: its end line is missing. {_BY_HAND}")
     if "end" not in last:

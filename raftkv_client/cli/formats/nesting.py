@@ -83,6 +83,7 @@ def _strict_word(value: Bare, name: str) -> Any:
         return Bare(Decimal(word.replace(".", ".0") if re.search(r"\.(e|$)", word) else word))
     if re.match(r"[0-9]+[-:][0-9]", word):  # a date or a time
         return str(value)
+
     raise BadFile(
         f"the value {str(value)!r} of {name!r} is ambiguous in JSON; put it in quotes if it is text, or "
         "write true, false or a decimal number"
@@ -122,6 +123,7 @@ def nest(rows: Sequence[Row], *, typed: bool) -> dict[str, Any]:
                 raise Unfit(above, "the key has a value and is also the parent of other keys")
             branch = branch.setdefault(folder, {})
         branch[name] = _parsed(row.key, value) if typed else _guessed(value)
+
     return tree
 
 

@@ -33,7 +33,9 @@ def read(text: str) -> Contents:
                 "first quote to keep them, or pass --format env to drop them",
                 number,
             )
+
         rows.append(Row(_unescape(name, number), _unescape(value, number), number))
+
     return Contents(Format.env, rows)
 
 

@@ -43,6 +43,7 @@ def read(text: str, *, typed: bool) -> Contents:
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise BadFile(f"YAML allows no control character {text[error.position]!r}; remove it", line) from error
+
     if len(documents) > 1:
         raise BadFile("the file has several YAML documents; import each from a file of its own", _line(documents[1]))
     converter = _Converter(_GROWTH_MAX * max(len(text), 5_000))
@@ -68,6 +69,7 @@ class _Converter:
         self._size_left -= 1 + len(node.value)
         if self._size_left < 0:
             raise BadFile(f"aliases make the file over {_GROWTH_MAX} times as large; use fewer", _line(node))
+
         tag = node.tag.removeprefix(_TAG)
         if tag not in _BARE_TAGS + _OTHER_TAGS:
             raise BadFile(f"the tag {tag!r} is not supported; remove it, or put the value in quotes", _line(node))
@@ -94,6 +96,7 @@ class _Converter:
                 raise BadFile(f"{name.value!r} occurs twice in one mapping; remove one", _line(name))
             else:
                 own[self.convert(name)] = self.convert(value, in_list=in_list)
+
         return merged | own
 
 

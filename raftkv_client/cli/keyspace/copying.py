@@ -83,6 +83,7 @@ def _names(source: str, destination: str, *, prefix: bool) -> _Names:
     new = os.fsencode(destination)
     if not (old and new):
         raise InvalidRequest("neither the source nor the destination may be empty")
+
     is_prefix = prefix or old.endswith(b"/")
     if not prefix and is_prefix and not new.endswith(b"/"):
         raise InvalidRequest(f"{key_name(old)} is a prefix, so the destination must be too: {key_name(new + b'/')}")
@@ -103,6 +104,7 @@ def _execute(db: CliClient, names: _Names, *, moves: bool, overwrite: bool, dry_
     result: dict[str, Any] = {done: count, "unchanged": plan.unchanged, "revision": plan.revision}
     if not plan.fits_one_transaction:
         typer.echo("this takes several transactions, and readers see the states between them", err=True)
+
     if dry_run:
         if as_json:
             result["differences"] = [difference_row(each) for each in plan.differences]
@@ -111,6 +113,7 @@ def _execute(db: CliClient, names: _Names, *, moves: bool, overwrite: bool, dry_
         syncing.prepare(db, plan)
         print_result(result, f"{summary}; dry run, nothing was written", as_json=as_json)
         return
+
     with progress("writing") as report:
         revision, transactions = syncing.apply(db, plan, is_guarded=True, report=report)
     parts = f" in {transactions:,} transactions" if transactions > 1 else ""
@@ -131,6 +134,7 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
             f"the key {key_name(longest)} would have more than {syncing.LONG_KEY_BYTES_MAX} bytes; choose a shorter "
             "destination"
         )
+
     stored, revision = syncing.read_keys(db, sources)
     leased = [entry for entry in (*sources.values(), *stored.values()) if entry.lease]
     if leased:
@@ -138,6 +142,7 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
             f"{_format_subject(leased)} a lease or a time to live, so nothing was changed. Wait until it expires, "
             "or put the key again without one"
         )
+
     same = {
         key
         for key, entry in stored.items()
@@ -147,6 +152,7 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
         raise ClientError(
             f"{_format_subject(others)} another value, so nothing was changed. Pass --overwrite to replace it"
         )
+
     writes = []
     for key, entry in sources.items():
         if moves or key not in same:
@@ -155,6 +161,7 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
             writes.append(
                 syncing.Write(Difference(key, before, entry.value), changed, options, entry if moves else None)
             )
+
     return syncing.Plan(writes, len(sources) - len(writes), 0, revision)
 
 

@@ -59,6 +59,7 @@ def delete(
         raise InvalidRequest("give either a key, --prefix or --all")
     if not key and (if_revision is not None or idempotency_key):
         raise InvalidRequest("--if-revision and --idempotency-key only work with a single key")
+
     with connect(if_missing=IfMissing.READ_EMPTY) as db:
         if dry_run:
             _preview(db, key, prefix, if_revision, as_json=as_json)
@@ -70,6 +71,7 @@ def delete(
             )
         else:
             deleted, revision = _delete_all(db, prefix)
+
     what = f"{deleted:,} keys removed" if not key else "removed" if deleted else "nothing to remove"
     print_result({"deleted": deleted, "revision": revision}, f"{what}, revision {revision}", as_json=as_json)
 
@@ -86,6 +88,7 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
     else:
         keys = db.range(os.fsencode(prefix), keys_only=True)
         entries, revision = _iterate_across_compaction(db, os.fsencode(prefix), keys), keys.revision
+
     count = 0
     rows = []
     for entry in entries:
@@ -94,6 +97,7 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
             rows.append(difference_row(Difference(octets(entry.key), None, None)))
         else:
             typer.secho(f"- {printable(octets(entry.key).decode(errors='backslashreplace'))}", fg="red")
+
     names = (
         [os.fsencode(key)]
         if key
@@ -145,6 +149,7 @@ def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
         if removed:
             typer.echo(f"{sum(removed):,} keys were removed before this:", err=True)
         raise
+
     print_undo()
     return sum(removed), revision or keys.revision
 
@@ -188,6 +193,7 @@ def _undo_advice(db: CliClient, prefix: str, before: int, count: int, *, leased:
         return "The history is too short to undo this; the keys are only in backups."
     except RequestError as error:  # the keys are removed all the same
         return f"To undo, if the history is long enough (the node did not say: {error.code}): {command}"
+
     room = first["history_room"]
     further_parts = (count - 1) // (len(first["changes"]) or count)
     if "next" in first and (undo_bytes > room["bytes"] or further_parts > room["revisions"]):

@@ -55,5 +55,6 @@ def _in_parts(operations: Iterable[Operation]) -> Iterator[Sequence[str]]:
             size_bytes = 0
         part.append(text)
         size_bytes += len(text)
+
     if part:
         yield part

@@ -36,12 +36,14 @@ def du(
         quotas = [
             each for each in db.quotas() if octets(each.prefix)[: len(start)] == start[: len(octets(each.prefix))]
         ]
+
     keys = sum(each.keys for each in folders)
     used = sum(each.bytes for each in folders)
     if as_json:
         found = {"keys": keys, "bytes": used, "folders": [*map(as_row, folders)], "quotas": [*map(as_row, quotas)]}
         typer.echo(json.dumps(found, indent=2))
         return
+
     rows = [(each.prefix if octets(each.prefix) != start else "(in no folder)", *each[1:]) for each in folders]
     cells = [(name, f"{count:,}", size(amount)) for name, count, amount in (*rows, ("(all)", keys, used))]
     print_table(cells, ("folder", "keys", "size"))

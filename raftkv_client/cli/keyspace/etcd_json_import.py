@@ -50,9 +50,11 @@ def import_etcd(db: CliClient, parts: Iterable[bytes], *, continue_revisions: bo
             for row in place(rows).values():
                 if row.is_leased:
                     typer.echo(printable(etcd_file.leased_note(row)), err=True)
+
         typer.echo(_LOSSES, err=True)
         if continue_revisions:
             skip_revisions(db, revision)
+
         with progress("importing") as report:
             for rows in batches(spool):
                 plan = syncing.compare(db, place(rows), prune_prefix=None)
@@ -63,6 +65,7 @@ def import_etcd(db: CliClient, parts: Iterable[bytes], *, continue_revisions: bo
             if not writes.fits_one_transaction():
                 writes.check(db)
             revision, counts["transactions"] = writes.write(db, is_guarded=False, report=report)
+
     revision = revision or plan.revision
     summary = ", ".join(f"{counts[what]:,} {what}" for what in ("added", "changed", "unchanged"))
     summary += f" in {counts['transactions']:,} transactions" if counts["transactions"] > 1 else ""

@@ -50,15 +50,18 @@ def history(
         if prefix or (key.endswith("/") and not versions):
             _print_folder(key, _folder_changes(db, os.fsencode(key), limit), as_json=as_json)
             return
+
     if not versions:
         raise ClientError(
             f"the key {key!r} has no version in the kept history; older ones are only in backups. For a prefix, end "
             "the name with /"
         )
+
     if as_json:
         for version in versions:
             typer.echo(json.dumps(_version_row(version)))
         return
+
     rows = [
         (str(revision), format_time(time) if time else "-", writer or "-", _excerpt(value))
         for revision, value, time, writer in versions
@@ -88,6 +91,7 @@ def _folder_changes(db: CliClient, prefix: bytes, limit: int | None) -> list[Cha
         else:
             changes.extend(map(change_of, page["changes"]))
             after = page["revision"]
+
     return [*reversed(changes)]
 
 

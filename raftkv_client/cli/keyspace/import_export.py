@@ -67,12 +67,14 @@ def export_keys(
         raise InvalidRequest(f"{chosen.value} has no types; --typed needs --format json, yaml or toml")
     if as_json and chosen not in (Format.ndjson, Format.json):
         raise InvalidRequest(f"--json contradicts --format {chosen.value}; leave one out")
+
     with connect(if_missing=IfMissing.REFUSE) as db:
         revision = resolve_revision(db, revision, at)
         if chosen is Format.ndjson:
             count = stream_export(db, os.fsencode(prefix), revision)
         else:
             count = _export_file(db, os.fsencode(prefix), revision, chosen, typed=typed)
+
     if prefix and not count:
         _note(f"no key begins with {prefix!r}; to export all keys to a file, use `raftkv export > FILE`")
 
@@ -94,11 +96,13 @@ def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: For
                 f"the key {key_name(left_out + error.key)} cannot be written as {chosen.value}: {error}. Export "
                 "another prefix, or use --format ndjson, which holds everything"
             ) from error
+
     if sys.stdout.isatty():
         data = "".join(each if each in "\n\t" else printable(each) for each in data.decode()).encode()
     write(data)
     for warning in formats.warn_of_readers(rows, chosen):
         _note(warning)
+
     leased = len(entries) - len(rows)
     if leased:
         _note(f"keys with a time to live or a lease were left out: {leased:,}. --format ndjson includes them")
@@ -156,6 +160,7 @@ def import_keys(
                 size = os.fstat(source.fileno()).st_size
             except OSError as error:
                 raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
+
         db = stack.enter_context(connect(if_missing=IfMissing.READ_EMPTY if dry_run else IfMissing.CREATE))
         parts = _read_chunks(source)
         head = _first_line(parts)
@@ -171,6 +176,7 @@ def import_keys(
                 _note(warning)
             stream_import(db, chain([head], parts), size, as_json=as_json)
             return
+
         under = os.fsencode(prefix or "")
         try:
             if may_stream and given in (None, Format.etcd) and etcd_file.START.match(head):
@@ -181,10 +187,12 @@ def import_keys(
             rows = syncing.place(contents, under, prune=prune, allow_empty=allow_empty)
         except BadFile as error:
             raise InvalidRequest(f"{'standard input' if file == '-' else file}: {error}") from error
+
         for note in contents.notes:
             _note(note)
         if continue_revisions and not dry_run:
             skip_revisions(db, contents.revision)
+
         with progress("comparing"):
             plan = syncing.compare(db, rows, prune_prefix=under if prune else None)
         if contents.format.is_relative and (broken := next(filter(_breaks_json, plan.writes), None)):
@@ -192,6 +200,7 @@ def import_keys(
                 f"warning: {key_name(broken.difference.key)} is stored as JSON, and its new value is not JSON. If "
                 "programs read this folder as typed settings, import the file again with --typed"
             )
+
         _execute(db, plan, dry_run=dry_run, prune=prune, yes=yes, as_json=as_json)
 
 
@@ -216,6 +225,7 @@ def _execute(db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, y
         _note(f"keys with a time to live or a lease are left alone: {plan.leased:,}")
     if not plan.fits_one_transaction:
         _note("the changes are too many for one transaction, so they are written in parts")
+
     if dry_run:
         if as_json:
             result["differences"] = [difference_row(each) for each in differences]
@@ -224,9 +234,11 @@ def _execute(db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, y
         syncing.prepare(db, plan)
         print_result(result, f"{summary}; dry run, nothing was written", as_json=as_json)
         return
+
     if prune and differences:
         print_differences(differences, err=True)
         confirm(f"Go ahead ({summary})?", yes=yes)
+
     with progress("importing") as report:
         revision, transactions = syncing.apply(db, plan, is_guarded=prune, report=report)
     result |= {"written": counts["added"] + counts["changed"], "revision": revision, "transactions": transactions}

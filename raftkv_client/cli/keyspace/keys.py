@@ -87,12 +87,15 @@ def get(
             if not print_keys(db, options, values=True, as_json=as_json):
                 raise ClientError(f"no key begins with {key!r}")
             return
+
         entry = db.get(os.fsencode(key), level=cast("Level", level), revision=as_of)
         if entry is None:
             raise ClientError(f"{key!r}: the key does not exist")
+
         left_s = None
         if entry.lease and revision is None and (as_json or sys.stdout.isatty()):
             left_s = db.ttl(entry.key, level=cast("Level", level)) or 0.0
+
     expiry = {} if left_s in (None, math.inf) else {"left_s": left_s}  # infinite: it has just been put again
     if as_json:
         row: dict[str, object] = {}
@@ -176,11 +179,13 @@ def txn(
         body = (sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()).removeprefix(BOM_UTF8)
     except OSError as error:
         raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
+
     headers = {"content-type": "application/json", **write_headers(None, idempotency_key)}
     try:  # with a key, an empty transaction is a write: it uses the key up
         only_reads = not idempotency_key and transactions.only_reads(json.loads(body))
     except (ValueError, RecursionError):  # the node reports the error
         only_reads = False
+
     with connect(if_missing=IfMissing.READ_EMPTY if only_reads else IfMissing.CREATE) as db:
         done = db.write("POST", "/v1/txn", body, headers, read=document, only_reads=only_reads)
     typer.echo(json.dumps(done))

@@ -55,6 +55,7 @@ def ls(
         raise InvalidRequest("--json prints one line per key; it cannot be combined with --null")
     if values and null:
         raise InvalidRequest("values may contain NULs, so --values cannot be combined with --null; use --json")
+
     with connect(if_missing=IfMissing.READ_EMPTY) as db:
         options = query(
             prefix=os.fsencode(prefix),

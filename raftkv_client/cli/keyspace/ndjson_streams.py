@@ -64,6 +64,7 @@ def stream_export(db: CliClient, prefix: bytes, revision: int | None) -> int:
         raise Unavailable(
             "the export was interrupted, so it is incomplete; its last line may say why. Try again"
         ) from error
+
     return lines - 1
 
 
@@ -93,6 +94,7 @@ def stream_import(db: CliClient, parts: Iterable[bytes], size: int, *, as_json: 
         # other error classes imply that nothing changed
         kind = OutcomeUnknown if error.outcome == "unknown" else ClientError
         raise kind(f"{error}. The lines before it were imported, which wrote {written:,} keys") from error
+
     unchanged = f", {answer['unchanged']:,} unchanged" if "unchanged" in answer else ""
     print_result(
         answer, f"{answer['written']:,} keys written{unchanged}, revision {answer['revision']}", as_json=as_json

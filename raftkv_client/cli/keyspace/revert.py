@@ -103,12 +103,14 @@ def revert(
                     f"{error}; with automatic backups, run `raftkv revert {shlex.join(words)} --from-backups`",
                 )
                 raise
+
         if preview.transactions:
             typer.echo(
                 f"This takes {preview.transactions} transactions, and readers see the states between them. If one "
                 "fails, run the command again for the rest.",
                 err=True,
             )
+
         summary, newest = ", ".join(f"{count:,} {what}" for what, count in preview.counts.items()), preview.revision
         if not any(preview.counts.values()):
             summary = "nothing to revert"
@@ -118,6 +120,7 @@ def revert(
             confirm(f"Revert to {'the backup' if from_backups else f'revision {revision}'} ({summary})?", yes=yes)
             with progress("reverting"):
                 newest = preview.write()
+
     result = {**preview.counts, "leased": preview.leased, "to": revision, "revision": newest}
     print_result(result, f"{summary}, revision {newest}", as_json=as_json)
 
@@ -129,6 +132,7 @@ def _plan_on_node(db: CliClient, prefix: bytes, to: int, *, err: bool) -> _Previ
     print_differences(differences, err=err)
     for key in plan.leased:
         _note_leased(key)
+
     check_room(plan)
     ask_checks(db, map(operation_of, differences))
     check_quotas(plan, db.known_quotas())
@@ -163,6 +167,7 @@ def _compare(
     for plan in writes:
         print_differences(plan.differences, err=err)
         counts.update(count_differences(plan.differences))
+
     writes.check(db)
     return _Preview(counts, leased, transactions, db.txn().revision, write)
 

@@ -49,6 +49,7 @@ def run(
         if not prefix:
             raise InvalidRequest("--env is empty; pass a prefix, such as app/")
         check_prefix(os.fsencode(prefix))
+
     variables = dict[str, str]()
     revision = None
     with connect(if_missing=IfMissing.REFUSE) as db:
@@ -56,6 +57,7 @@ def run(
             entries = db.range(os.fsencode(prefix), revision=revision)
             variables |= _to_variables(prefix, entries, allowed or (), keep_case=keep_case)
             revision = entries.revision
+
     _execute(command, {**variables, **os.environ})
 
 
@@ -77,6 +79,7 @@ def _to_variables(
         if name in by_name:
             raise InvalidRequest(f"both {by_name[name].key!r} and {entry.key!r} would set {name}; rename one")
         by_name[name] = entry
+
     if not by_name:
         raise InvalidRequest(f"there are no keys below {prefix!r}; check the prefix with `raftkv ls`")
     return {name: _to_text(entry) for name, entry in by_name.items()}

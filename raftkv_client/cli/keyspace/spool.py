@@ -53,6 +53,7 @@ def batches(*spools: Spool[T]) -> Iterator[list[T]]:
                 yield batch
                 batch = []
                 size = 0
+
     if batch:
         yield batch
 

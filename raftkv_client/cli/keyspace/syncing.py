@@ -93,6 +93,7 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
             "the file is empty: it has no keys. If an export wrote it, that export may have failed; otherwise pass "
             f"--allow-empty{', which lets --prune remove all keys' * prune}"
         )
+
     if prefix and contents.rows and not contents.format.is_relative:
         outside = [row for row in contents.rows if not row.key.startswith(prefix)]
         if not outside:
@@ -109,6 +110,7 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
                 f"warning: the keys keep their folder, so {key_name(outside[0].key)} becomes "
                 f"{key_name(prefix + outside[0].key)}. To leave it out, export with --format json or --typed"
             )
+
     check_prefix(prefix)
     rows: dict[bytes, Row] = {}
     for row in contents.rows:
@@ -121,10 +123,12 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
             raise BadFile(
                 f"the value of {key_name(key)} has more than {LARGE_VALUE_BYTES_MAX:,} bytes; split it", row.line
             )
+
         first = rows.setdefault(key, row)
         if first.value != row.value:
             where = f" on line {first.line}" if first.line else ""
             raise BadFile(f"{key_name(row.key)} already has another value{where}; remove one", row.line)
+
     return rows
 
 
@@ -149,11 +153,13 @@ def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | N
         else:
             before, changed = (entry.value, entry.revision) if entry else (None, 0)
             writes.append(Write(Difference(key, before, row.value), changed, options))
+
     for key, entry in stored.items():
         if entry.lease:
             leased += 1
         else:
             writes.append(Write(Difference(key, entry.value, None), entry.revision))
+
     return Plan(writes, unchanged, leased, revision)
 
 
@@ -226,12 +232,14 @@ def apply(
             # other error classes imply that nothing changed
             kind = OutcomeUnknown if error.outcome == "unknown" else ClientError
             raise kind(f"{error}; {_stopped(before, done, plan)}") from error
+
         if not result.succeeded:
             raise ClientError(f"another client changed a key after it was compared; {_stopped(before, done, plan)}")
         revision = result.revision
         count = count + 1
         done = done + len(part)
         report(f"{_written(before, done, plan)} changes written")
+
     return revision, count
 
 

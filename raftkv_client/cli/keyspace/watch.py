@@ -90,6 +90,7 @@ def _follow_state(db: CliClient, prefix: bytes, command: list[str] | None, limit
                     typer.echo(f"raftkv watch: the command failed with {status}; retrying", err=True)
                 else:
                     delivered, count, backoff_s = document, count + 1, 0.0
+
             if count == limit:
                 return
             time.sleep(_STATE_INTERVAL_S)
@@ -139,6 +140,7 @@ def _run(command: list[str], change: Change) -> None:
         environ["RAFTKV_KEY_BASE64"] = b64encode(octets(change.key)).decode()
     else:
         environ["RAFTKV_KEY"] = change.key
+
     status, is_stopped = _run_child(command, environ, change.value)
     if status:
         typer.echo(

@@ -83,6 +83,7 @@ def run(
                 )
             finally:
                 signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+
         try:
             terminate, kill = (partial(ours.send, bytes([number])) for number in (reaper.END_ALL, signal.SIGKILL))
             was_lost = lost is not None and _terminate_when_lost(lost, ttl, partial(_can_read, ours), terminate, kill)
@@ -90,6 +91,7 @@ def run(
         finally:
             ours.close()  # makes the reaper end all processes, if there was an error
             status = process.wait()
+
     if complaint:
         raise InvalidRequest(f"{command[0]} cannot be run: {complaint.decode()}")
     if hangup.is_received and (status == 128 + signal.SIGHUP or hangup.is_terminal_closed()):
@@ -169,6 +171,7 @@ def _terminate_when_lost(
     while (left_s := lost.left) > warning_s and not lost:
         if has_ended(min(_POLL_INTERVAL_S, left_s - warning_s)):
             return False
+
     # If the claim was removed, the next holder may have started already, so the usual grace time does no more harm.
     # If that happened just after `left_s` was read, `left_s` is still most of the TTL.
     grace_s = _LOST_GRACE_S if left_s == -math.inf else min(_LOST_GRACE_S, max(0.0, left_s))
@@ -177,6 +180,7 @@ def _terminate_when_lost(
             end()
         if has_ended(wait_s):
             break
+
     return True
 
 

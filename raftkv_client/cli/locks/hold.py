@@ -115,4 +115,5 @@ def _run_while(held: Lock, name: str, ttl: float, command: list[str], *, keep: b
     except Lost as error:
         why = held._hold.refusal
         raise Lost(f"{name!r} was lost while the command ran: others may have held it since{why}") from error
+
     raise typer.Exit(status)

@@ -42,6 +42,7 @@ def jobs(
     with connect(if_missing=IfMissing.READ_EMPTY) as db, progress("reading", is_shown=not as_json):
         summaries = ((each, read_summary(each.value)) for each in db.range(os.fsencode(prefix)))
         found = [(each.key, job, leader_of(read_election(each.key, each.value))) for each, job in summaries if job]
+
     if as_json:
         rows = [{"key": key, **job._asdict(), "leader": leader} for key, job, leader in found]
         typer.echo(json.dumps(rows, indent=2, default=datetime.isoformat))

@@ -65,9 +65,11 @@ def main(channel: int, grace_s: float, notice_s: float, has_terminal: bool, comm
     pid = os.fork()
     if pid == 0:
         _exec(command, channel)
+
     tree = _ProcessTree(pid, grace_s, notice_s, has_terminal)
     for number in early:  # signals from before the fork did not reach the command
         tree.handle(number, is_typed=False)
+
     while not tree.has_ended():
         readable, _, _ = select.select(sources, [], [], tree.end_what_is_due())
         if woken in readable:
@@ -78,6 +80,7 @@ def main(channel: int, grace_s: float, notice_s: float, has_terminal: bool, comm
                 sources.remove(channel)
             for number in orders or [signal.SIGKILL]:
                 tree.handle(number, is_typed=has_terminal and number in TYPED)
+
     return 128 - tree.status if tree.status < 0 else tree.status
 
 
@@ -126,6 +129,7 @@ class _ProcessTree:
                 self._note_exit(os.waitstatus_to_exitcode(status))
             elif pid == 0:
                 break
+
         if self._runs or self._is_stopping:
             return False
         jobs = [pid for pid, fields in _descendants().items() if fields[_SESSION] == os.getsid(0)]
@@ -252,6 +256,7 @@ def _descendants() -> dict[int, list[int]]:
         fields = [int(word) if word.isdigit() else 0 for word in words]
         fields += [0] * (_IGNORED + 1 - len(fields))  # a sandbox may omit fields
         children.setdefault(fields[_PARENT], []).append((int(name), fields))
+
     found: dict[int, list[int]] = {}
     parents = [os.getpid()]
     for parent in parents:

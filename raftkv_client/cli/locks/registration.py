@@ -79,6 +79,7 @@ class Registration:
         except ClientError as error:
             self._error = error
             self._is_over.set()
+
         self._has_begun.set()
 
         with background_work():
@@ -129,6 +130,7 @@ class Registration:
         self._checked_at = clock()
         if not self._may_read:
             return None
+
         try:
             entry = self._db.get(self._key, timeout=_CHECK_TIMEOUT_S)
             if entry is None:
@@ -136,6 +138,7 @@ class Registration:
         except RequestError as error:
             self._may_read = not isinstance(error, Forbidden)
             return None
+
         return _KeyState.WRITTEN if entry.lease == self._leases[-1].lease else _KeyState.TAKEN_OVER
 
     def _find_removal(self) -> _KeyState | None:

@@ -35,4 +35,5 @@ def encode_command(op: Op, idempotency_key: bytes | None, *arguments: Any) -> by
             f"the command has {len(encoded)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",
             code="command_too_large",
         )
+
     return encoded

@@ -255,12 +255,15 @@ class Genesis(NodeOperation, frozen=True):
             raise InvalidRequest(
                 f"data format {safe_repr(self.row_format)} is unknown to this release", code="bad_formats"
             )
+
         _check_settings(self.settings)
         if self.settings.keys() != SETTINGS.keys():
             raise InvalidRequest("the bootstrap command must include every setting", code="bad_setting")
+
         check_number("a base revision", self.base_revision, "bad_revision")
         if type(self.base) not in (list, tuple, Base) or len(self.base) != len(Base._fields):
             raise InvalidRequest("bootstrap `base` must hold a revision, a clock and two digests", code="bad_base")
+
         revision, clock_ms, *digests = self.base
         check_number("the base's revision", revision, "bad_base")
         check_number("the base's clock", clock_ms, "bad_base")
@@ -316,6 +319,7 @@ class Advertise(NodeOperation, frozen=True):
             raise InvalidRequest(
                 f"a transport's name must be short printable text, not {safe_repr(self.transport)}", code="bad_urls"
             )
+
         urls = self.urls
         if type(urls) not in (list, tuple) or len(urls) > _URLS_MAX or not all(map(_is_short_text, urls)):
             raise InvalidRequest(

@@ -84,6 +84,7 @@ class NameAdd(_UserPermissionsChange, frozen=True):
                 f"{safe_repr(self.subject)}",
                 code="bad_subject",
             )
+
         if type(self.digest) is not bytes or len(self.digest) not in (0, DIGEST_BYTES):
             message = f"expected a token's SHA-256 hash, not {safe_repr(self.digest)}"
             raise InvalidRequest(message, code="bad_token")

@@ -85,6 +85,7 @@ def migrate(
     identity = read_identity(Layout(new.node.data_dir))
     if identity is None:
         raise DataDirectoryError(f"{new.node.data_dir} holds no cluster data; there is nothing to migrate")
+
     old = config_for(identity.consensus)
     with DataDirectory.open(old, migrating=True) as data:
         migration = read_migration(data)
@@ -92,6 +93,7 @@ def migrate(
             raise ConfigError(
                 f"a migration to {migration.to!r} was interrupted here; complete it with --to {migration.to}"
             )
+
         if migration is None:
             with progress("verifying the data"):
                 found = asyncio.run(_inspect(old, registry, data, logger))
@@ -101,17 +103,21 @@ def migrate(
                 raise _not_sealed(old)
             migration = _plan(found, new, to, registry)
             confirm(found)
+
         if erase:  # before the mark, so that a disk without space for the copy leaves a node that starts
             with progress("rewriting the store"):
                 rewrite_store(old, registry, data)
+
         data.begin_migration(migration)
         with progress("changing the engine"):
             change_store(new, registry, data, partial(_continue_epoch, migration.history_id))
             data.clear_engine()
             members = [Member(*member) for member in migration.members]
             asyncio.run(begin_engine(NodeEnvironment(new, registry, data, logger), members, begins_log=True))
+
         data.end_migration(migration)
         logger.info("the consensus engine was changed", engine=to, history_id=migration.history_id)
+
     return True
 
 
@@ -126,13 +132,16 @@ async def _inspect(config: Config, registry: Registry, data: DataDirectory, logg
         machine = opened.parts.machine
         if not machine.is_sealed:
             return None
+
         with opened.parts.state.storage.read() as txn:
             wrong = find_damage(txn)
         if wrong:
             raise DataDirectoryError(f"cannot migrate this node: the store is inconsistent ({wrong}); {_REPLACE}")
+
         members = await opened.parts.engine.surviving_members(machine.engine_state)
         if opened.failure:
             raise DataDirectoryError(f"cannot migrate this node: {opened.failure}")
+
         return SealedNode(
             config.node.id,
             config.cluster.name,
@@ -188,6 +197,7 @@ def _plan(found: SealedNode, new: Config, to: str, registry: Registry) -> Migrat
             f"consensus {to!r} supports one node, but the cluster has {len(found.members)} members; choose an engine "
             "that replicates"
         )
+
     members = tuple((member.node_id, member.address, member.directory_id) for member in found.members)
     return Migration(to=to, history_id=found.next_history_id, members=tuple(sorted(members)))
 

@@ -73,6 +73,7 @@ def recover(
             f"consensus {config.consensus.name!r} has a single node, so there is no majority to lose. Start the "
             "node, or restore a backup"
         )
+
     with DataDirectory.open(config, recovering=True) as data:
         env = NodeEnvironment(config, registry, data, logger)
         survivor: Survivor | None = None
@@ -82,12 +83,14 @@ def recover(
             _check_trusted(data)  # applying the log may have revealed a difference
             check_revisions(survivor.revision, min_revision=min_revision, short=short)
             data.begin_recovery()
+
         logger.warning("forcing a new cluster from this node's data; writes that it lacks are lost")
         with progress("starting a new epoch"):
             change_store(config, registry, data, partial(_begin_epoch, min_revision or 0, short=short))
             data.clear_engine()
             node = config.node
             asyncio.run(begin_engine(env, [Member(node.id, node.raft_advertise or node.raft_bind)]))
+
         data.end_joining()
         data.end_recovery()
         logger.warning("this node is the only member now; start it, and let others join with empty directories")
@@ -112,6 +115,7 @@ async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None]) 
     with progress("reading the data"):
         await select_store(env)
         opened = OfflineParts(env)
+
     done = False
     try:
         parts = opened.parts
@@ -120,27 +124,33 @@ async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None]) 
             raise ConfigError(
                 f"consensus {env.config.consensus.name!r} does not expose its log, so this node cannot be recovered"
             )
+
         # An earlier run has ended, and the node has not started since: its log only names the members.
         is_recovered = parts.machine.revision and not parts.machine.applied.index and log.last.index == 1
         if not (parts.machine.history_id or log.begun or is_recovered):
             raise DataDirectoryError(
                 f"{env.data.path} holds no cluster data; there is nothing to recover. Start it as a new node"
             )
+
         confirm(survivor := _survivor(env, parts, log.last))
         if is_recovered:
             return survivor
+
         with progress("applying the log") as say:
             async for entries in log.read(parts.machine.applied.index + 1):
                 parts.node_machine.apply(entries[0].index - 1, entries)
                 await parts.node_machine.wait_for_room()
                 _check(opened)
                 say(f"applying the log: {parts.machine.applied.index:,} of {log.last.index:,}")
+
             if parts.machine.applied.index < log.last.index:
                 raise DataDirectoryError(
                     f"this node cannot be recovered: the log ends at {log.last.index}, but the store only reaches "
                     f"{parts.machine.applied.index}; the store is an older copy than the log, so recover another node"
                 )
+
             await parts.state.committer.make_durable(parts.machine.applied.index)
+
         _check(opened)
         done = True
         return _survivor(env, parts, log.last)

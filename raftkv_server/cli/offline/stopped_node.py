@@ -60,6 +60,7 @@ def rewrite_store(
             snapshot_file.load()
             snapshot_file.write()
             return
+
         copy = storage.begin_restore()
         try:
             with storage.read() as txn:
@@ -67,6 +68,7 @@ def rewrite_store(
         except BaseException:
             copy.discard()
             raise
+
         copy.activate()
     finally:
         storage.close()
@@ -79,6 +81,7 @@ def _copy(
     missing = source.length_bytes - free_bytes(data.storage)
     if missing > 0:
         raise DataDirectoryError(f"{data.storage} lacks at least {missing:,} bytes for a copy of the store; {remedy}")
+
     try:
         install(source.chunks(), copy, progress)
     except StorageFull as error:

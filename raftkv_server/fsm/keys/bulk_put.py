@@ -59,15 +59,18 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     count = len(keys)
     if count > COMMAND_KEYS_MAX or len(set(keys)) < count:
         return False
+
     tkeys = [KEY_PREFIX + key for key in keys]
     replaced = buffer.get_many("kv", tkeys)
     replaced_bytes = sum(map(len, replaced.values()))
     if replaced_bytes > COMMAND_REPLACED_BYTES_MAX:
         return False
+
     if quotas.prefixes:
         for key, old, value in zip(keys, map(replaced.get, tkeys), values, strict=True):
             quotas.note(key, old, value)
         quotas.commit_usage()  # now, because the rows below cannot be undone
+
     layer = buffer.layer_for(tkeys)
     revision = state.revision + 1
     sub_revisions = _SUB_REVISIONS[:count]
@@ -75,6 +78,7 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     mark = HAS_ATTRIBUTES if tag else 0
     if tag:
         values = [tag + value for value in values]
+
     head = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0)[:-4]
     heads = [head + sub_revision for sub_revision in sub_revisions]
     flags = [0] * count
@@ -92,11 +96,13 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
                 state.kv_digest -= row_hash(keys[number], old)
                 if lease:
                     leases.detach(lease, keys[number])
+
             mods[number] = mod
             subs[number] = sub
             if mod > state.compacted:
                 layer.tables["next"][CHANGE_KEY.pack(mod, sub)] = POINTER.pack(FORMAT, 0, revision, number)
                 layer.pending_bytes += POINTER_BYTES
+
     rows = [*map(add, heads, values)]
     lengths = [*map(len, keys)]
     hashed = map(add, map(add, map(KEY_LENGTH.pack, lengths), keys), rows)

@@ -82,6 +82,7 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
     put = next(puts, None)
     if put is None:
         return []
+
     first = state.revision + 1
     _put_keys(chain((put,), puts), buffer, state, leases, bound, settings, quotas)
     outcomes = [new(Outcome, (_OK, revision, None, False)) for revision in range(first, state.revision + 1)]
@@ -118,6 +119,7 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
             elif not (state.format_version >= LABELS_FORMAT and is_label(sender)):
                 return
             data = data[inner:]
+
         if data[:INNER_OFFSET] == SEQUENCED_HEAD and idempotency is not None:
             sequenced = idempotency.next_put(data, state.revision + 1, settings, scope)
             if sequenced is None:
@@ -165,6 +167,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
         old = buffer.get("kv", tkey)
         if admit is not None and not admit(key, old, len(value)):
             break
+
         mark, tail = (HAS_ATTRIBUTES, tag + value) if tag else (0, value)
         if old is None:
             flags = 0
@@ -183,6 +186,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
             state.live_bytes += len(row) - len(old)
             if lease:
                 leases.detach(lease, key)
+
         state.kv_digest = (state.kv_digest + _hash(hashed + row)) & DIGEST_MASK
         kv[tkey] = row
         change = _pack_change(FORMAT, flags, CHANGE_PUT, len(key), mod, sub, state.history_total) + changed
@@ -190,6 +194,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
         if mod > state.compacted:
             following[_pack_change_key(mod, sub)] = _pack_pointer(FORMAT, 0, revision, 0)
             pending_bytes += POINTER_BYTES
+
         state.history_total += CHANGE_OVERHEAD + len(change)
         pending_bytes += _FIXED_BYTES + len(tkey) + len(row) + len(change)
         state.revision = revision
@@ -197,6 +202,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
             state.compacted = bound.compacted(state, settings)
         elif revision - history_revisions > state.compacted:
             state.compacted = revision - history_revisions
+
     buffer.layer_for(created).pending_bytes += pending_bytes
 
 

@@ -182,6 +182,7 @@ class WideExecutor:
         compacted = self._state.compacted
         if not fits(compacted, operand):
             return False
+
         at, stop = _bounds(compare.key, compare.end)
         while at < stop and (rows := list(islice(self._buffer.scan("tombstones", at, stop), STEP_ROWS))):
             if not all(fits(max(compacted, decode_pointer(row)[0]), operand) for _tkey, row in rows):
@@ -189,6 +190,7 @@ class WideExecutor:
             at = rows[-1][0] + b"\0"
             if self._should_yield(len(rows) * ROW_BYTES):
                 yield
+
         return True
 
     # ---------------------------------------------------------------- operations
@@ -207,9 +209,11 @@ class WideExecutor:
                 payload, _more, _count = yield from self._range(keys, whole)
             else:
                 payload = execute_write(step)
+
             payloads.append(payload)
             if self._should_yield():
                 yield
+
         return [plan.succeeded, payloads]
 
     def _delete(self, keys: Keys, delete: KeyDelete) -> Steps[Any]:
@@ -228,6 +232,7 @@ class WideExecutor:
                 previous.append([user_key(tkey), row])
             if self._should_yield(len(row)):
                 yield
+
         if len(rows) > 1:
             self._buffer.emptied(rows[0][0], rows[-1][0] + b"\0")
         return [len(rows), previous if delete.want_previous else None]
@@ -240,6 +245,7 @@ class WideExecutor:
             raise CommandRefused(Status.FUTURE_REVISION, f"future revision: the store is at {state.revision}")
         if 0 < revision < state.compacted:
             raise CommandRefused(Status.COMPACTED, f"the oldest revision that can be read is {state.compacted}")
+
         rows: list[list[bytes]] = []
         total = 0
 
@@ -270,18 +276,22 @@ class WideExecutor:
                 must_pause = self._should_yield(len(newest))
                 if is_live:
                     self._examine(newest)
+
                 if revision:
                     row, paused = yield from self._row_at(newest, revision, is_live=is_live)
                     must_pause = must_pause or paused
+
                 if row is not None and not visit(tkey, row):
                     at = stop
                 elif must_pause:
                     at = tkey + b"\0"
                 else:
                     continue
+
                 break
             else:
                 return
+
             if must_pause:
                 yield
 
@@ -299,6 +309,7 @@ class WideExecutor:
             at = decode_pointer(newest)
             if at[0] > self._state.compacted:  # older tombstones are gone on some members, so they must not count
                 self._examine(newest)
+
         paused = False
         while at[0] > revision:
             encoded = self._buffer.get("changes", change_key(*at))
@@ -310,4 +321,5 @@ class WideExecutor:
             if self._should_yield(len(encoded)):
                 paused = True
                 yield
+
         return row, paused

@@ -92,6 +92,7 @@ class KeyWriter:
             self._leases.own(lease, key, *lifetime)
         elif lease:
             self._leases.attach(lease, key)
+
         if len(value) > VALUE_BYTES_MAX and len(value) > (most := largest(state.sizes)["value_bytes"]):
             raise CommandRefused(Status.TOO_LARGE, f"the value would have {len(value)} bytes; the limit is {most}")
         tkey = KEY_PREFIX + key
@@ -102,9 +103,11 @@ class KeyWriter:
             attributes = {**(attributes or {}), WRITER: self.principal.name}
         elif attributes and self._users.number:
             attributes = {name: text for name, text in attributes.items() if name != WRITER}
+
         self.touch(0 if old is None else len(old))
         if self._quotas.prefixes:
             self._quotas.note(key, old, value)
+
         if old is not None:
             _form, _flags, create, mod, version, old_lease, old_sub = RECORD_HEAD.unpack_from(old)
             if lease is None:
@@ -120,6 +123,7 @@ class KeyWriter:
             prev = remove_tombstone(buffer, tkey, state.compacted)
             state.keys += 1
             state.live_bytes += len(tkey) + len(row)
+
         state.kv_digest = (state.kv_digest + row_hash(key, row)) & DIGEST_MASK
         buffer.put("kv", tkey, row)
         self._record_change(CHANGE_PUT, key, prev, old)
@@ -133,9 +137,11 @@ class KeyWriter:
         _form, _flags, _create, mod, _version, lease, old_sub = RECORD_HEAD.unpack_from(old)
         if lease:
             self._leases.detach(lease, key)
+
         state.kv_digest = (state.kv_digest - row_hash(key, old)) & DIGEST_MASK
         if self._quotas.prefixes:
             self._quotas.note(key, old, None)
+
         state.keys -= 1
         state.live_bytes -= len(tkey) + len(old)
         buffer.put("kv", tkey, None)

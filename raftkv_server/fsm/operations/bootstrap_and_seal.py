@@ -23,6 +23,7 @@ def _genesis(context: ApplyContext, genesis: cluster.Genesis) -> None:
     state = context.state
     if context.history_id:
         raise CommandRefused(Status.NO_GENESIS, "the cluster is already bootstrapped")
+
     _check_base(context, Base(*genesis.base))
     # A backup keeps its format, even an empty one.
     is_new = state.base == NO_BASE and state.format_version < TIMES_FORMAT
@@ -34,6 +35,7 @@ def _genesis(context: ApplyContext, genesis: cluster.Genesis) -> None:
     state.revision = state.compacted = genesis.base_revision
     if state.leases:
         state.lease_grace_ms = state.clock_ms
+
     state.history_total = 0  # `base` does not contain the old total, but every later history row depends on it
     context.history_bound = HistoryBound(context.buffer.get, state)
 
@@ -51,6 +53,7 @@ def _check_base(context: ApplyContext, stated: Base) -> None:
             f"the cluster was restored from a backup at revision {stated.revision}, which is not in the log, and "
             "this store is empty: it needs a snapshot from a member, and the entries after that"
         )
+
     differing = ", ".join(name for name in Base._fields if getattr(stated, name) != getattr(mine, name))
     raise MachineFault(
         f"the cluster was bootstrapped from {stated}, but this store holds {mine} (different: {differing}): it was "

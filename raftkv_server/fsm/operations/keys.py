@@ -34,6 +34,7 @@ def _put_keeping(context: ApplyContext, put: keys.PutKeeping) -> bytes | None:
     old = context.keys.get(put.key)
     if old is None:
         raise CommandRefused(Status.KEY_NOT_FOUND, "the key does not exist, so it has no value or lease to keep")
+
     record = decode_record(old)
     value = put.value
     attributes = None
@@ -41,6 +42,7 @@ def _put_keeping(context: ApplyContext, put: keys.PutKeeping) -> bytes | None:
         value = record.value
         attributes = record.attributes
         context.keys.touched_bytes += len(value)
+
     context.keys.set(put.key, value, put.lease, attributes)
     return old if put.want_previous else None
 
@@ -86,6 +88,7 @@ def _rows(
     if end is None:
         found = context.buffer.get("kv", table_key(start))
         return [] if found is None else [(table_key(start), found)]
+
     rows: list[tuple[bytes, bytes]] = []
     size = context.keys.touched_bytes
     stop = table_key(end) if end else KEYS_END
@@ -100,4 +103,5 @@ def _rows(
                 f"the range has more than {COMMAND_KEYS_MAX} keys or {COMMAND_REPLACED_BYTES_MAX} bytes; "
                 "take it in parts",
             )
+
     return rows

@@ -58,6 +58,7 @@ def _remove_lease(context: ApplyContext, lease: int, part_keys: int | None = Non
     if context.state.format_version >= LEASE_RULES_FORMAT:
         keys_max = WIDE_KEYS_MAX
         bytes_left = WIDE_BYTES_MAX
+
     for removed, (tkey, row) in enumerate(context.leases.records(lease)):
         bytes_left -= len(row) + (len(tkey) if context.state.sizes & LONG_KEYS else 0)
         if removed in (keys_max, part_keys) or bytes_left < 0:
@@ -67,5 +68,6 @@ def _remove_lease(context: ApplyContext, lease: int, part_keys: int | None = Non
         context.work += LEASED_KEY_ROWS + len(row) // ROW_BYTES
         if context.is_pause_due():
             yield from context.pause()
+
     context.leases.drop(lease)
     return context.keys.changes

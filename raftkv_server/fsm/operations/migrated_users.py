@@ -45,6 +45,7 @@ def _plan_users(users: Users, move: migration.MoveNames) -> dict[str, User | Non
             raise CommandRefused(Status.INVALID, f"the subject {each.subject!r} belongs to {other}; remove it there")
         if len(each.read) + len(each.write) > RULES_MAX:
             raise CommandRefused(Status.TOO_LARGE, f"{each.name} would have more than {RULES_MAX} rules")
+
         old = moved.get(each.name, User(0))
         new = old.with_password(each.name, each.password_hash, move.created_s)._replace(
             read=tuple(sorted({*each.read})),
@@ -54,6 +55,7 @@ def _plan_users(users: Users, move: migration.MoveNames) -> dict[str, User | Non
             roles=tuple(sorted(roles_of.get(each.name, ()))),
         )
         changes[each.name] = old if new == old else new._replace(rights_version=users.number + 1)
+
     return changes
 
 

@@ -44,6 +44,7 @@ def _copy(context: ApplyContext, copy: migration.MoveCopy) -> None:
         return
     elif copy.revision < move.revision:
         raise CommandRefused(Status.INVALID, f"etcd is already being copied at the later revision {move.revision}")
+
     for each in copy.moved_keys():
         _copy_key(context, each)
     context.quotas.commit_usage()
@@ -65,6 +66,7 @@ def _copy_key(context: ApplyContext, moved: migration.MovedKey) -> None:
         context.quotas.note(key, old, moved.value)
     if old is not None and (old_lease := RECORD_HEAD.unpack_from(old)[5]):
         context.leases.detach(old_lease, key)
+
     if moved.value is not None:
         if moved.lease:
             _adopt_lease(context, moved.lease)
@@ -72,11 +74,13 @@ def _copy_key(context: ApplyContext, moved: migration.MovedKey) -> None:
         remove_tombstone(context.buffer, tkey, state.compacted)
         numbers = moved.create_revision, moved.mod_revision, moved.version, moved.lease
         new = encode_record(*numbers, 0, moved.value, None)
+
     for sign, row in ((-1, old), (1, new)):
         if row is not None:
             state.keys += sign
             state.live_bytes += sign * (len(tkey) + len(row))
             state.kv_digest = (state.kv_digest + sign * row_hash(key, row)) & DIGEST_MASK
+
     context.buffer.put("kv", tkey, new)
 
 

@@ -81,6 +81,7 @@ def _remove_permissions(context: ApplyContext, change: roles.PermissionsRemove) 
             message = f"the role {safe_repr(change.role)} has no {rule}; `raftkv role list` shows what it has"
             raise CommandRefused(Status.NOT_GRANTED, message)
         removed |= fitting
+
     new = _with_permissions(old, [each for each in old.permissions if each not in removed])
     return context.users.save({}, {change.role: new})
 

@@ -47,4 +47,5 @@ def _all_hold(context: ApplyContext, compares: Sequence[TypedCompare]) -> bool:
                 )
         if not holds(row, compare):
             return False
+
     return True

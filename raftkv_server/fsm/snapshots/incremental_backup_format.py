@@ -95,6 +95,7 @@ def read_frames(chunks: Iterable[bytes]) -> Iterator[Begin | Rows | End]:
         raise StreamInvalid(
             f"the file has format version {format_version}, and this release reads {INCREMENT_FORMAT}: upgrade raftkv"
         )
+
     frame = None
     while not isinstance(frame, End):
         is_first = frame is None
@@ -102,6 +103,7 @@ def read_frames(chunks: Iterable[bytes]) -> Iterator[Begin | Rows | End]:
         if isinstance(frame, Begin) != is_first:
             raise StreamInvalid("the file is damaged: its frames are out of order")
         yield frame
+
     if source.fill(1):
         raise StreamInvalid("the file is damaged: more bytes follow its end")
 

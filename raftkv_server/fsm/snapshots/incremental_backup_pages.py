@@ -113,6 +113,7 @@ def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
     meta = read_meta(txn)
     if not meta.identity.history_id:
         raise Unavailable("this node has none of the cluster's data yet; retry later", code="no_data")
+
     page = Page(meta.identity.history_id.hex(), meta.state.compacted, contents_of(meta))
     page.is_moving = meta.identity.move is not None and meta.identity.move.phase != "ended"
     if request.digest_at is not None:
@@ -130,6 +131,7 @@ def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
             page.added, page.removed, page.has_more = [*rows.added], rows.removed, page.end is None
         if rows != Rows():
             page.frame = encode_frame(rows)
+
     return msgspec.msgpack.encode(page)
 
 
@@ -160,13 +162,16 @@ def _add_keys(txn: ReadTransaction, state: State, cursor: bytes, rows: Rows) -> 
         found = txn.get_many("kv", keys[first : first + ROWS_AT_ONCE])
         rows.records.update(found)
         size += sum(map(len, found.values()))
+
     for revision, sub, _change in scan_changes(txn, state, *CHANGE_KEY.unpack(cursor)):  # `scan_heads` checks nothing
         if change_key(revision, sub) == rest:
             break
+
     if len(rows.records) < len(keys):
         rows.deleted = [key for key in keys if key not in rows.records]
         if len(txn.get_many("tombstones", rows.deleted)) < len(rows.deleted):
             raise StorageDamaged("the store is inconsistent: a key is missing although it was not deleted")
+
     leased = {key: lease for key, record in rows.records.items() if (lease := record[LEASE_OF_RECORD]) != NO_LEASE}
     leases = txn.get_many("lease", [*set(leased.values())])
     rows.own_leases = {key: leases[lease] for key, lease in leased.items() if is_own(leases[lease])}
@@ -186,14 +191,17 @@ def _add_unversioned(txn: ReadTransaction, meta: Meta, request: PageRequest, row
         if size < PAGE_BYTES and each not in request.known:
             added[each] = row
             size += len(each) + sum(map(len, row))
+
     position = position_of(meta, add_ids(ids))
     members = [("members", key, row) for key, row in txn.scan("members")]
     has_same_members = request.members in (None, [key for _table, key, _row in members])
     if position.rows_digest == request.idle_digest and has_same_members and not (rows.records or rows.deleted):
         return End(position, [])
+
     rows.is_reset, rows.added, rows.removed = not request.known, added, [*request.known - ids]
     if len(request.known) + len(added) - len(rows.removed) < len(ids):
         return None
+
     own = txn.get_many("meta", [ENGINE_KEY, STATE_KEY]).items()
     first_time = TIMES_START + request.times_from.to_bytes(8, "big")
     times = txn.scan("meta", first_time, TIMES_END, reverse=True, limit=TIMES_MAX)

@@ -86,16 +86,19 @@ def begin_new_epoch(
         state.aux_rows -= 1
         state.aux_bytes -= ROW_OVERHEAD + len(key) + len(row)
         state.local_digest = (state.local_digest - row_hash(key, row)) % (1 << 64)
+
     state.index = state.term = state.sealed_index = state.sealed_term = 0
     state.compacted = state.revision = max(state.revision, min_revision)
     if not state.revision:  # members may then begin with a new store instead of this one
         state.sizes = 0
+
     txn.put("meta", STATE_KEY, state.encode())
     former = meta.identity.history_id if succeeds and state.format_version >= _SUCCESSION_FORMAT else b""
     if short or former:
         txn.put("meta", IDENTITY_KEY, EpochIdentity(base_revision=SHORT_BASE_MAX * short, succeeds=former).encode())
     else:
         txn.delete("meta", IDENTITY_KEY)
+
     txn.delete("meta", ENGINE_KEY)
     txn.delete("meta", SEAL_KEY)
     txn.delete("meta", LABEL_KEY)

@@ -124,6 +124,7 @@ class SnapshotSource:
                 key, row = pair
                 if key <= last_key:
                     raise StorageDamaged(f"the keys of table {table} are out of order")
+
                 rows.append(pair)
                 last_key = key
                 key_length = len(key)
@@ -136,12 +137,15 @@ class SnapshotSource:
                     checksum.update(chunk)
                     yield chunk
                     piece, rows, size, sent_bytes = [], [], 0, sent_bytes + size
+
             self._check(table, rows, recount)
+
         difference = next(recount.differences(self._meta.state), None)
         if difference:
             raise StorageDamaged(f"the store is damaged: {difference}")
         if sent_bytes + size + END.size != self.length_bytes:
             raise StorageDamaged("the store is damaged: its history size does not match its metadata")
+
         chunk = b"".join(piece)
         checksum.update(chunk)
         yield chunk + END.pack(END_MARK, checksum.intdigest())
@@ -181,6 +185,7 @@ def read_header(data: bytes) -> SnapshotHeader:
             f"snapshot format {format_version}, flags {flags:#x}; this release reads {SNAPSHOT_FORMAT}: upgrade "
             "raftkv"
         )
+
     return SnapshotHeader(
         b"" if cluster == _NO_ID else cluster,
         b"" if history == _NO_ID else history,
@@ -309,6 +314,7 @@ class SnapshotReader:
                 return
             self.header = read_header(data)
             at = HEAD.size
+
         size = len(data)
         while size - at >= ROW.size and data[at] != END_MARK:
             number, key_length, row_length = ROW.unpack_from(data, at)
@@ -320,17 +326,21 @@ class SnapshotReader:
                 raise self._damaged(at, "invalid row header")
             if size < at + ROW.size + key_length + row_length:
                 break
+
             table, last_key = self._last
             rows, end = _split_rows(data, at, last_key if number == table else b"")
             if number < table or not rows:
                 raise self._damaged(at, f"rows of {TABLES[number]} are out of order")
+
             self._last = (number, rows[-1][0])
             at = end
             yield TABLES[number], rows
+
         self._checksum.update(memoryview(data)[:at])
         if size - at >= END.size and data[at] == END_MARK:
             self._end(*END.unpack_from(data, at))
             at += END.size
+
         self._taken += at
         self._rest = data[at:]
         if self._ended and self._rest:
@@ -381,6 +391,7 @@ def _split_rows(data: bytes, at: int, last_key: bytes) -> tuple[_Rows, int]:
         rows.append((key, data[middle:end]))
         last_key = key
         at = end
+
     return rows, at
 
 
@@ -405,6 +416,7 @@ class _RowWriter:
             self._txn.put_many(table, rows)
         elif self._with_changes:
             self._add_changes(rows)
+
         if table != "changes":
             self._recount.add(table, rows)
         if table == "dedupe":
@@ -413,6 +425,7 @@ class _RowWriter:
             self._txn.put_many("dedupe_expiry", [(row[10:18] + key, row[:2]) for key, row in rows])
         elif table == "lease":
             self._txn.put_many("lease_expiry", [(_lease_expiry(row) + key, row[:2]) for key, row in rows])
+
         self._batch_bytes += size_bytes
         if self._batch_bytes >= BATCH_BYTES:
             self._txn.commit()
@@ -439,14 +452,17 @@ class _RowWriter:
                 revision, sub = CHANGE_KEY.unpack(key)
             except (StorageError, StructError) as error:
                 raise _unreadable("changes") from error
+
             if not 1 <= key_length <= key_bytes_max:
                 raise _unreadable("changes")
             has_tombstones = has_tombstones or op == CHANGE_DELETE
             if has_tombstones:
                 this = encode_pointer(revision, sub) if op == CHANGE_DELETE else None
                 deletions[table_key(changed_key(row))] = this
+
             if prev_revision > compacted:
                 following.append((change_key(prev_revision, prev_sub), encode_pointer(revision, sub)))
+
         self._has_tombstones = has_tombstones
         txn = self._txn
         txn.put_many("changes", rows)

@@ -35,10 +35,12 @@ class AuxRows:
             state.aux_rows -= 1
             state.aux_bytes -= ROW_OVERHEAD + len(key) + len(old)
             state.local_digest -= row_hash(key, old)
+
         if row is not None:
             state.aux_rows += 1
             state.aux_bytes += ROW_OVERHEAD + len(key) + len(row)
             state.local_digest += row_hash(key, row)
+
         state.local_digest &= DIGEST_MASK
         if old is not None or row is not None:
             self._buffer.put(table, key, row)

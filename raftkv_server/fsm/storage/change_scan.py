@@ -37,11 +37,13 @@ def scan_changes(
             follows = at == (revision, sub)
         else:
             follows = change.total_before == total and at in ((revision + 1, 0), (revision, sub + 1))
+
         if not follows:
             raise history_gap(revision)
         revision, sub = at
         total = change.total_before + CHANGE_OVERHEAD + len(row)
         yield revision, sub, change
+
     if (revision, total) != (state.revision, state.history_total):
         raise history_gap(revision)
 

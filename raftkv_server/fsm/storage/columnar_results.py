@@ -60,6 +60,7 @@ class Columns(Sequence[_Row]):
                 bytes_left -= len(value)
             if bytes_left <= 0:
                 break
+
         return cls(keys, _decode_heads(heads, len(keys)), values or [b""] * len(keys))
 
     def __len__(self) -> int:
@@ -86,6 +87,7 @@ def _decode_heads(heads: bytearray, count: int) -> list[array[int]]:
     if format_versions.count(FORMAT) != count or flags.count(0) + flags.count(HAS_ATTRIBUTES) != count:
         for format_version, flag in zip(format_versions, flags, strict=True):
             check_head("record", bytes((format_version, flag & ~HAS_ATTRIBUTES)))
+
     del heads[::_HEAD_BYTES], heads[:: _HEAD_BYTES - 1]
     numbers = array("Q", heads)
     if sys.byteorder == "little":

@@ -82,9 +82,11 @@ class HistoryBound:
         bytes_max = settings["history_bytes"]
         if state.history_total - self.floor <= bytes_max:
             return lowest
+
         self.floor = total_before(self._get, state, lowest + 1)
         if state.history_total - self.floor <= bytes_max:
             return lowest
+
         # The bytes above `low` are too many, those above `high` are not. Most commands push out one or two revisions.
         # So search in growing steps, then bisect the last one.
         low = lowest
@@ -92,6 +94,7 @@ class HistoryBound:
         while low + step < state.revision and self._retained_bytes(state, low + step) > bytes_max:
             low = low + step
             step = 2 * step
+
         high = min(low + step, state.revision)
         while high - low > 1:
             middle = (low + high) // 2
@@ -99,6 +102,7 @@ class HistoryBound:
                 low = middle
             else:
                 high = middle
+
         self.floor = total_before(self._get, state, high + 1)
         return high
 
@@ -138,6 +142,7 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
             rows = _heads_below(txn, kept, rows_max)
         else:
             rows += own
+
     stubs: list[tuple[bytes, bytes]] = []
     tombstones: list[bytes] = []
     for key, row in rows:
@@ -150,6 +155,7 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
             tombstone = txn.get("tombstones", table_key(change.key))
             if tombstone is not None and decode_pointer(tombstone) == CHANGE_KEY.unpack(key):
                 tombstones.append(table_key(change.key))
+
     changes = [key for key, _row in rows]
     txn.delete_many("changes", changes[: len(changes) - len(stubs)])
     txn.put_many("changes", stubs)

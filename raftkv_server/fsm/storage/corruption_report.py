@@ -54,6 +54,7 @@ class Census:
         except StorageDamaged:
             self._end_table(is_unreadable=True)
             return
+
         for key, stored in rows:
             self._cursor, self._count = key + b"\0", self._count + 1
             if not _matches(table, key, stored):

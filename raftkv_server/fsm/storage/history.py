@@ -41,6 +41,7 @@ def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: in
     compacted = read_state(txn).compacted
     if is_key_too_long(txn, key):
         return History([], False, compacted)
+
     versions: list[Version] = []
     size = 0
     for revision, row, deleter in _walk_back(txn, key, before, compacted):
@@ -53,6 +54,7 @@ def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: in
         versions.append(Version(revision, record, writer, time_of(txn, revision)))
         size += len(row or b"")
         before = revision  # of several changes in one transaction, readers only ever saw the last
+
     return History(versions, False, compacted)
 
 
@@ -70,10 +72,12 @@ def _first_step(
                 break
             if change.key == key:
                 return change.preimage, change.prev
+
     row = txn.get("kv", table_key(key))
     if row is not None:
         head = RECORD_HEAD.unpack_from(row)
         return row, (head[3], head[6])
+
     tombstone = txn.get("tombstones", table_key(key))
     return None, NO_CHANGE if tombstone is None else decode_pointer(tombstone)
 
@@ -95,6 +99,7 @@ def _walk_back(
         yield at[0], row, change.writer
         row = change.preimage
         at = change.prev
+
     if row is not None:
         yield at[0], row, ""
 
@@ -121,6 +126,7 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool
         )
     if time_ms >= now_ms and not _is_clock_behind(txn, time_ms, now_ms):
         return state.revision
+
     found = find_point_in_time(read_times(txn), time_ms, now_ms if time_ms < now_ms else inf)
     if found is None or found.position < state.compacted:
         raise _compacted(

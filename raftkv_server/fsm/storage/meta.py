@@ -248,6 +248,7 @@ def read_state(txn: ReadTransaction) -> State:
     row = txn.get("meta", STATE_KEY)
     if row is None:
         return State()
+
     format_version = row[0]
     if format_version == FORMAT and len(row) == _FORMAT_1_STATE.size:
         return _read_format_1_state(row, txn)
@@ -256,12 +257,14 @@ def read_state(txn: ReadTransaction) -> State:
             f"the store's metadata has format {format_version}, flags {row[1]:#x}, unknown to this release: upgrade "
             "raftkv"
         )
+
     packed = _ROWS[format_version][0]
     if len(row) != packed.size:
         raise StorageError(
             f"the store's metadata has {len(row)} bytes where this release expects {packed.size}: an unreleased "
             "build wrote it; start with an empty data directory"
         )
+
     state = State(*packed.unpack(row)[2:])
     state.format_version, state.sizes = format_version, row[1]
     return state
@@ -285,6 +288,7 @@ def read_meta(txn: ReadTransaction) -> Meta:
     engine = txn.get("meta", ENGINE_KEY)
     if engine is not None:
         check_head("engine's state", engine)
+
     seal = txn.get("meta", SEAL_KEY)
     return Meta(
         read_state(txn),

@@ -26,6 +26,7 @@ def read_usage(
     deadline = time.monotonic() + PAGE_S
     if after is not None:
         start = max(start, KEY_PREFIX + after + b"\0")
+
     sums: dict[bytes, list[int]] = {}
     last = None
     rows = txn.scan_sizes("kv", start, end, RECORD_HEAD.size + KEY_LENGTH.size)
@@ -36,4 +37,5 @@ def read_usage(
         if number == PAGE_KEYS or len(sums) == PAGE_FOLDERS or time.monotonic() > deadline:
             last = user_key(tkey)
             break
+
     return [(user_key(folder), keys, size) for folder, (keys, size) in sorted(sums.items())], last

@@ -49,15 +49,18 @@ class RangeCounter:
             return state.keys
         if start >= end:
             return 0
+
         keys = self._derive(txn, state, start, end)
         if keys is None:
             keys = _scan_count(txn, start, end)
+
         if keys < CACHED_KEYS_MIN:
             self._by_end.pop(end, None)  # or each count of this small range would try the large one first
         else:
             if len(self._by_end) >= CACHED_RANGES_MAX:
                 self._by_end.clear()
             self._by_end[end] = _Count(start, state.revision, keys)
+
         return keys
 
     def _derive(self, txn: ReadTransaction, state: State, start: bytes, end: bytes) -> int | None:
@@ -88,12 +91,14 @@ def keys_added(txn: ReadTransaction, after: int, start: bytes, end: bytes, *, ch
         return None
     if state.history_total - total_before(txn.get, state, after + 1) > changes_max * CHANGE_COST_BYTES:
         return None
+
     added = 0
     for examined, (_revision, _sub, change) in enumerate(scan_changes(txn, state, after + 1)):
         if examined == changes_max:
             return None
         if start <= KEY_PREFIX + change.key < end:
             added += -1 if change.op == CHANGE_DELETE else change.preimage is None
+
     return added
 
 

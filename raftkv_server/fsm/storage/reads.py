@@ -96,6 +96,7 @@ def leases(txn: ReadTransaction, first: int, limit: int, *, keys: bool, owner: s
         lease = int.from_bytes(key, "big")
         names = txn.scan("lease_keys", key, lease_key(lease + 1), limit=COMMAND_KEYS_MAX) if keys else ()
         found.append(Lease(lease, row.ttl_ms, left_ms, [name[ID_BYTES:] for name, _row in names]))
+
     return found
 
 
@@ -136,10 +137,12 @@ def range_rows(
     bounds = table_key(start), KEYS_END if end is None else table_key(end)
     if revision is not None and revision == _check_revision(txn, revision).revision:
         revision = None
+
     if keys_only:
         rows = txn.scan_heads("kv", *bounds, _HEAD_BYTES, reverse=reverse)
     else:
         rows = txn.scan("kv", *bounds, reverse=reverse)
+
     if revision is not None:
         rows = _rows_at(txn, rows, bounds, revision, reverse)
     wanted = islice(rows, limit), keys_only, sys.maxsize if bytes_max is None else bytes_max
@@ -147,6 +150,7 @@ def range_rows(
     more = next(rows, None) is not None
     if not count or not more:
         return page, more, len(page) if count else None
+
     total = (counter or RangeCounter()).count(txn, *bounds)
     added = 0 if revision is None else keys_added(txn, revision, *bounds, changes_max=total)
     return page, more, len(page) + 1 + sum(1 for _row in rows) if added is None else total - added
@@ -170,11 +174,13 @@ def _decode_page(
         else:
             record = decode_record(_without_value(txn, tkey, row) if keys_only else row)
             value = record.value
+
         key = tkey[1:]
         page.append((key, record))
         bytes_left -= len(key) + len(value)
         if bytes_left <= 0:
             break
+
     return page
 
 
@@ -205,6 +211,7 @@ def changes(
         return ChangesPage(_compacted_changes(txn, state.compacted, start, end), state.compacted)
     if after < state.compacted:
         raise _compacted(after, state.compacted)
+
     found: list[Change] = []
     covered = after
     examined_max = max(limit, _EXAMINED_MAX)
@@ -217,6 +224,7 @@ def changes(
         if change.key >= start and (end is None or change.key < end):
             found.append(whole := change_of(txn.get, revision, sub, change))
             size += sum(len(record.value) for record in (whole.record, whole.previous) if record is not None)
+
     return ChangesPage(found, max(after, state.revision))
 
 
@@ -235,6 +243,7 @@ def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> boo
         for _key, head in txn.scan_heads("changes", change_key(after + 1, 0), change_key(after + 1, 1), _HEAD_BYTES):
             if state.history_total - CHANGE_HEAD.unpack_from(head)[-1] > _QUICK_HISTORY_BYTES:
                 return False
+
     return not any(
         txn.get("changes", change_key(revision, _EXAMINED_MAX)) for revision in range(max(after, 0) + 1, newest + 1)
     )
@@ -252,6 +261,7 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
     has_first = txn.get("changes", change_key(compacted, 0)) is not None
     if not has_first and compacted != read_meta(txn).identity.base_revision:
         raise _compacted(compacted - 1, compacted)
+
     found = []
     seen = 0
     sub = -1
@@ -260,13 +270,16 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
         seen += 1
         if change.key < start or (end is not None and change.key >= end):
             continue
+
         if change.op == CHANGE_DELETE:
             found.append(Change(compacted, sub, change.key, None, None))
             continue
+
         tkey = table_key(change.key)
         made = _row_at(txn, tkey, txn.get("kv", tkey), compacted, compacted)
         if made is not None and change_that_made(made) == (compacted, sub):
             found.append(Change(compacted, sub, change.key, decode_record(made), None))
+
     if has_first and (seen != sub + 1 or txn.get("changes", change_key(compacted, seen)) is not None):
         raise history_gap(compacted)
     return found
@@ -343,6 +356,7 @@ def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: i
     else:
         tombstone = txn.get("tombstones", tkey)
         at = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
+
     while at[0] > revision and at[0] > compacted:
         change_row = txn.get("changes", change_key(*at))
         if change_row is None:
@@ -350,6 +364,7 @@ def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: i
         change = decode_change(change_row)
         row = change.preimage
         at = change.prev
+
     return row
 
 

@@ -45,6 +45,7 @@ class Recount:
         if table == "meta":
             counted.local_digest += sign * sum(row_hash(key, row) for key, row in rows if key == USERS_KEY)
             rows = [(key, row) for key, row in rows if key >= TIMES_START]
+
         begin = len(table_key(b"")) if table == "kv" else 0  # the digest covers the clients' keys, without the prefix
         count = sign * len(rows)
         size = sign * sum(map(len, chain.from_iterable(rows)))
@@ -54,6 +55,7 @@ class Recount:
             counted.live_bytes += size
             counted.kv_digest += digest
             return
+
         size += ROW_OVERHEAD * count
         counted.aux_rows += count
         counted.aux_bytes += size

@@ -75,6 +75,7 @@ def read_step(txn: ReadTransaction, table: str, start: bytes, end: bytes | None 
         size = size + len(row)
         if size >= STEP_BYTES:
             break
+
     if len(txn.get_many(table, [key for key, _row in rows])) != len(rows):
         raise StorageDamaged(f"a row of table {table} cannot be found by its key")
     return rows
@@ -163,6 +164,7 @@ def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, key: 
     change = decode_change(row)
     if at[0] <= state.compacted:
         return True
+
     following = txn.get("changes", change_key(at[0], at[1] + 1)) or txn.get("changes", change_key(at[0] + 1, 0))
     total = state.history_total if following is None else decode_change(following).total_before
     if (
@@ -176,6 +178,7 @@ def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, key: 
         return True
     if change.op == CHANGE_DELETE:
         return txn.get("tombstones", table_key(change.key)) == encode_pointer(*at)
+
     record = txn.get("kv", table_key(change.key))
     return record is not None and change_that_made(record) == at
 

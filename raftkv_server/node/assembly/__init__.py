@@ -123,6 +123,7 @@ class Assembly:
             self.server.publish_visible(*self.machine.visible, state.storage.generation)
             self._publish_standing()
             on_failure.pop_all()
+
         self.closed_time = OfflineLeaseClock(env, self.machine, proposer, opened) if env.is_embedded else None
         if triage is not None:
             damage.guard_writes()

@@ -266,6 +266,7 @@ class ConsensusParts:
         node = self._env.config.node
         if node.auto_join:  # its `cluster.members` only says where members have moved
             members = [member for member in members if member.node_id == node.id]
+
         if await self.engine.ask_before_bootstrap(members):
             if not self._machine.revision and self._env.data.unrestored_file.exists():
                 raise DataDirectoryError(
@@ -288,6 +289,7 @@ class ConsensusParts:
         data = self._env.data
         if not self._begins_log:
             check_log_exists(self._env.log_disk, data.log, self._machine.visible)
+
         self.resize_log()
         log = _make_log(self._env, self._callbacks.fail, self._trimmer.segment_bytes, self._log_reserve_bytes)
         self._log = self._state.reserves.log = log
@@ -297,6 +299,7 @@ class ConsensusParts:
             log.release_reserve()
         if self._state.triage.is_repairing:
             return log
+
         store = self._machine.visible
         history_id = self._machine.history_id
         goes_on = not self._begins_log and check_core_log(log, data.log, store, history_id)
@@ -383,6 +386,7 @@ class ConsensusParts:
                     "clusters or restores; replace this node"
                 )
             self._log.set_history(history_id)
+
         self.engine.set_history(history_id)
         self._env.logger.info(
             "recorded the cluster id and history id", cluster_id=cluster_id.hex(), history_id=history_id.hex()

@@ -106,6 +106,7 @@ class RepairParts:
             data.write_running(data.unreadable_tables_file, " ".join(unreadable_tables).encode())
         elif self._was_damaged and not is_damaged:
             data.unreadable_tables_file.unlink(missing_ok=True)
+
         self._state.reader.unreadable_tables = unreadable_tables
         self._was_damaged = is_damaged
         self.guard_writes()
@@ -129,6 +130,7 @@ class RepairParts:
             )
             self._spawn(self._write_gate.pass_commands(), "writes to a damaged store")
             self._spawn(self._write_gate.poll_members(), "bad keys of members")
+
         self._writes.admission.write_gate = self._write_gate if is_damaged else None
 
     def _can_read(self, rows: NamedRows) -> bool:

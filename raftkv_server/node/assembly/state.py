@@ -48,11 +48,13 @@ class StateParts:
         self.blame = Blame.of(env.registry.storage(config.storage.name), env.registry, env.logger)
         with self.blame.refusing("open"):
             self.storage, self.snapshot_file = self._open_storage(opened)
+
         self.is_durable = self.snapshot_file is None
         self.reader = CheckedReader(self.storage.engine, triage.note)
         """The reader for client requests. Unlike apply, these fail where corruption may hide a row."""
         with self.blame.refusing("read"):
             self.machine = machine = StateMachine(self.storage, storage_durable=self.is_durable, settled=False)
+
         if not self.is_durable:
             machine.mark_durable(machine.visible)
         self._check_identity()
@@ -99,6 +101,7 @@ class StateParts:
             data.unreadable_tables_file.unlink(missing_ok=True)
         if data.unreadable_tables_file.exists():
             os.truncate(data.unreadable_tables_file, 0)  # the store may be another one by now
+
         storage, snapshot_file = make_storage(config, self.env.registry, data, self.env.logger)
         opened.callback(storage.close)
         storage.on_damage = self.triage.note

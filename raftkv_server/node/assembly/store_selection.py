@@ -45,6 +45,7 @@ async def select_store(env: NodeEnvironment) -> None:
     is_durable = is_storage_durable(env.config, env.registry)
     if env.data.damaged.exists() or (is_durable and not (env.data.streams / FILE_NAME).exists()):
         return
+
     blame = Blame.of(plugin, env.registry, env.logger)
     storage, _file = make_storage(env.config, env.registry, env.data, env.logger)
     with closing(storage), blame.refusing("open"), suppress(StreamInvalid):  # `load` reports a corrupt file
@@ -53,6 +54,7 @@ async def select_store(env: NodeEnvironment) -> None:
         stored = _unless_corrupt(env, lambda: _read_meta(storage))
         if stored and stored.identity.cluster_id.hex() not in ("", env.data.identity.cluster_id):
             return  # another cluster's store must not be saved to the file
+
         is_covered = stored is not None and _covers(header, stored)
         if is_durable:
             _retire_file(env, file, await _log_reach(env, header, stored), stored, is_covered=is_covered)
@@ -83,9 +85,11 @@ def _keep_or_rebuild(
     has_data = bool(header.history_id or header.revision)
     if reach == "gap" and header.history_id:
         raise _refusal(env)
+
     if reach != "complete" and stored and _unless_corrupt(env, lambda: _read_all(storage)):
         _save_store(file, has_data=has_data)
         return
+
     if reach == "gap":  # the store is corrupt, but nothing else has its writes
         if has_data:
             raise _refusal(env)
@@ -168,6 +172,7 @@ async def _continues(log: SurvivingLog, header: SnapshotHeader, stored: Meta | N
         return False
     if header.history_id and log.history_id:
         return header.history_id == log.history_id
+
     async for entries in log.read(min(base_index, log.last.index) + 1):
         for entry in (decode_entry(each.data) for each in entries if each.kind == EntryKind.COMMAND):
             if operation_of(entry.commands[0]) != Op.GENESIS:
@@ -177,6 +182,7 @@ async def _continues(log: SurvivingLog, header: SnapshotHeader, stored: Meta | N
                 assert isinstance(genesis, Genesis)
                 base = Base(*genesis.base)
                 return base.revision == header.revision if header.revision else base == NO_BASE
+
     if not header.history_id:
         return None
     return stored is None or stored.identity.history_id == header.history_id

@@ -145,6 +145,7 @@ class WriteParts:
         gate = self.admission.write_gate
         if gate is None and self.space.removal_budget is None:
             return self._proposer.propose(command, timeout_s, weight)
+
         sink = FutureSink(asyncio.get_running_loop())
         batch = Batch(sink, 0, [command], self._env.clock.boottime() + timeout_s, [weight])
         operation = decode_command(command).operation
@@ -153,6 +154,7 @@ class WriteParts:
             queue = partial(self.removals.add, batch, operation, forward)
         else:
             queue = partial(forward, batch)
+
         if gate is None:
             queue()
         else:

@@ -76,6 +76,7 @@ def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan
                 left_bytes = left_bytes - ROW_COST_BYTES - len(record)
                 if left_bytes < 0:
                     return False
+
         return not rows.ended_lease or leases.is_readable(rows.ended_lease)
     except (StorageError, *UNREADABLE):
         return False

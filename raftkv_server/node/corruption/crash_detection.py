@@ -39,6 +39,7 @@ def recording_crashes(path: Path, logger: Any) -> Iterator[None]:
         faulthandler.enable(descriptor, all_threads=False)
         if stack:
             os.write(descriptor, _LOGGED)
+
     try:
         yield
     finally:

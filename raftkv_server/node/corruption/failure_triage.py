@@ -83,11 +83,13 @@ class Triage:
             self.files.record_repair()
             self.scans_crash = False
             self._failures = 0
+
         self.met, self.is_repairing = "", self.files.is_set_aside
         package = Blame.of(self._registry.storage(self._config.storage.name), self._registry, self._logger).package
         if self.is_repairing:
             self.files.clear_store()
             return
+
         self.is_unusable = False
         crashes = read_crashes(self._data.crashes_file, package)
         if len(crashes) >= FAILURES_MAX:
@@ -105,12 +107,15 @@ class Triage:
             if isinstance(error, StorageDamaged) and self.files.is_set_aside:
                 self.files.put_back()
             return False
+
         if self.repairs_loss(error):
             self._quarantine_store(LOST)
             return True
+
         damage = self._find_cause(error)
         if not damage:
             return False
+
         self._failures += 1
         if self._failures < FAILURES_MAX:
             self._logger.warning("the store seems damaged, so the node retries to confirm it", damage=damage)

@@ -181,6 +181,7 @@ class MemberService:
                     answer.chunk = await self._next_chunk(asked)
         except (RaftkvError, msgspec.DecodeError) as error:
             answer.refusal = str(error)
+
         return msgspec.msgpack.encode(answer)
 
     async def drop_if_abandoned(self) -> None:
@@ -205,6 +206,7 @@ class MemberService:
             await self.drop_snapshot()
             snapshot = await self._snapshot()
             self._copy = asked.copy_id, snapshot, snapshot.chunks()
+
         if self._copy is None or self._copy[0] != asked.copy_id:
             raise Unavailable("the member has abandoned this snapshot transfer")
         self._pulled_at = self._now()

@@ -115,6 +115,7 @@ class Repair:
                     return partial(self._files.set_aside, self.damage)
                 self.scrubber.keep_store(is_bug=is_bug)
                 await self.clock.sleep(POLL_INTERVAL_S)
+
             self._announce("", "", is_faulty=False)
 
     # ---------------------------------------------------------------- with the damaged store
@@ -130,12 +131,14 @@ class Repair:
         if not self.config.node.self_repair:
             self._announce("blocked", f"node.self_repair is off: turn it on, or {REPLACE}", is_faulty=False)
             return False
+
         if is_bug:
             plan = (
                 "another member recomputes the same digests, which points to a bug: report it. Nothing is overwritten"
             )
             self._announce("blocked", plan, is_faulty=False)
             return False
+
         sources = _sources(others)
         if not sources:
             plan = _why_no_source(others, self.damage)
@@ -143,6 +146,7 @@ class Repair:
             plan = f"repair starts once the disk has {lacking:,} more bytes for a snapshot"
         elif not (plan := self._repeat_repair_refusal()):
             return True
+
         serving = [name for name in (*sources, *_older(others)) if others[name]["ready"]]
         self._announce("blocked", plan, is_faulty=bool(serving))
         if serving and self.engine.status().role == "leader":
@@ -175,9 +179,11 @@ class Repair:
                         break
                     pause_s = min(2 * pause_s, RETRY_INTERVAL_S_MAX)
                 give_up_at = self.clock.monotonic() + PATIENCE_S
+
             if self.clock.monotonic() > give_up_at and not (self.triage.is_unusable or self._installing.locked()):
                 break
             await self.clock.sleep(pause_s * self.random.random())
+
         return self._finish
 
     async def _claim_repair_slot(self, others: Mapping[str, Status]) -> bool:

@@ -160,15 +160,18 @@ class Scrubber:
         if scrub.damage:
             self._logger.warning("the store seems damaged, so the integrity check is repeated", damage=scrub.damage)
             scrub = await self._read_store(is_urgent=True)
+
         # Anybody may read why a node is not ready, and only admins may see its digests.
         self.damage = "its rows do not match its digests" if scrub.miscount else scrub.damage
         self.miscount = scrub.miscount
         if self.damage:
             self._logger.error("the store is damaged", folder=str(self._triage.files.store), damage=scrub.damage)
             self.on_damage()
+
         await self._take_census()
         if not self.damage and self._snapshot_file is not None:
             await self._repair_snapshot_file(self._snapshot_file)
+
         now = self._ended_at = self._clock.monotonic()
         self._passes, self._ended_s, self._failure = self._passes + 1, int(self._now_s()), ""
         self._due_at, self._rested_at = began + DAY_S, now + REST_FACTOR * (now - began) * is_urgent

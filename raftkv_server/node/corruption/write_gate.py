@@ -97,6 +97,7 @@ class WriteGate:
             if asked and (size > ROUND_BYTES_MAX or len(asked) == ROUND_COMMANDS_MAX):
                 break
             asked.append(rows)
+
         members = self.others()
         answers = await asyncio.gather(*(self._ask(member, asked) for member in members))
         for place in range(len(asked)):
@@ -114,6 +115,7 @@ class WriteGate:
                 batch.fail(Unavailable(why, code="faulty"))
             else:
                 forward()
+
             await asyncio.sleep(0)
 
     def _touches_bad_key(self, member: str, rows: NamedRows) -> bool:
@@ -133,6 +135,7 @@ class WriteGate:
             if self.clock.monotonic() - began > TIMEOUT_S / 2:
                 self._silent.add(member)
             return None
+
         self._silent.discard(member)
         self._bad_keys[member] = frozenset(answer.bad_keys)
         return answer.readable

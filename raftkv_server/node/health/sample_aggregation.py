@@ -76,6 +76,7 @@ class FactCollector:
         has_advanced = is_receiving or sample.applied_index != previous.applied_index
         if sample.snapshot_left_bytes == 0 or sample.snapshot_left_bytes != previous.snapshot_left_bytes:
             has_advanced = True  # the installation of a complete snapshot reports no progress
+
         self.stuck_s = inf if sample.refuses_snapshot else _extend(self.stuck_s, is_working and not has_advanced)
 
         leads = now.role == "leader" and now.term == before.term and sample.voters > 1

@@ -92,4 +92,5 @@ def judge(facts: Facts) -> Impairment | None:
         detail = "the node applies writes several seconds late"
     else:
         return None
+
     return Impairment(reason, detail)

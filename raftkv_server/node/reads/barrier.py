@@ -95,6 +95,7 @@ class ReadBarrier:
                 self._spawn(self._ask(level))
         else:
             joined.deadline = max(joined.deadline, deadline)
+
         return joined.future
 
     def cancel_overdue(self) -> None:

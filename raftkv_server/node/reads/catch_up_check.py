@@ -61,6 +61,7 @@ class LagMonitor:
             self._was_absent |= was_paused or self._engine.status().leader is None
             if self._waiting_since is None:
                 self._waiting_since = asked_at
+
             try:
                 request = self._engine.read_index("linearizable", self._timeout_s)
                 self.wanted = await asyncio.wait_for(request, self._timeout_s + GRACE_S)
@@ -68,12 +69,14 @@ class LagMonitor:
                 self._has_failed = True
                 await self._clock.sleep(POLL_INTERVAL_S)
                 continue
+
             self._waiting_since = None
             self._has_failed = False
             late = self._clock.monotonic() + BEHIND_S
             while self._machine.applied.index < self.wanted:
                 await self._clock.sleep(POLL_INTERVAL_S)
                 self._in_step = self._in_step and self._clock.monotonic() < late
+
             self._complete_at = asked_at
             self._was_absent = False
             # False: many writes arrived meanwhile, so ask again at once

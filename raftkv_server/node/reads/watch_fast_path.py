@@ -46,7 +46,9 @@ def fast_path_pages(
                 while first and changes[first - 1][0] == revision:
                     first -= 1
                 known[place] = read(revision, place - first)
+
             size += bytes_of(known[place])
             if size > BYTES_MAX:
                 return {}
+
     return {wanted: ChangesPage([known[place] for place in some], changes[-1][0]) for wanted, some in places.items()}

@@ -132,11 +132,13 @@ class WatchRegistry:
             subscriber.due and subscriber.reported < self._visible_revision
         ):  # the confirmation must not overtake a failed report
             self._notify(watcher, subscriber)
+
         for wanted in end:
             if wanted in subscriber.ranges:
                 del subscriber.ranges[wanted]
                 subscriber.due.discard(wanted)
                 self._remove(watcher, wanted)
+
         applied = self._applied()
         for wanted in begin:
             if wanted not in self.ranges:
@@ -148,6 +150,7 @@ class WatchRegistry:
             subscriber.due.add(
                 RevisionSpan(wanted, self._visible_revision, watched.last)
             )  # these changes were not noted for it
+
         self.on_ranges()
         if wants_progress:
             subscriber.awaited = applied
@@ -190,10 +193,12 @@ class WatchRegistry:
             if not changes or changes[0][0] > after + 1:
                 self._mark_all_changed(after, self._applied())
                 return
+
             places = self._match_changes(changes)
             if places is None:
                 self._record_changes(self._search(changes), {})
                 return
+
             self.on_changes(after, changes)
             if places:
                 spans = {
@@ -219,6 +224,7 @@ class WatchRegistry:
                 matches += 1
             if matches > MATCHES_MAX + len(places):
                 return None
+
         return places
 
     def _search(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[RevisionSpan]]:
@@ -237,6 +243,7 @@ class WatchRegistry:
                 found[wanted] = [RevisionSpan(wanted, changes[0][0] - 1, changes[-1][0])]
             elif low < high:
                 found[wanted] = spans_of(wanted, sorted(revisions[low:high]))
+
         return found
 
     def _record_changes(self, spans: dict[KeyRange, list[RevisionSpan]], pages: dict[KeyRange, ChangesPage]) -> None:
@@ -255,6 +262,7 @@ class WatchRegistry:
                     subscriber.due.add(span)
                 if page is not None:
                     watcher.applied(wanted, after, page)
+
         if len(pages) < len(spans):
             self._commit_soon()
 

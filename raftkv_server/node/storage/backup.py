@@ -98,6 +98,7 @@ def read_backup(source: Path) -> Backup:
             )
         header = read_header(begin)
         size = file.seek(0, os.SEEK_END)
+
     if size not in (header.length_bytes, _size_from_etcdctl(header.length_bytes)):
         raise StreamInvalid(f"{source} has {size} bytes but should have {header.length_bytes}: copy it again")
     if not header.history_id:
@@ -151,6 +152,7 @@ def restore(
     was_marked = layout.unrestored_file.exists()
     if not (was_empty or was_marked or (config.node.auto_join and not layout.has_joined())):
         raise _holds_data(layout)
+
     check_backup(source, min_revision, short=short)
     with DataDirectory.open(config, restoring=was_empty) as data:  # if killed from here on, it begins no cluster
         try:
@@ -180,6 +182,7 @@ def _fill(
         with storage.read() as txn:
             if read_meta(txn).state.revision:
                 raise _holds_data(data)
+
         target = storage.begin_restore()
         try:
             meta = install(snapshot_in(source), target, progress, with_changes=False, held_sizes=held_by(storage))
@@ -189,15 +192,18 @@ def _fill(
         except BaseException:
             target.discard()
             raise
+
         target.activate()
         if snapshot_file is not None:
             snapshot_file.write()
     finally:
         storage.close()
+
     if config.node.auto_join:
         data.clear_engine()  # a leader may have begun to admit it
         data.request_bootstrap()
         data.end_joining()
+
     data.unrestored_file.unlink(missing_ok=True)
     return meta
 

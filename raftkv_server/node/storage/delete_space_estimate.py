@@ -87,6 +87,7 @@ def needed_bytes(machine: StateMachine, operation: TypedOperation, page_bytes: i
         ranges: Iterator[Bounds] = _ranges_of_lease(machine, operation.lease)
     else:
         ranges = iter(dict.fromkeys(each.bounds() for each in deletes_of(operation)))
+
     records_bytes = 0
     uncopied_bytes = 2 * machine.state.live_bytes  # pages are at least half full
     for key, size, follows_on in islice(_scan(machine, ranges), WIDE_KEYS_MAX):

@@ -178,6 +178,7 @@ class DigestCheck:
             asked = others()
             if not asked or (own := machine.digests_at(machine.history_id, machine.applied)) is None:
                 continue
+
             agreeing = [each for each in reported if reported[each] == own and position == machine.applied]
             position, reported = machine.applied, dict.fromkeys([self._node_id, *agreeing], own)
             await asyncio.gather(*(collect_digests(each) for each in asked if each not in reported))
@@ -203,10 +204,12 @@ class DigestCheck:
         is_own = check.node_id == self._node_id
         if is_own and self.was_repaired and self._machine.digests().get(check.index) != check.digests:
             return
+
         reports = self._reports.setdefault(check.index, {})
         reports[check.node_id] = check.digests
         while len(self._reports) > INDEXES_KEPT:
             self._reports.popitem(last=False)
+
         members = self._members()
         heard = {member: reports[member] for member in members if member in reports}
         self._compare(check.index, heard, len(members))
@@ -232,16 +235,19 @@ class DigestCheck:
             if len(reported) > members // 2 and index >= self._found.index:
                 self._record_agreement(index, reported, members)
             return
+
         [(commonest, count)] = counted.most_common(1)
         majority = count > members // 2
         differing = sorted(member for member, digests in reported.items() if not majority or digests != commonest)
         found = _Difference(index, majority, differing)
         if index <= self.agreed_index or index < self._found.index or found == self._found:
             return
+
         is_known = differing == self._differing and majority == self._found.majority
         self._found = found
         if is_known:
             return
+
         self._logger.error(
             "members hold different data after the same entries",
             index=index,

@@ -86,12 +86,14 @@ class SnapshotReceiver:
             head = head + chunk
             if len(head) >= HEAD.size:
                 break
+
         self._done_bytes, self._total_bytes = 0, read_header(head).length_bytes
         floor_bytes = self._floor_bytes()
         began_bytes = self._used()
         lacking = self.lacking_bytes(self._total_bytes)
         if lacking > 0:
             raise self._refuse(lacking)
+
         self._lacking_bytes = 0
         self._samples.append((self._now(), 0))
         self._done_bytes = len(head)
@@ -107,6 +109,7 @@ class SnapshotReceiver:
             if now >= self._samples[-1][0] + 1:
                 self._samples.append((now, self._done_bytes))
             yield chunk
+
         self._extra_bytes = 0
 
     def end(self, error: BaseException | None = None) -> None:
@@ -163,6 +166,7 @@ class SnapshotReceiver:
         rate = 0
         if self._samples and (seconds := self._now() - self._samples[0][0]) > 0:
             rate = int((self._done_bytes - self._samples[0][1]) / seconds)
+
         return CopyStatus(
             node_id=self._node_id,
             done_bytes=self._done_bytes if self._samples else 0,
@@ -196,6 +200,7 @@ class SnapshotReceiver:
                 f"{self._failures} snapshot transfers to the node have failed in a row; the last: {self._failure}",
                 "Each starts over. If they are interrupted, check the leader's log, its free space, and the link",
             )
+
         remedy = "A member keeps its old store until a snapshot is complete. Give it more space; no restart is needed"
         if self._is_refusing:
             yield Finding("copy_room", "critical", self._refusal(), remedy)

@@ -87,6 +87,7 @@ class SnapshotFile:
         self._temporary.unlink(missing_ok=True)
         if not self._path.exists():
             return Position(0, 0)
+
         sync(self._path.parent)  # a killed process may have left its rename unsynced, and the log will rely on it
         restore = self._storage.begin_restore()
         try:
@@ -94,6 +95,7 @@ class SnapshotFile:
         except StreamInvalid as error:
             restore.discard()
             raise StorageDamaged(f"{self._path}: {error}") from error
+
         restore.activate()
         self._length_bytes = self._path.stat().st_size
         return meta.state.position
@@ -143,6 +145,7 @@ class SnapshotFile:
                 if is_full(error):
                     raise StorageFull(f"not enough space to write {self._path}; free some space") from error
                 raise
+
         self._temporary.replace(self._path)
         sync(self._path.parent)
         self._length_bytes = source.length_bytes

@@ -43,6 +43,7 @@ def check_revisions(revision: int, made_s: int = 0, *, min_revision: int | None,
         )
     if min_revision is not None:
         return
+
     now_s = time.time()
     earliest_s = max(made_s, revision // (SHORT_REVISIONS_PER_S if short else REVISIONS_PER_S))
     if now_s < earliest_s - CLOCK_SKEW_MAX_S < DATE_MAX_S:

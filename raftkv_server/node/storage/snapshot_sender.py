@@ -107,6 +107,7 @@ class SnapshotSender:
             sender._closing.set()
             sender._slots.release()
             raise
+
         return sender
 
     async def chunks(self) -> AsyncIterator[bytes]:
@@ -135,6 +136,7 @@ class SnapshotSender:
                     self._check()
         except BaseException as error:  # noqa: BLE001 - the caller on the event loop gets it
             self._error = error
+
         self._limits.senders.remove(self)
         self._call_on_loop(self._finish)
 
@@ -148,11 +150,13 @@ class SnapshotSender:
                 self.spooled = pin.is_costly and self._allocate(spool)
                 wait_s = CHECK_INTERVAL_S
                 self._check()
+
             if self.spooled:
                 spool.write(chunk)
                 self._send_spooled(spool, 0.0)
             else:
                 self._send(chunk)
+
             self._check()
 
     def _allocate(self, spool: IO[bytes]) -> bool:
@@ -186,6 +190,7 @@ class SnapshotSender:
         now = time.monotonic()
         if now < self._check_at:
             return
+
         self._check_at, limits = now + CHECK_INTERVAL_S, self._limits
         since, sent_bytes = self._window
         if now - since >= RATE_WINDOW_S:
@@ -195,6 +200,7 @@ class SnapshotSender:
                     "s; use a faster link or destination"
                 )
             self._window = now, self._sent_bytes
+
         if (self.spooled and free_bytes(limits.spool_directory) < limits.keep_free_bytes) or (
             self._pin is not None and self._pin.endangers_writes(is_spooled=self.spooled)
         ):

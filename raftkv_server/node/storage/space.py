@@ -285,6 +285,7 @@ class SpaceMonitor:
             return None
         if kept_bytes + self._room_bytes >= limit_bytes:
             return None
+
         return (
             f"the history fills the disk: it has {kept_bytes} bytes, and writes are refused after {self._room_bytes} "
             "more; see why no client compacts, run `raftkv compact`, or lower history_bytes with `raftkv settings`"
@@ -339,6 +340,7 @@ class SpaceMonitor:
             usable_bytes = space.free_bytes + space.reserve_bytes
             self._own_budget = budget_of(usable_bytes, space.page_bytes)
             self._committer.limit_buffer(max(BUFFER_BYTES_MIN, usable_bytes // COMMITS_IN_ROOM))
+
         was = self.low
         self.low = any(free < low * (_RECOVERED if was else 1) for free, low in places)
         self._machine.trims_first = self.low and self._is_critical(self._own_budget)
@@ -350,6 +352,7 @@ class SpaceMonitor:
             )
         elif was and not self.low:
             self._logger.info("there is enough disk space again", free_bytes=self.free_bytes)
+
         self._update_limits()
 
     def _update_limits(self) -> None:
@@ -447,11 +450,13 @@ class SpaceMonitor:
             return
         if not self.growth_refused():
             return
+
         if self._has_history_outgrown() or self._is_history_in_reserve():
             revision = machine.revision
             self._sizes_before = (machine.state.history_total, machine.state.live_bytes)
         else:
             revision = min(self._polled[0], machine.revision) if len(self._polled) > KEPT_POLLS else 0
+
         if revision > machine.compacted:
             self._compactions.send(commands.compact(revision))
 

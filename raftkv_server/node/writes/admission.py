@@ -117,11 +117,13 @@ class Admission:
         if self._digest_check.faulty:
             sink.failed(Batch(sink, token, commands, deadline), self._digest_check.refusal())
             return
+
         try:
             operations = [command[1] for command in commands]
             if _AS_USER in operations and self._machine.state.format_version < PERSONS_FORMAT:
                 commands = [*map(self._without_label, commands)]
                 operations = [command[1] for command in commands]
+
             if _AS_USER in operations and self._machine.state.format_version >= _USERS_FORMAT:
                 operations = [*map(operation_of, commands)]
             elif _SEQUENCED in operations:
@@ -130,9 +132,11 @@ class Admission:
                         command[INNER_OFFSET:] if command[1] == _SEQUENCED else command for command in commands
                     ]
                 operations = [command[_INNER_OPERATION if command[1] == _SEQUENCED else 1] for command in commands]
+
             puts = operations.count(Op.PUT) == len(commands) and self._are_within_limits(commands)
         except IndexError:
             puts = False
+
         if (
             puts
             and self.write_gate is None
@@ -206,6 +210,7 @@ class Admission:
                 end_run(number)
                 self._defer(partial(self._admit_individually, sink, number, commands[number - token :], deadline))
                 return
+
             try:
                 principal_id, operation, lacking = self._check(command)
                 weight = operation.weight()
@@ -215,6 +220,7 @@ class Admission:
                 end_run(number)
                 sink.failed(Batch(sink, number, [command], deadline), self._refusal_for(error))
                 continue
+
             self._checked_parts += self._cost_estimator.take_scanned_rows()
             is_revoke = isinstance(operation, LeaseRevoke)
             needs_space = self._removals.concerns(operation)
@@ -225,6 +231,7 @@ class Admission:
                 run.append(command)
                 weights.append(weight)
                 continue
+
             end_run(number)
             alone = Batch(sink, number, [command], deadline, [weight])
             alone.cost = cost and max(cost, cost_of_bytes(len(command)))
@@ -235,10 +242,12 @@ class Admission:
                 queue = partial(self._removals.add, alone, operation, forward, partial(self._was_applied, command))
             else:
                 queue = partial(forward, alone)
+
             if self.write_gate is None:
                 queue()
             else:
                 self.write_gate.add(alone, operation, queue)
+
         end_run(token + len(commands))
 
     def _was_applied(self, data: bytes) -> bool:
@@ -297,6 +306,7 @@ class Admission:
                 f"the command has {len(command)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",
                 code="command_too_large",
             )
+
         self._checked_parts += len(command) // PART_BYTES
         decoded = decode_command(command)
         operation = decoded.operation
@@ -309,6 +319,7 @@ class Admission:
                 "this command is reserved for nodes; use put, delete, txn, compact or settings",
                 code="internal_command",
             )
+
         format_version = max(_USERS_FORMAT, decoded.format_version) if principal_id else decoded.format_version
         self._check_format(format_version, is_finishing=isinstance(operation, FinishUpgrade))
         if key is None:  # a command with an idempotency key may have been applied before the seal
@@ -318,6 +329,7 @@ class Admission:
                 f"the value has {largest} bytes; this node accepts at most {self._value_bytes} (limits.value_bytes)",
                 code="value_too_large",
             )
+
         growth = operation.growth()
         if (
             growth
@@ -327,6 +339,7 @@ class Admission:
             and (self._machine.state.revision or not is_put_then_delete(operation))
         ):
             raise NoSpace(f"{reason}, then retry")
+
         lacking = required_sizes(decoded) & ~self._machine.state.sizes
         if lacking:
             self.refuse_if_sealed()

@@ -175,6 +175,7 @@ def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: in
     room_bytes = limits.ENTRY_BYTES_MAX - header_bytes
     if bytes_max is not None:
         room_bytes = min(room_bytes, max(bytes_max, len(queue[0].commands[0]) + COMMAND_OVERHEAD_BYTES))
+
     room_weight = ENTRY_WEIGHT_MAX
     horizon = now + ENOUGH_TIME_S
     earliest = inf
@@ -186,6 +187,7 @@ def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: in
         if batches and not latest - OVERDUE_S_MAX <= deadline <= earliest + OVERDUE_S_MAX:
             skipped.append(batch)
             continue
+
         count = len(batch.commands)
         weight = count if batch.weights is None else sum(batch.weights)
         if count > room_commands or batch.bytes > room_bytes or weight > room_weight:
@@ -195,6 +197,7 @@ def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: in
                 continue
             assert batches, "every admitted command fits into an empty entry"
             break
+
         commands += batch.commands
         batches.append(batch)
         size += batch.bytes
@@ -203,5 +206,6 @@ def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: in
         room_weight -= weight
         earliest = min(earliest, deadline)
         latest = max(latest, deadline)
+
     queue.extendleft(reversed(skipped))
     return Proposal(batches, commands, size)

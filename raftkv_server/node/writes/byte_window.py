@@ -62,6 +62,7 @@ class ByteWindow:
             if head.deadline >= now + margin * latency_s:
                 break
             hopeless.append(queue.popleft())
+
         return hopeless
 
     def take_next(self, queue: deque[Batch], now: float) -> Proposal | None:
@@ -83,6 +84,7 @@ class ByteWindow:
         small = deque(sorted(filter(_may_pass, queue), key=lambda batch: not batch.renews))
         if not small:
             return None
+
         proposal = take_entry(small, now, self._header_bytes, PASSING_BYTES)
         left = [*(batch for batch in queue if not _may_pass(batch)), *small]
         queue.clear()
@@ -99,11 +101,13 @@ class ByteWindow:
         sent_bytes = self.in_flight.pop(proposal, None)
         if sent_bytes is None:
             return
+
         self._used_bytes -= proposal.bytes
         self._ended_at = now
         if applied_after_s is None:
             self._size_bytes = BYTES_MIN
             return
+
         self._latencies_s.append(applied_after_s)
         fitting = int(sent_bytes * TARGET_S / max(applied_after_s, TARGET_S / GROWTH_MAX))
         self._size_bytes = max(fitting, BYTES_MIN if applied_after_s > TARGET_S else self._size_bytes)

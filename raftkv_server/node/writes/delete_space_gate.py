@@ -183,6 +183,7 @@ class RemovalGate:
             self._unsent.remove(batch)
             forward(self._weigh(batch, fit.size_bytes))
             return
+
         await self._before(batch.deadline, self._large.acquire())
         try:
             fitting = await self._fit_large(batch, operation, was_applied)
@@ -226,6 +227,7 @@ class RemovalGate:
             return self._weigh(batch, fit.size_bytes)
         if not isinstance(operation, Expire):
             raise _too_large(operation, fit, budget)
+
         if can_split:
             part = commands.expire_part(operation.lease, operation.expiry_ms, max(1, fit.keys))
             batch = Batch(batch.sink, batch.token, [part], batch.deadline)

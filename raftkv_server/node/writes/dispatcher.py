@@ -108,6 +108,7 @@ class Dispatcher:
             self.schedule()
         if latency_s is None:
             return
+
         self._is_uncontended = len(proposal.commands) == 1 and not backlog.commands
         self._latencies_s.append(latency_s)
         if latency_s > SLOW_S and proposal.batches[0].cost and self._cooldown_timer is None:
@@ -139,12 +140,14 @@ class Dispatcher:
                 self._loop.call_at(self._backoff_until, self._dispatch)
                 return
             self._backoff_until = 0.0
+
         self._is_scheduled = False
         now = self._deadlines.now()
         if now >= self._deadlines.due_at:  # the timer is late, for example because the process was suspended
             self._deadlines.fire()
         if not self.history_id:
             return
+
         backlog = self._backlog
         in_flight = self._in_flight
         queued = backlog.commands - in_flight.commands
@@ -163,6 +166,7 @@ class Dispatcher:
                 self._send(self.history_id, take_entry(backlog.queue, now, self._header_bytes))
         elif backlog.queue and self._group_timer is None and backlog.commands < GROUP_COMMANDS:
             self._start_group_timer()
+
         if backlog.costly.queues and self._cooldown_timer is None:
             self._dispatch_costly(now)
 
@@ -174,10 +178,12 @@ class Dispatcher:
         if hopeless:
             report("overload", "writes were refused, as they could not be replicated before their deadline")
             self._refuse(hopeless, Overloaded("this write cannot be replicated in time; retry later"))
+
         while len(in_flight.proposals) - in_flight.entries_in_doubt < self._window + len(window.passing) and (
             proposal := window.take_next(backlog.queue, now)
         ):
             self._send(self.history_id, proposal)
+
         while proposal := window.take_priority_entry(backlog.queue, now):
             self._send(self.history_id, proposal)
 

@@ -57,6 +57,7 @@ def check_reports(machine: StateMachine, members: Callable[[], Sequence[str]], f
     reports = machine.members
     if not known:  # the engine has not started; commands queued now will go to all members later
         raise Unavailable("the node does not know the cluster's members yet; retry", code="release_unknown")
+
     silent = [member for member in known if member not in reports]
     older = [member for member in known if member in reports and format_version not in reports[member].formats]
     if older:

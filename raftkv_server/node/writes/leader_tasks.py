@@ -156,10 +156,12 @@ class Ticker:
         machine = self._machine
         if not self._leads or self._in_flight_ms is not None or not machine.accepts_commands:
             return
+
         now_s = self._clock.boottime()
         if not (machine.state.dedupe_keys or machine.state.leases):
             self._counted_s = now_s
             return
+
         tick_ms = machine.settings["tick_ms"]
         # A tick removes a limited number of expired idempotency keys: tick faster while some are left.
         interval_ms = INTERVAL_MIN_MS if machine.idempotency.has_expired else tick_ms * INTERVAL_PART
@@ -167,9 +169,11 @@ class Ticker:
             interval_ms = min(interval_ms, tick_ms - self._latency_ms)
         if machine.state.leases:
             interval_ms = min(interval_ms, (now_s - self._began_s) * 1_000 * LOST_PART)
+
         waited_ms = int((now_s - self._counted_s) * 1_000)
         if waited_ms < max(INTERVAL_MIN_MS, interval_ms):
             return
+
         self._in_flight_ms = min(waited_ms, tick_ms)
         self._proposed_s = now_s
         # A tick without a term advances nothing, but once it is applied, so are all ticks whose outcome was unknown.
@@ -181,6 +185,7 @@ class Ticker:
         assert error is None or isinstance(error, RequestError)
         if term != self._term:
             return
+
         named_ms = self._in_flight_ms
         self._in_flight_ms = None
         assert named_ms is not None
@@ -189,10 +194,12 @@ class Ticker:
         self._is_lost = outcome.cancelled() or error is not None
         if self._is_lost:
             return
+
         allowed_ms = self._machine.tick_allowed_ms
         if allowed_ms is None:
             self._counted_s = now_s
             return
+
         too_late_s = now_s - self._counted_s - allowed_ms / 1_000
         self._counted_s += min(named_ms, allowed_ms) / 1_000 + max(0.0, too_late_s)
         self.poll()  # after a slow tick the next one is due
@@ -242,14 +249,17 @@ class LeaseExpirer:
         in_flight = self._in_flight
         if not self._leads or not machine.accepts_commands or machine.is_moving or len(in_flight) > EXPIRIES_MAX // 2:
             return
+
         if not self._due and machine.state.clock_ms != self._searched_ms:
             found = machine.leases.due(FETCHED_MAX)
             self._searched_ms = machine.state.clock_ms if len(found) < FETCHED_MAX else -1
             self._due.extend(due for due in found if due[0] not in in_flight)
+
         while self._due and len(in_flight) < EXPIRIES_MAX and len(self._large) < LARGE_MAX:
             lease, expiry_ms = self._due.popleft()
             if self.is_store_damaged and not machine.leases.is_readable(lease):
                 continue
+
             in_flight.add(lease)
             weight = machine.leases.weight(lease)
             if weight >= COMMAND_WEIGHT_MAX:
@@ -258,6 +268,7 @@ class LeaseExpirer:
                     raised = self._propose(commands.format_5(), TIMEOUT_S, 1)
                     raised.add_done_callback(partial(self._raised, lease, expiry_ms))
                     continue
+
             ended = self._propose(commands.expire(lease, expiry_ms), TIMEOUT_S, weight)
             ended.add_done_callback(partial(self._ended, lease))
 

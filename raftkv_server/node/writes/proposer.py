@@ -125,10 +125,12 @@ class Proposer:
         if self._stopping:
             self._refuse(batch, node_stopping())
             return
+
         now = self._now()
         if batch.deadline <= now:
             self._refuse(batch, _deadline_error())
             return
+
         if not always:
             batch.queued_at = now
             fitting = self._backlog.count_fitting(batch)
@@ -137,6 +139,7 @@ class Proposer:
                 self._refuse_excess(excess)
                 if not fitting:
                     return
+
         self._backlog.append(batch)
         self._deadlines.arm(batch.deadline)
         self._dispatcher.on_queued()
@@ -178,6 +181,7 @@ class Proposer:
         in_flight.applied = max(in_flight.applied, position)
         if not in_flight.proposals:
             return
+
         for result in results:
             origin = result.proposal
             if origin is None or origin.incarnation != self._incarnation or origin.node_id != self._node_id:
@@ -189,6 +193,7 @@ class Proposer:
                 self._stats.count_applied(proposal, latency_s)
                 proposal.resolve(result.outcomes)
                 self._stats.log_if_slow(proposal.batches, "applied", proposal)
+
         if in_flight.proposals:
             self._detect_lost()
 
@@ -233,6 +238,7 @@ class Proposer:
         slow_writes = self._stats.slow_writes
         if slow_writes is not None:
             proposal.totals = slow_writes.sample(proposal.sent_at)
+
         origin = new(ProposalId, (self._node_id, self._incarnation, proposal.sequence))
         data = encode_entry(history_id, origin, proposal.commands)
         try:
@@ -302,6 +308,7 @@ class Proposer:
         if proposal.is_retryable and is_transient and not self._stopping:
             self._dispatcher.back_off(backoff_s)
             batches = proposal.take_retryable(self._now() + backoff_s + RETRY_BUDGET_MIN_S)
+
         self._fail(proposal, error)
         if batches:
             self._backlog.requeue(batches)
@@ -337,13 +344,16 @@ class Proposer:
         expired = backlog.take_expired(now)
         if expired:
             self._refuse_queued(expired, _deadline_error())
+
         expired = backlog.costly.take_expired(now)
         if expired:
             self._refuse_queued(expired, _deadline_error())
             self._dispatcher.schedule()  # another costly batch may be next now
+
         deadlines = [batch.deadline for batch in (*backlog.queue, *backlog.costly)]
         for proposal in list(self._in_flight.proposals.values()):
             deadlines += self._expire_proposal(proposal, now)
+
         if deadlines:
             self._deadlines.arm(min(deadlines))
 

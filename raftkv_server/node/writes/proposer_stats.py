@@ -47,6 +47,7 @@ class ProposerStats:
         slow_writes = self.slow_writes
         if slow_writes is None:
             return
+
         now = self._now()
         slow_before = now - slow_writes.threshold_s
         for batch in batches:

@@ -100,10 +100,12 @@ class Timekeeper:
             self._unseen = machine.revision
             self._seen = -1
             self._is_replaying = machine.applied.index < self.replay_index
+
         if machine.revision != self._seen:
             if not has_times and self._clock.boottime() >= self._due_s:  # a new cluster may wait long for a member
                 self._unseen, self._due_s = max(self._unseen, self._seen), self._clock.boottime() + INTERVAL_S
             self._seen, self._seen_s = machine.revision, self._now_s()
+
         if not self.leads or self._commands.in_flight or not machine.accepts_commands:
             return
         target = machine.new_cluster_format

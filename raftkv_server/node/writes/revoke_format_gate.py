@@ -82,6 +82,7 @@ class RevokeGate:
             return
         if machine.leases.weight(lease) < COMMAND_WEIGHT_MAX and not needs_format():
             return
+
         async with self._checking:
             await asyncio.sleep(0)  # checking a large lease takes milliseconds, and many revokes share a barrier
             if needs_format():

@@ -92,6 +92,7 @@ class Sealing:
                 continue
             if outcome.status != Status.SEALED:  # otherwise another caller sealed it first
                 raise_for_status(outcome)
+
         sealed = await self.now()
         assert sealed is not None, "its outcome came from apply"
         return sealed

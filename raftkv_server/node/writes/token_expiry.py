@@ -58,13 +58,16 @@ class TokenExpirer:
         monotonic = self._monotonic()
         if abs(now_s - monotonic - self._offset_s) > JUMP_S:
             self._steady_since_s, self._grace_ends = now_s, monotonic + GRACE_S
+
         self._offset_s = now_s - monotonic
         if not self.leads or self._commands.in_flight or not self._machine.accepts_commands:
             return
+
         after_s = self._steady_since_s if monotonic < self._grace_ends else 0
         first = self._machine.users.first_to_expire(after_s)
         if first is None:
             return
+
         name, token = first
         if token.expires_s <= now_s:
             self._commands.send(commands.name_remove(name, token_id=token.id), partial(self._applied, name, token.id))

@@ -66,12 +66,14 @@ def cost_of(
         return COST_MAX
     if any(isinstance(each, KeyRead) and each.reads_history() for each in operation.key_operations()):
         return COST_MAX
+
     ranges = _ranges_of(operation)
     costs = dict.fromkeys(ranges, whole := _cost_of_store(state))
     for bounds in costs if whole > COST_MIN and len(costs) <= SCANNED_RANGES_MAX else ():
         keys = count_few(bounds)
         if keys is not None:
             costs[bounds] = min(whole, max(COST_MIN, keys * _KEY_COST))
+
     cost = sum(map(costs.__getitem__, ranges)) + _cost_of_single_keys(operation, len(ranges))
     return cost if cost >= COST_MIN else 0
 
@@ -143,6 +145,7 @@ class CostEstimator:
                 self._logged_faults.add(type(error))
                 self._logger.exception("cannot read a key range to estimate its cost; assuming the whole store")
             return None
+
         return keys
 
 
@@ -191,6 +194,7 @@ class CostlyQueue:
             del self.queues[key]
             if queue:
                 self.queues[key] = queue
+
         return taken
 
     def take_expired(self, now: float) -> list[Batch]:

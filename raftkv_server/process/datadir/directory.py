@@ -65,6 +65,7 @@ class DataDirectory(Layout):
             raise DataDirectoryError(
                 f"{layout.path} is no longer empty and was not changed; restore into an empty directory"
             )
+
         try:
             identity = identify(layout, config)
             if layout.recovery_file.exists() and not recovering:
@@ -72,12 +73,14 @@ class DataDirectory(Layout):
                     f"the recovery of data directory {layout.path} was interrupted; complete it with: raftkv "
                     "recover --force-new-cluster --config CONFIG"
                 )
+
             layout.refuse_if_overtaken()
             if not migrating and (begun := read_migration(layout)):
                 raise DataDirectoryError(
                     f"the engine migration in data directory {layout.path} was interrupted; complete it with: raftkv "
                     f"migrate --config CONFIG --to {begun.to}"
                 )
+
             for folder in (layout.log, layout.storage, layout.consensus, layout.streams, layout.run):
                 folder.mkdir(mode=0o700, exist_ok=True)
             data = cls(layout.path, lock, identity)
@@ -93,6 +96,7 @@ class DataDirectory(Layout):
                 layout.forget()
             lock.close()
             raise
+
         return data
 
     def adopt_cluster_id(self, cluster_id: str) -> None:

@@ -64,6 +64,7 @@ def read_identity(layout: Layout) -> DirectoryIdentity | None:
                 "restore that file from a copy, or move the directory away and start with an empty one"
             ) from None
         return None
+
     try:
         return msgspec.json.decode(data, type=DirectoryIdentity)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -105,6 +106,7 @@ def identify(layout: Layout, config: Config) -> DirectoryIdentity:
             f"data directory {layout.path} has format {found.format}, but this release supports format {FORMAT}; "
             f"use the release that wrote it. {_IF_DAMAGED}"
         )
+
     for what, there, here in (
         ("cluster", found.cluster_id, wanted.cluster_id),
         ("node", found.node_id, wanted.node_id),
@@ -113,6 +115,7 @@ def identify(layout: Layout, config: Config) -> DirectoryIdentity:
     ):
         if there != here and there and here:
             raise IdentityMismatch(describe_mismatch(layout, what, there, here))
+
     found.directory_id = found.directory_id or wanted.directory_id  # the first release did not write it
     return found
 

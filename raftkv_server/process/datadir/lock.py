@@ -56,11 +56,13 @@ class DirectoryLock:
                     f"data directory {layout.path} is unusable: {error.strerror}; "
                     "make it writable for this user or choose another directory"
                 ) from error
+
             lock = cls((guard, file), owner)
             lock._restore_ownership()  # now too, so that the next command still finds the owner if this one is killed
             if layout.identity_file.exists() or read_pid(file) is not None:  # otherwise the file is not RaftKV's
                 layout.write_using_reserve(layout.lock_file, lambda: write_pid(file))
             undo.pop_all()
+
         return lock
 
     @classmethod
@@ -69,9 +71,11 @@ class DirectoryLock:
         numbers = environ.get(LOCK_FD)
         if numbers is None:
             return None
+
         descriptors = [int(number) for number in numbers.split(",")]
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
+
         first = (
             layout.path if len(descriptors) > 1 else layout.lock_file
         )  # a supervisor of 0.1.5 passes only the file

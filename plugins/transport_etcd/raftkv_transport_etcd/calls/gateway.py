@@ -80,6 +80,7 @@ class Gateway:
             if blank:
                 exchange.take(blank)
                 continue
+
             try:
                 document, length = _decode_first(text)
             except (ValueError, RecursionError):
@@ -88,8 +89,10 @@ class Gateway:
                 raise InvalidRequest(
                     f"each request in a stream must be JSON of at most {STREAMED_BYTES_MAX} bytes", code="malformed"
                 ) from None
+
             found.append(message_of(kind, document))
             exchange.take(length)
+
         return found
 
     def answer(self, exchange: Exchange, response: Message) -> None:
@@ -113,6 +116,7 @@ class Gateway:
                     await asyncio.sleep(0)
                     await exchange.drained()
                     until = monotonic() + TIME_SLICE_S
+
         exchange.send(bytes(gathered) + b"]}")
         exchange.end()
 

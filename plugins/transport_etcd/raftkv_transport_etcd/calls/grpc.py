@@ -53,6 +53,7 @@ class Grpc:
             found.append(_message(kind, body[at + 5 : at + 5 + length], is_compressed))
             exchange.worker.grpc_counts[RECEIVED_BYTES] += length
             at += 5 + length
+
         exchange.take(at)
         if not found and exchange.is_complete and exchange.body:
             raise InvalidRequest("the stream ended in the middle of a message", code="malformed")

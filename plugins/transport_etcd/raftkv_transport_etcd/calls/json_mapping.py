@@ -50,6 +50,7 @@ def parts_of(message: Message) -> Iterator[bytes]:
     if message.ByteSize() <= PART_BYTES:
         yield msgspec.json.encode(document_of(message))
         return
+
     for number, (field, value) in enumerate(message.ListFields()):
         name, write = _writer(field)
         yield b'%b"%b":' % (b"," if number else b"{", name.encode())
@@ -62,6 +63,7 @@ def parts_of(message: Message) -> Iterator[bytes]:
             yield b"]"
         else:
             yield from parts_of(value)
+
     yield b"}"
 
 
@@ -101,6 +103,7 @@ def _arguments(descriptor: Any, document: Any, depth: int) -> dict[str, Any]:
         raise InvalidRequest(f"a {descriptor.name} must be a JSON object", code="malformed")
     if depth > DEPTH_MAX:
         raise InvalidRequest(f"the request is nested more than {DEPTH_MAX} levels deep", code="malformed")
+
     fields = _fields(descriptor)
     arguments = {}
     for name, value in document.items():
@@ -113,6 +116,7 @@ def _arguments(descriptor: Any, document: Any, depth: int) -> dict[str, Any]:
             arguments[field.name] = [_value(field, each, depth) for each in value]
         else:
             raise InvalidRequest(f'"{field.name}" must be a list', code="malformed")
+
     return arguments
 
 
@@ -128,6 +132,7 @@ def _value(field: Any, value: Any, depth: int) -> Any:
         return _arguments(field.message_type, value, depth + 1)
     if kind == FieldDescriptor.TYPE_BYTES:
         return _bytes(field.name, value)
+
     if kind == FieldDescriptor.TYPE_BOOL:
         fits = isinstance(value, bool)
         expected = "true or false"
@@ -143,6 +148,7 @@ def _value(field: Any, value: Any, depth: int) -> Any:
             value = int(value) if value.isdecimal() else parse_float(value)
         fits = type(value) is int
         expected = "a whole number"
+
     if not fits:
         raise InvalidRequest(f'"{field.name}" must be {expected}', code="malformed")
     return value

@@ -23,4 +23,5 @@ def resident_bytes(node_pid: int) -> int:
             file_pages = max(file_pages, shared)
             for children in process.glob("task/*/children"):
                 pending += map(int, children.read_bytes().split())
+
     return (private_pages + file_pages) * mmap.PAGESIZE

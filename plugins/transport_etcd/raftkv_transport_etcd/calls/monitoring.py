@@ -96,6 +96,7 @@ class _Metrics(BaseRoute):
                 status = await store.status()
             except RequestError:  # reported by `raftkv_node_up`
                 status = None
+
             families = [
                 *node_metrics(status),
                 *(_etcd_metrics(status) if status else ()),
@@ -133,16 +134,19 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
         ("debugging_mvcc_compact_revision", "The compacted revision", status["compacted_revision"]),
     ):
         yield GaugeMetricFamily(f"etcd_{name}", help_text, value)
+
     version = GaugeMetricFamily("etcd_server_version", "The version reported to clients", labels=["server_version"])
     version.add_metric([VERSION], 1)
     yield version
     with suppress(OSError):  # the node process has just exited
         memory_bytes = resident_bytes(status["pid"])
         yield GaugeMetricFamily("process_resident_memory_bytes", "Memory of all processes of the node", memory_bytes)
+
     consensus = status["figures"].get("consensus", {})
     for name in "peer_sent_bytes", "peer_received_bytes":
         if name in consensus:
             yield CounterMetricFamily(f"etcd_network_{name}", "Traffic with all peers together", consensus[name])
+
     for each in status["durations"]:
         name = _HISTOGRAMS[each["of"]]
         yield HistogramMetricFamily(name, "Each counts at the average of its second", each["buckets"], each["sum_s"])
@@ -159,6 +163,7 @@ def _calls(metrics: SharedMetrics) -> Iterator[Any]:
         for status, code in _CODES.items():
             handled.add_metric([*labels, code], totals[counters.handled[status]])
         started.add_metric(labels, totals[counters.started])
+
     yield started
     yield handled
     for direction, counter in ("received", RECEIVED_BYTES), ("sent", SENT_BYTES):

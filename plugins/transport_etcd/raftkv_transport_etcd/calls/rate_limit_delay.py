@@ -31,6 +31,7 @@ async def delay(exchange: Exchange, name: str, refusal: RateLimited) -> None:
     now = exchange.worker.loop.time()
     if exchange.delayed_until is None:
         exchange.delayed_until = now + (WRITE_S_MAX if exchange.route.is_write else READ_S_MAX)
+
     if (
         exchange.head.is_grpc
         and not (exchange.has_begun or worker.is_stopping)

@@ -44,6 +44,7 @@ class Router:
             self._routes[b"POST", f"/{method.path}".encode(), True] = route(Grpc(_counters_of(method)), method)
             for path in (prefix + name for name in method.routes.split() for prefix in PREFIXES):
                 self._routes[b"POST", path.encode(), False] = route(gateway, method)
+
         for path, page in monitoring_routes(node, authenticator).items():
             self._routes |= {(verb, path.encode(), False): page for verb in (b"GET", b"HEAD")}
         self._unknown = {True: _Unknown(grpc, authenticator), False: _Unknown(gateway, authenticator)}
@@ -73,6 +74,7 @@ class _Unknown(BaseRoute):
             raise InvalidRequest("unknown service or method; this port serves the etcd 3.6 API", code="unimplemented")
         if head.method == b"GET" and head.path.decode("latin-1").startswith(PREFIXES):
             raise InvalidRequest(_ONLY_POST, code="no_such_route")
+
         raise InvalidRequest(
             "no such route; this port serves the etcd API, such as POST /v3/kv/range", code="no_such_route"
         )

@@ -77,12 +77,14 @@ class BaseRoute:
         connection = exchange.connection
         if head.is_from_browser:
             self._check_origin(head)
+
         try:
             store = self._authenticator.enter(head.token, connection.subject, connection.address)
         except Unauthorized as error:
             if head.token:
                 raise
             raise Unauthorized(str(error), code="no_token") from None
+
         if not (self._authenticator.is_open or connection.is_closing):
             connection.worker.shares.assign(connection, store.share)
         return store
@@ -132,6 +134,7 @@ class UnaryRoute(BaseRoute):
             needs_leader = exchange.head.needs_leader
             if needs_leader:
                 self._leader.require_leader()
+
             if method.answer is not None and (method.answer_anonymous is None or self._is_authenticated(exchange)):
                 store, request = self.admit(exchange), codec.request(exchange, method.request)
                 store.begin_request()
@@ -145,11 +148,13 @@ class UnaryRoute(BaseRoute):
                 self._check_origin(exchange.head)
                 request = codec.request(exchange, method.request)
                 response = await method.answer_anonymous(request, exchange.connection.address)
+
             if isinstance(response, LongRange):
                 with closing(response):
                     await codec.answer_long(exchange, response)
             else:
                 codec.answer(exchange, response)
+
             outcome = "ok"
         except SignInPending as pending:
             if store is None:
@@ -216,6 +221,7 @@ class ServerStreamRoute(BaseRoute):
             else:
                 assert method.serve_anonymous is not None
                 responses = method.serve_anonymous(codec.request(exchange, method.request))
+
             async with aclosing(responses):
                 async for response in responses:
                     codec.send(exchange, response, method.response)

@@ -251,13 +251,16 @@ class ClientSocket(asyncio.Protocol):
         data = self._first = self._first + data
         if len(data) < len(PREFACE) and PREFACE.startswith(data):
             return
+
         self._first = b""
         if self._is_stale:
             self.worker.loop.call_later(DISTRUST_S, self._clear_stale)
+
         if data.startswith(PREFACE):
             self._version = self._http2(self)
         else:
             self._version, self.write = self._http1(self), self.output.write
+
         self._feed = self._version.feed
         self._feed(data.removeprefix(PREFACE))
 

@@ -168,6 +168,7 @@ class Exchange(ABC):
         counters = self.route.counters
         if counters is not None:
             worker.grpc_counts[counters.started] += 1
+
         worker.open_count += 1
         self.connection.open_count += 1
         streams_max = worker.settings.streams_max
@@ -176,12 +177,14 @@ class Exchange(ABC):
                 raise node_stopping()
             if worker.open_count > streams_max or len(worker.running) >= streams_max:
                 raise Overloaded(f"this worker already has {streams_max} open requests and streams; retry later")
+
             if worker.open_count > CROWDED * streams_max:
                 if self.head.token or self.connection.subject:  # a new connection has no user yet
                     with suppress(RequestError):  # the route rejects it later if it needs credentials
                         self.route.admit(self)
                 held_by = attrgetter("open_count")
                 worker.shares.require_room(self.connection, "streams_max", worker.open_count, streams_max, held_by)
+
             if self.route.is_stream:
                 self._admit()
                 self._start()
@@ -198,6 +201,7 @@ class Exchange(ABC):
                 self._append(data)
             except RequestError as error:
                 self.fail(error)
+
         if self._arrival is not None:
             self._wake()
 
@@ -217,12 +221,14 @@ class Exchange(ABC):
         self.connection.open_count -= 1
         if not self.is_complete and self not in self.worker.running:
             self.body = b""  # a closed connection may stay in memory until the next garbage collection
+
         if not self.is_answered:
             self.is_answered = True
             counters = self.route.counters
             if counters is not None:
                 self.worker.grpc_counts[counters.cancelled] += 1
             self._interrupt()
+
         if self._buffered_bytes and self not in self.worker.running:
             self._set_buffered_bytes(0)
 
@@ -270,6 +276,7 @@ class Exchange(ABC):
         length = len(self.body) + len(data)
         if length > BODY_BYTES_MAX:
             raise InvalidRequest(f"the request has more than {BODY_BYTES_MAX} bytes", code="command_too_large")
+
         if length > self.route.small_bytes:
             if not self._buffered_bytes:
                 self._admit()
@@ -281,6 +288,7 @@ class Exchange(ABC):
             if used > most:
                 raise Overloaded("this worker is receiving too many large requests; retry later")
             self._set_buffered_bytes(length)
+
         if not isinstance(self.body, bytearray):
             self.body = bytearray(self.body)
         self.body += data

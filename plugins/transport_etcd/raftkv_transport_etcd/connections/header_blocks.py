@@ -47,12 +47,14 @@ class HeaderBlocks:
             head = self._cache_timed.get(around)
             if head is not None:
                 return head
+
         had_table = self._decoder.header_table_size
         headers = self._headers(block)
         if self._decoder.header_table_size:  # cached blocks may mean something else now
             self._clear_cache()
         if not headers.get(b":method") or not headers.get(b":path"):
             return None
+
         head = head_of(headers[b":method"], headers[b":path"], headers.items())
         if not had_table and not self._decoder.header_table_size and len(block) <= CACHED_BYTES_MAX:
             if len(self.cache) + len(self._cache_timed) >= CACHED_MAX:
@@ -61,6 +63,7 @@ class HeaderBlocks:
                 self._cache_timed[around] = head
             else:
                 self.cache[block] = head
+
         return head
 
     def _headers(self, block: bytes) -> dict[bytes, bytes]:

@@ -34,6 +34,7 @@ def head_of(method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]
     token = found.get(b"token") or found.get(b"authorization") or found.get(b"grpc-metadata-token", b"")
     if token[:7].lower() == b"bearer ":
         token = token[7:]
+
     path, _mark, query = target.partition(b"?")
     return Head(
         method,

@@ -151,6 +151,7 @@ class Http1:
                 self._pipelined.popleft()()
             else:
                 break
+
         self._is_advancing = False
 
     def expire(self, now: float) -> None:
@@ -233,6 +234,7 @@ class Http1:
                 raise
             except httptools.HttpParserError:
                 self._reject(400, "malformed request; this port serves gRPC, and JSON over HTTP")
+
             return
 
     def _must_wait(self) -> bool:
@@ -273,5 +275,6 @@ class Http1:
             self.connection.write(
                 b"%bcontent-length: %d\r\n\r\n%b\n" % (fields.lines, len(reason) + 1, reason.encode())
             )
+
         self.connection.count_dropped(reason)
         self.connection.close()

@@ -108,6 +108,7 @@ class Http2(Sender):
                     )
                 if after > end:
                     break
+
                 payload = data[at + 9 : after]
                 at = after
                 if self._partial_headers is not None:
@@ -122,6 +123,7 @@ class Http2(Sender):
             self._go_away(violation.code, str(violation))
             self.connection.count_dropped(str(violation))
             self.connection.close()
+
         self._partial_frame = data[at:]
 
     def on_half_close(self) -> bool:
@@ -155,18 +157,22 @@ class Http2(Sender):
         if not flags & END_HEADERS:
             self._partial_headers = stream_id, flags & END_STREAM, block
             return
+
         head = self._blocks.cache.get(block) or self._blocks.decode(block)
         if not stream_id & 1:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "client stream ids must be odd")
+
         if stream_id <= self._last_id:
             self._trailers(flags, stream_id)
             return
+
         self._last_id = stream_id
         if head is None or len(self._streams) >= STREAMS_MAX or self._is_ending:
             self._spend_credit(1)
             code = Code.PROTOCOL_ERROR if head is None else Code.REFUSED_STREAM
             self.connection.write(frame(frames.RST_STREAM, 0, stream_id, NUMBER.pack(code)))
             return
+
         self.connection.idle_since = None
         stream = self._streams[stream_id] = Stream(self, stream_id, head, self._route(head))
         stream.open()
@@ -201,6 +207,7 @@ class Http2(Sender):
         if self._received_bytes > CONNECTION_WINDOW >> 2:  # the limits on bodies protect memory, not this window
             self.connection.write(frame(frames.WINDOW_UPDATE, 0, 0, NUMBER.pack(self._received_bytes)))
             self._received_bytes = 0
+
         stream = self._streams.get(stream_id)
         if stream is None or stream.is_complete:
             self._spend_credit(
@@ -210,13 +217,16 @@ class Http2(Sender):
             if stream is not None:
                 stream.reset(Code.STREAM_CLOSED)
             return
+
         if flags & PADDED:
             payload = unpadded(flags, payload)
             stream.reopen(length - len(payload))
+
         if payload and not stream.is_answered:
             stream.feed(payload)
         else:
             self._spend_credit(0 if flags & END_STREAM else 1)
+
         if flags & END_STREAM:
             stream.complete()
 
@@ -226,9 +236,11 @@ class Http2(Sender):
         self._spend_credit(1)
         if len(payload) != _LENGTHS.get(kind, len(payload)):
             raise ProtocolViolation(Code.FRAME_SIZE_ERROR, f"an HTTP/2 frame of type {kind} has the wrong length")
+
         is_misplaced = stream_id and kind in (frames.PING, frames.SETTINGS, frames.GOAWAY)
         if is_misplaced or kind in (frames.PUSH_PROMISE, CONTINUATION):
             raise ProtocolViolation(Code.PROTOCOL_ERROR, f"an HTTP/2 frame of type {kind} is not allowed here")
+
         if kind == frames.WINDOW_UPDATE:
             self._update_window(stream_id, NUMBER.unpack(payload)[0] & NUMBER_MAX)
         elif kind == frames.PING and not flags & ACK:
@@ -263,10 +275,12 @@ class Http2(Sender):
         self._spend_credit(SETTINGS_COST)
         if len(payload) % SETTING.size:
             raise ProtocolViolation(Code.FRAME_SIZE_ERROR, "SETTINGS has the wrong length")
+
         theirs = dict(SETTING.iter_unpack(payload))
         frame_bytes = theirs.get(frames.MAX_FRAME_SIZE, FRAME_BYTES_MAX)
         if theirs.get(frames.ENABLE_PUSH, 0) > 1 or not FRAME_BYTES_MAX <= frame_bytes < 1 << 24:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "an HTTP/2 SETTINGS value is out of range")
+
         more = _checked(theirs.get(frames.INITIAL_WINDOW, self.first_window)) - self.first_window
         self.first_window += more
         self.connection.flush()  # the buffered data was framed under the old settings

@@ -192,6 +192,7 @@ class Stream(Exchange):
             sender.credit += REWARD * ((length + FRAME_BYTES_MAX - REWARDED_BYTES) // FRAME_BYTES_MAX)
             self._stalled_since = None
             connection.write(data_frames(self.id, data))
+
         self.notify_drained()
         if self.is_answered and not self.is_closed and not self.unread_bytes:
             if self._trailers is None:
@@ -204,10 +205,12 @@ class Stream(Exchange):
         if not self.unread_bytes or (self.window > 0 and self._sender.has_moved):  # it may wait behind other streams
             self._stalled_since = None
             return
+
         self._stalled_since = self._stalled_since or now
         timeout_s = self.worker.settings.write_timeout_s
         if now - self._stalled_since < timeout_s:
             return
+
         self._discard()
         if not self.is_answered:  # trailers need no window
             self.fail(Unavailable(f"the client read nothing for {timeout_s:g} s; read faster", code="slow_client"))

@@ -55,6 +55,7 @@ def _unpack(path: Path, to: Path) -> None:
                     f"half of the free space in TMPDIR; {_REMEDY}"
                 )
             file.write(chunk)
+
     if not is_bolt(to):
         raise StreamInvalid(f"{path} holds something other than a snapshot of etcd; {_REMEDY}")
 
@@ -65,6 +66,7 @@ def _open_content(path: Path) -> Iterator[IO[bytes] | gzip.GzipFile]:
         with gzip.open(path) as stream:
             yield stream
         return
+
     with zipfile.ZipFile(path) as archive:
         files = [each for each in archive.infolist() if each.file_size]
         if len(files) != 1:

@@ -37,15 +37,18 @@ def copy_commands(
         if key.mod_revision == revision:
             newest.append(key)
             continue
+
         own_bytes = len(key.key) + len(key.value or b"")
         if len(part) == COMMAND_KEYS_MAX or replaced == _REPLACED_MAX or size_bytes + own_bytes > _PART_BYTES:
             yield commands.move_copy(source, revision, part, is_last=False)
             part = []
             size_bytes = 0
             replaced = 0
+
         part.append(key)
         size_bytes = size_bytes + own_bytes
         replaced = replaced + replaces
+
     yield commands.move_copy(source, revision, part, is_last=False)
 
 

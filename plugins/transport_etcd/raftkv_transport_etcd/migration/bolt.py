@@ -62,11 +62,13 @@ class Bolt:
             raise StreamInvalid(
                 f"{name} is not an etcd snapshot; pass the plain file that `etcdctl snapshot save` writes"
             )
+
         self.has_checksum = size % 512 == _CHECKSUM_BYTES
         first = self._read_meta(0)
         second = self._read_meta(first[2] if first else _USUAL_PAGE_BYTES)
         if not (first and second):  # the other meta page could be outdated or point to reused pages
             raise self.damaged("one of the bbolt file's two meta pages is invalid")
+
         _magic, _version, self._page_bytes, _flags, root, *_, self._pages, _txn, _sum = max(
             first, second, key=lambda meta: meta[8]
         )
@@ -136,6 +138,7 @@ class Bolt:
         end = _PAGE.size + count * _LEAF.size
         if kind not in (_IS_BRANCH, _IS_LEAF) or end > len(page) or depth > _DEPTH_MAX or (depth and not count):
             raise self.damaged(f"the page at byte {offset} is not a B-tree page")
+
         for at in range(_PAGE.size, end, _LEAF.size):
             if kind == _IS_BRANCH:
                 yield from self._descend(*self._read_page(_BRANCH.unpack_from(page, at)[2]), depth + 1)

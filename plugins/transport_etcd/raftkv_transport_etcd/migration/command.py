@@ -120,6 +120,7 @@ def move_command(
         user = None  # admin.env has put the whole token file there, and etcd would write it to its log
     if key and not cert:
         raise ConfigError("--key needs its certificate; pass --cert too")
+
     theirs = Credentials(cacert, cert, key, _login(user))
     ours = Credentials(ca_file, Path(own_cert) if own_cert else None, token=token)
     with closing(Server("etcd", endpoints, theirs)) as etcd, closing(Server("RaftKV", to, ours)) as raftkv:

@@ -33,6 +33,7 @@ def convert(path: Path, to: Path, *, remedy: str, accept: bool = False, with_sub
             system.lock(file.fileno())  # etcd locks its file in the same way
         except BlockingIOError:
             raise ConfigError(f"{path} is in use; stop that etcd, or use `etcdctl snapshot save`") from None
+
         with open_snapshot(path) as snapshot:
             if not snapshot.has_checksum:
                 typer.echo(
@@ -40,6 +41,7 @@ def convert(path: Path, to: Path, *, remedy: str, accept: bool = False, with_sub
                     "has no checksum that would show damage",
                     err=True,
                 )
+
             findings = check_snapshot(snapshot, with_subjects=with_subjects)
             findings.show()
             if snapshot.has_auth:
@@ -48,6 +50,7 @@ def convert(path: Path, to: Path, *, remedy: str, accept: bool = False, with_sub
                     "sets and `raftkv up` does not",
                     err=True,
                 )
+
             findings.confirm(accept=accept, remedy=remedy)
             build_backup(_fill(snapshot, findings.users), to)
 

@@ -48,14 +48,17 @@ def compare(etcd: Server, raftkv: Server, follower: Follower) -> None:
                 raise
             follower.step(0.1)
             continue
+
         for ours, theirs in zip_longest(map(moved_key, here.kvs), map(moved_key, there.kvs)):
             if ours != theirs:
                 key = min(each.key for each in (ours, theirs) if each)
                 raise RaftkvError(f"etcd and RaftKV differ at {quoted(key)}, revision {page['revision']}. {_REMEDY}")
+
         count += len(there.kvs)
         if not there.more:
             say(f"compared {count:,} keys: both stores agree")
             return
+
         start = there.kvs[-1].key + b"\0"
         limit = max(1, min(2 * limit, _PAGE_KEYS_MAX, limit * _PAGE_BYTES // there.ByteSize()))
 
@@ -91,6 +94,7 @@ def find_renewals(etcd: Server, wait_s: float) -> str:
     if wait_s < 1:
         time.sleep(wait_s)
         return ""
+
     term = etcd.header().raft_term
     before = etcd.read_leases(etcd.lease_ids())
     time.sleep(wait_s)
@@ -110,11 +114,13 @@ def report_later_writes(etcd: Server, revision: int) -> None:
         writes = writes + 1
         if writes <= _WRITES_SHOWN:
             say(f"only in etcd: revision {number} changes {quoted(key)}")
+
     if writes:
         raise RaftkvError(
             f"{writes:,} writes have reached etcd after the cutover at revision {revision}, and are not in RaftKV. "
             f"Cut that client off; `etcdctl watch '' --prefix --rev {revision + 1}` shows them all"
         )
+
     say(f"no client has written to etcd after revision {revision}")
 
 
@@ -149,6 +155,7 @@ def _drain(etcd: Server, follower: Follower, quiet_s: float, *, ignores_streams:
         if verdict is not Verdict.SETTLING:
             raise _refuse_cut(verdict, activity)
         cut = activity.last_write
+
     for line in streams.warnings() if streams else ():
         say(line)
 
@@ -170,6 +177,7 @@ def _refuse_cut(verdict: Verdict, activity: Activity) -> RaftkvError:
     else:
         sign = f"have watches or keep-alives ({activity.open_streams}) in"
         override = ". If they are dead, as behind a firewall, or may stay at etcd, pass --ignore-streams"
+
     return RaftkvError(
         f"clients still {sign} etcd, so RaftKV stays read-only. To reopen etcd, undo your cut now: point the proxy "
         "at etcd again, which has all data. Then find the clients that keep their connections or go around the "

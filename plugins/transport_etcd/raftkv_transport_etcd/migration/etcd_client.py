@@ -142,13 +142,16 @@ class Server:
                 if self.credentials.login and "authentication is not enabled" in str(error.details()):
                     self.credentials = replace(self.credentials, login=None)  # as etcdctl does
                     continue
+
                 if self.credentials.login and logins < 3 and any(each in str(error.details()) for each in _OLD_TOKEN):
                     self._token, logins = "", logins + 1
                     continue
+
                 failures += 1
                 is_over = time.monotonic() - began > PATIENCE_S if self._has_answered else failures >= len(self.urls)
                 if is_over or not _is_transient(error):
                     raise self._failure(error) from None
+
                 self.turn()
                 time.sleep(_RETRY_INTERVAL_S)
             else:
@@ -188,12 +191,14 @@ class Server:
         why = unquote(trailers.get("raftkv-detail", "")) or str(error.details())
         if why == error.details() and why.endswith(_NEEDS_ROOT):
             why += "; pass --user with a user that has the role root"
+
         url = self.urls[self._current]
         if why.endswith(_LEARNER):
             why += "; add a running voter to --from"
         elif error.code() == grpc.StatusCode.UNAVAILABLE and refuses_certificate(url, self.credentials):
             cause = "refuses the" if self.credentials.cert_file else "asks for a"
             why = f"it {cause} client certificate; {_CERTIFICATE_REMEDIES[self._name]}"
+
         failure = CallFailed(f"{self._name} at {url.geturl()}: {why}")
         failure.is_compacted = "has been compacted" in str(error.details())
         failure.is_unknown_method = error.code() == grpc.StatusCode.UNIMPLEMENTED

@@ -54,12 +54,14 @@ def refuses_certificate(url: SplitResult, credentials: Credentials) -> bool:
         connection = _connect(url, credentials, TIMEOUT_S)
     except OSError as error:  # TLS 1.2 refuses within the handshake
         return isinstance(error, ssl.SSLError) and "ALERT" in str(error)
+
     with closing(connection):
         try:  # TLS 1.3 refuses afterwards, and a reset may overtake its alert
             connection.request("GET", "/version")
             connection.getresponse().read()
         except (OSError, HTTPException) as error:
             return isinstance(error, ssl.SSLError | ConnectionError)
+
     return False
 
 

@@ -88,6 +88,7 @@ class Follower:
                 size_bytes = 0
             batch.append(command)
             size_bytes += len(command)
+
         if batch:
             self._send(batch)
 
@@ -108,6 +109,7 @@ class Follower:
                 self._delete_outdated_keys(snapshot)
         if start == newest:
             self._copy_keys(snapshot)
+
         self.revision = newest
         self._known_leases.clear()  # an id may have been granted again
         say(f"copied revision {newest}; revisions before {start} count as compacted here")
@@ -118,6 +120,7 @@ class Follower:
         if revisions and until is not None and revisions[-1][0] > until:
             revisions = [each for each in revisions if each[0] <= until]
             self.close()
+
         if revisions:
             try:
                 self.propose(
@@ -131,6 +134,7 @@ class Follower:
                 self.revision = revisions[-1][0]
                 # A client may have granted the same id again, with another time to live.
                 self._known_leases -= {each.kv.lease for _number, events in revisions for each in events}
+
         if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
             self._raise_if_ended()
             self.sync_leases()
@@ -197,6 +201,7 @@ class Follower:
                 f"etcd's newest revision puts {len(newest):,} keys, too many for the last step of the copy. Put any "
                 "key in etcd, and repeat this command"
             ) from None
+
         self.propose([last])
 
     def _differences(self, snapshot: Snapshot) -> Iterator[tuple[MovedKey, bool]]:
@@ -237,6 +242,7 @@ class Follower:
                     raise
                 self._copy_again(f"etcd has compacted revision {self.revision}")
                 return []
+
         revisions = self._watch.take(wait_s)
         if revisions:
             self._heard_at = time.monotonic()
@@ -250,6 +256,7 @@ class Follower:
                 self._silence_s *= 2
                 self._etcd.turn()
                 self.close()
+
         return revisions
 
     def _replay_command(self, number: int, keys: list[MovedKey]) -> bytes:

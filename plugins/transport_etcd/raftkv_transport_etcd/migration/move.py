@@ -68,6 +68,7 @@ class Move:
             raise ConfigError("--from and --to lead to the same cluster; pass etcd's own members as --from")
         if state.source and state.source != source:
             raise ConfigError(f"RaftKV was copied from {state.source}, but --from is {source}; use a new cluster")
+
         if state.phase == "ended":
             say(f"the move has ended at revision {state.revision}, and RaftKV takes writes")
             if self.switch and not self.only_checks:  # the previous run may have died before --switch
@@ -75,6 +76,7 @@ class Move:
                 _run("--switch", self.switch)
             self._linger(state.revision)
             return
+
         if state.header.revision > self.etcd.header().revision or (not state.source and self._has_keys(state)):
             raise ConfigError("RaftKV already has keys, or a higher revision than etcd; migrate to a new cluster")
         revision = state.header.revision * (state.phase == "following")
@@ -84,9 +86,11 @@ class Move:
                 findings = self._check(snapshot, state)
                 if self.only_checks:
                     return
+
                 findings.confirm(accept=self.accept)
                 if not follower.revision:
                     follower.copy(snapshot)
+
                 self._send_users(follower, findings.users)
                 sync_users = partial(
                     self._sync_users,
@@ -96,9 +100,11 @@ class Move:
                     snapshot.auth_revision,
                     with_roles=state.takes_roles,
                 )
+
             self._follow(follower)
             began = time.monotonic()
             cut_over(self.etcd, self.raftkv, follower, sync_users, self.quiet_s, ignores_streams=self.ignores_streams)
+
         say(f"RaftKV takes writes since revision {follower.revision}, {time.monotonic() - began:.1f} s after the cut")
         if self.switch:
             _run("--switch", self.switch)
@@ -136,6 +142,7 @@ class Move:
         if state.phase != "following":
             findings.obstacles += check_quotas(snapshot, state.quotas)
             findings.obstacles += ask_write_checks(snapshot, self.raftkv) if state.has_write_checks else ()
+
         findings.differences += check_logins(self.raftkv, has_auth=snapshot.has_auth)
         findings.differences += check_tls(
             self.etcd, self.raftkv, has_auth=snapshot.has_auth, with_subjects=self.with_subjects
@@ -151,6 +158,7 @@ class Move:
             say("roles will become user permissions. To keep them, upgrade RaftKV and run `raftkv finish-upgrade`")
         if not self.ignores_streams:
             self._announce_streams()
+
         findings.show()
         if findings.obstacles:
             raise ConfigError("some etcd data cannot be migrated, so nothing was changed. Remove it, and retry")
@@ -217,6 +225,7 @@ class Move:
             began = time.monotonic()
             follower.catch_up(self.etcd.header().revision)
             took_s = time.monotonic() - began
+
         say(f"following at revision {follower.revision}; clients can read from RaftKV, but not write")
         is_cut: Future[None] = Future()
         if self.cut:
@@ -225,6 +234,7 @@ class Move:
             _in_background(_ask_for_cut, is_cut)
         else:
             say("to cut over, run this command on a terminal, or with --cut")
+
         while not is_cut.done():
             follower.step(0.02)
         is_cut.result()

@@ -107,11 +107,13 @@ def check_snapshot(
     more = sum(1 for _ in found)
     if more:
         findings.obstacles.append(f"{more:,} more keys")
+
     findings.users = plan_users(snapshot, note, with_subjects=with_subjects, with_roles=with_roles)
     leases = [each.ID for each in snapshot.leases()]
     negative = sum(each <= 0 for each in leases)
     if negative:
         note(f"{negative:,} leases have negative ids, and are left out")
+
     about = f"{count:,} keys, {size_bytes / 1e6:,.1f} MB, {len(leases):,} leases, {len(findings.users.names):,} users"
     say(f"etcd at revision {snapshot.revision}: {about}")
     return findings
@@ -188,6 +190,7 @@ def check_tls(etcd: Server, raftkv: Server, *, has_auth: bool, with_subjects: bo
     ours = [*read_ports(raftkv)]
     if not (theirs and ours):
         return ["the certificates cannot be compared; try one of etcd's clients on RaftKV before the cutover"]
+
     hosts = own_hosts(etcd.members(), etcd.urls)
     lines = [line for there in theirs for here in ours for line in compare_ports(there, here, hosts)]
     if has_auth:

@@ -93,6 +93,7 @@ class Snapshot:
                 changed_at = int.from_bytes(row.key[:8], "big")
                 if changed_at > until:
                     return
+
                 is_put = len(row.key) == _REVISION_KEY_BYTES
                 revision = max(revision, changed_at)
                 if not row.value:  # from `etcdutl snapshot restore --bump-revision`; no compaction removes it

@@ -39,6 +39,7 @@ def read_port(url: SplitResult, own: Credentials, client: Credentials) -> Port:
         read_certified_names(url, replace(own, ca_file=client.ca_file))
     except ssl.SSLCertVerificationError:
         port = port._replace(is_trusted=False)
+
     if not refuses_certificate(url, Credentials(own.ca_file)):
         return port
     is_refused = refuses_certificate(url, replace(client, ca_file=own.ca_file))
@@ -69,6 +70,7 @@ def compare_ports(etcd: Port, raftkv: Port, etcds_hosts: set[str]) -> Iterator[s
                 "clients that trust only etcd's CA will refuse RaftKV's certificate; give both CAs to "
                 "them and to --cacert, or sign with etcd's (`raftkv init --ca`)"
             )
+
     remedy = "set tls_client_ca_file in [transport.etcd] to etcd's --trusted-ca-file"
     if etcd.needs_certificate and not raftkv.needs_certificate:
         yield f"etcd asks for a client certificate, and RaftKV ignores it; {remedy}"
@@ -95,6 +97,7 @@ def takes_subjects(etcd: Server) -> bool | None:
                 return False
             if "permission denied" not in str(error):
                 raise
+
     return True
 
 

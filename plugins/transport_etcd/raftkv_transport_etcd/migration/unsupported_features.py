@@ -56,6 +56,7 @@ def check_transactions(snapshot: Snapshot, operations_max: int) -> Iterator[str]
             size_bytes = sum(len(each.key) + len(each.value or b"") for each in puts)
             longest = max(longest, (len(puts), revision, puts[0].key))
             largest = max(largest, (size_bytes, revision, puts[0].key))
+
     setting = f", or raise transport.etcd.txn_operations_max (up to {TXN_OPERATIONS_MAX:,})"
     for (amount, revision, key), limit, unit, remedy in (
         (longest, operations_max, "keys", setting),

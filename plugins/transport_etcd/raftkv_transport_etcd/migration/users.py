@@ -62,16 +62,19 @@ def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_
             permissions = [each for role in user.roles for each in stored.get(role, ())]
             read, write = _plan_rules(quoted(user.name), permissions, accept)
             moved = moved._replace(read=read, write=write)
+
         held = [role for role in user.roles if role in roles]
         obstacle = _find_obstacle(moved, [roles[role] for role in held])
         if obstacle:
             accept(f"the user {quoted(user.name)} is left out: {obstacle}")
             continue
+
         if not (moved.password_hash or with_subjects):
             accept(f"the user {quoted(user.name)} has no password, and cannot log in without --certificates")
         names.append(moved)
         for role in held:
             holders[role].append(moved.name)
+
     users = MovedUsers(names, [role._replace(holders=holders[name]) for name, role in roles.items()])
     if users.estimate_bytes() > VALUE_BYTES_MAX:
         accept("users, roles and logins need over 1 MiB, so the move or later logins will fail; remove some in etcd")
@@ -107,6 +110,7 @@ def _plan_roles(snapshot: Snapshot, accept: Accept) -> dict[bytes, MovedRole]:
             accept(f"the role {quoted(role.name)} is left out: {error}")
         else:
             roles[role.name] = moved
+
     return roles
 
 
@@ -138,9 +142,11 @@ def _plan_rules(user: str, permissions: list[pb.Permission], accept: Accept) -> 
             keys = quoted(start) if end == start + b"\0" else f"the keys {keys}"
             if not accept(f"the user {user} may {verb} {keys}, but in RaftKV all of {shown}"):
                 continue
+
         is_blind = each.permType == pb.Permission.WRITE and not Rules(read | write).cover(start, end)
         if not is_blind or accept(f"the user {user} may only write {shown}, but could also read it here"):
             (read if verb == "read" else write).update(rules)
+
     return sorted(read - write), sorted(write)
 
 

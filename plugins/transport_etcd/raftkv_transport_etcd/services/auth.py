@@ -61,6 +61,7 @@ class Auth:
         token = await self._authenticator.log_in(name, password, address)
         if token:
             return name, token
+
         try:
             exchanged = await self._authenticator.exchange(password, address)
             if exchanged:
@@ -69,6 +70,7 @@ class Auth:
             _logger.warning(
                 "token exchange failed, so this login expires with the token given as password: %s", error
             )
+
         return self._authenticator.enter(password, "", address).name, password
 
     async def enable(self, store: LimitedStore, _request: pb.AuthEmptyRequest) -> pb.AuthChangeResponse:
@@ -81,6 +83,7 @@ class Auth:
                 'access = "names" in [transport.etcd] and [transport.http] on every node, and restart the nodes',
                 code="open_listener",
             )
+
         roles_of_root = (await store.roles()).of_users.get(ROOT_USER)
         if roles_of_root is not None and ROOT_ROLE not in roles_of_root:  # etcdctl grants it after this error
             raise Refused("user root is not an admin; run `etcdctl user grant-role root root`", code="root_no_admin")

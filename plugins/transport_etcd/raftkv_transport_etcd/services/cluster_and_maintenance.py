@@ -46,6 +46,7 @@ class Cluster:
                 clientURLs=[self._client_url] if member_id == self._node.member_id else urls.get(each.node_id, []),
                 isLearner=each.role in ("learner", "observer"),  # clients that follow this list skip them
             )
+
         response.header.CopyFrom(self._node.header(0))  # etcd leaves the revision out here
         return response
 
@@ -80,6 +81,7 @@ class Cluster:
             store.require("admin")
         if request.action == pb.AlarmRequest.ACTIVATE:
             raise InvalidRequest("clients cannot raise alarms; a node raises its own", code="unimplemented")
+
         status = await store.status()
         response = pb.AlarmResponse(header=self._node.header(status["revision"]))
         if (
@@ -88,6 +90,7 @@ class Cluster:
             and request.alarm in (pb.NONE, pb.NOSPACE)
         ):
             response.alarms.add(memberID=self._node.member_id, alarm=pb.NOSPACE)
+
         return response
 
     async def hash(self, store: LimitedStore, _request: pb.HashRequest) -> pb.HashResponse:
@@ -105,6 +108,7 @@ class Cluster:
             for key, (created, modified, version, lease, value, _attributes) in rows:
                 head = _ROW_HEAD.pack(len(key), len(value), created, modified, version, lease)
                 checksum = zlib.crc32(value, zlib.crc32(head + key, checksum))
+
         compacted = store.standing().compacted or -1  # etcd's value for "never"
         return pb.HashKVResponse(
             header=self._node.header(pages.revision),

@@ -66,13 +66,16 @@ class Events:
                 or change.key == FIRST_KEY
             ):
                 continue
+
             event = self._event(change, wants_previous=options.wants_previous)
             splits = change.revision == revision
             if run and len(run) + len(event) > RUN_BYTES and (options.takes_fragments or not splits):
                 runs.append(bytes(run) + _FRAGMENT * splits)
                 run.clear()
+
             run += event
             revision = change.revision
+
         return [*runs, bytes(run)] if run else runs
 
     def _event(self, change: Change, *, wants_previous: bool) -> bytes:
@@ -81,6 +84,7 @@ class Events:
         encoded = self._cache.get(name)
         if encoded is not None:
             return encoded
+
         serialized = Event(
             type=Event.DELETE if record is None else Event.PUT,
             kv=KeyValue(key=key, mod_revision=revision) if record is None else key_value(key, record),
@@ -89,6 +93,7 @@ class Events:
         if self._cache_bytes > CACHE_BYTES_MAX:
             self._cache = {}
             self._cache_bytes = 0
+
         encoded = self._cache[name] = _EVENT_TAG + varint(len(serialized)) + serialized
         self._cache_bytes += len(encoded) + CACHE_OVERHEAD_BYTES
         return encoded

@@ -57,6 +57,7 @@ class Health:
             # not yet a member; a restart would not help
             is_waiting = check == "serializable_read" and code == "no_data"
             return "" if is_waiting or (is_liveness and code in ("node_away", "revision_not_reached")) else str(error)
+
         return ""
 
     async def check(self, request: HealthCheckRequest, _address: str) -> HealthCheckResponse:

@@ -74,6 +74,7 @@ class IdleWatches:
         self._compacted_polls = self._compacted_polls + 1 if is_compacted else 0
         if newest <= self._oldest or (newest == self._safe_at and not is_compacted):
             return
+
         limits = await store.history_room(newest)
         oldest = self._oldest
         if min(limits) < _UNLIMITED and await self._is_at_risk(oldest, limits):

@@ -58,6 +58,7 @@ class Renewals:
             for waiter in group.waiters:
                 if not waiter.done():
                     waiter.set_result(renewed)
+
         return renewed
 
 

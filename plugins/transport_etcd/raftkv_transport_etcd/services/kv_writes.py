@@ -38,6 +38,7 @@ class Keys:
             command = commands.put(request.key, request.value, lease=request.lease, want_previous=request.prev_kv)
             outcome = raise_for_status(await store.propose(command))
             previous = outcome.payload
+
         header = self._node.header(outcome.revision)
         if previous is None:
             return pb.PutResponse(header=header)
@@ -51,6 +52,7 @@ class Keys:
                 response = answer.responses[0].response_delete_range
                 response.header.CopyFrom(answer.header)
                 return response
+
         if not is_one_key(request.key, request.range_end):
             outcome = raise_for_status(await store.propose(commands.txn([], [transactions.delete(request)])))
             _succeeded, ((deleted, rows),) = outcome.payload
@@ -59,6 +61,7 @@ class Keys:
                 await store.propose(commands.delete(request.key, want_previous=request.prev_kv))
             )
             deleted, rows = outcome.payload
+
         response = pb.DeleteRangeResponse(header=self._node.header(outcome.revision), deleted=deleted)
         if rows:
             await build_from(rows, lambda: add_rows(response.prev_kvs, decoded(rows)))
@@ -70,12 +73,14 @@ class Keys:
         command = transactions.command_of(request, self._operations_max)
         if not self._node.has_sent_revision:  # Go's locks wait for ever if their key has revision 1
             await self._node.revision()
+
         if only_reads(command):
             outcome = await transactions.execute(store.query, command)
         elif len(command) > KEY_BYTES_MAX and (answer := await self._with_short_bounds(store, request)) is not None:
             return answer
         else:
             outcome = await transactions.execute(store.propose, command)
+
         return await self._response_to(request, outcome.payload, outcome.revision)
 
     async def _with_short_bounds(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse | None:

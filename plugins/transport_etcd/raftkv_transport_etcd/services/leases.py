@@ -71,10 +71,12 @@ class Leases:
                     continue
             else:
                 revision = await self._node.local_revision()
+
             response = pb.LeaseKeepAliveResponse(header=self._node.header(revision))
             for request in requests:
                 response.ID, response.TTL = request.ID, _whole_seconds(ttls_ms.get(request.ID, 0))
                 call.send(response.SerializeToString())
+
             requests = []
             await call.drained()
 
@@ -85,9 +87,11 @@ class Leases:
         else:
             lease = None
             revision = await self._node.local_revision()
+
         header = self._node.header(revision)
         if lease is None:
             return pb.LeaseTimeToLiveResponse(header=header, ID=request.ID, TTL=-1)
+
         return pb.LeaseTimeToLiveResponse(
             header=header,
             ID=request.ID,

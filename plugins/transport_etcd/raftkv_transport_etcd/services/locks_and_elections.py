@@ -75,6 +75,7 @@ class Locks:
         requests = await call.receive()
         if not requests:
             raise InvalidRequest("the Observe stream ended before its request was sent", code="malformed")
+
         name = requests[0].name
         await store.wait_for_rate("reads")
         claims, after = await _read_claims(store, name)
@@ -132,6 +133,7 @@ class Locks:
                     await store.raise_floor(revision)
                     store.require_range("write", name + b"/", name + b"0")
                     return pb.LeaderKey(name=name, key=key, rev=token, lease=lease), revision
+
                 has_waited = True
                 await _until_deleted(store, max(older)[1], revision)
                 claims, revision = await _read_claims(store, name)

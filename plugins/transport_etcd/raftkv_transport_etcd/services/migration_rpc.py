@@ -25,18 +25,22 @@ async def move(node: Node, txn_operations_max: int, store: LimitedStore, request
     store.require("admin")
     if request.asks_members:
         return pb.MoveResponse(silent_members=await _find_silent_members(store))
+
     commands = request.commands
     if not commands:
         return await _describe(node, txn_operations_max, store)
     if len(commands) > ENTRY_COMMANDS_MAX or any(each[1:2] not in MOVE_OPERATIONS for each in commands):
         raise InvalidRequest(f"this method takes up to {ENTRY_COMMANDS_MAX} migration commands", code="malformed")
+
     if request.is_preview:
         await asyncio.gather(*(store.preview(each, timeout_s=TIMEOUT_S) for each in commands))
         return pb.MoveResponse()
+
     if len(commands) == 1 and commands[0][1] in (Op.MOVE_NAMES, Op.MOVE_ROLES):
         _record, info = await store.get(FIRST_KEY)
         await Administration(store).change(commands[0])  # clients log in at all members right afterwards
         return pb.MoveResponse(header=node.header(info.revision))
+
     outcomes = await asyncio.gather(*(store.propose(each, timeout_s=TIMEOUT_S) for each in commands))
     for command, outcome in zip(commands, outcomes, strict=True):
         has_overtaken = outcome.status == Status.FUTURE_REVISION  # a write check has delayed the one before it

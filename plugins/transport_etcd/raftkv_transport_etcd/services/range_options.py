@@ -93,9 +93,11 @@ def fill(response: RangeResponse, request: RangeRequest, rows: list[Row], count:
     response.count = count
     if request.count_only:
         return
+
     if _has_filters(request):
         rows = filtered(request, rows)
         count = len(rows)
+
     if request.sort_target or request.sort_order == RangeRequest.DESCEND:
         rows = sorted(rows, key=ORDERS[request.sort_target], reverse=request.sort_order == RangeRequest.DESCEND)
     if 0 < request.limit < count:

@@ -47,6 +47,7 @@ class Ranges:
         check_range(request)
         if not self._node.has_sent_revision:
             await self._make_first_revision(request)
+
         if not is_one_key(request.key, request.range_end):
             selection = self._select(store, request)
             short = await selection.read_if_short()
@@ -55,6 +56,7 @@ class Ranges:
             response = self._summary(selection)
             add_rows(response.kvs, short, keys_only=request.keys_only)
             return response
+
         record, info = await store.get(
             request.key,
             level="stale" if request.serializable else "linearizable",
@@ -110,6 +112,7 @@ class Ranges:
                         "the range has more than 2 GiB; read it in parts with a limit, or with RangeStream",
                         code="too_large",
                     )
+
                 is_kept = is_kept and (size <= SHORT_BYTES or len(part) <= self._free_buffer_bytes)
                 if is_kept:
                     self._free_buffer_bytes -= len(part)
@@ -119,11 +122,13 @@ class Ranges:
         except BaseException:
             self._release(kept)
             raise
+
         summary = self._summary(selection)
         if size <= MERGED_BYTES and is_kept:
             while kept:
                 summary.MergeFromString(self._take(kept))
             return summary
+
         parts = self._replay(kept) if is_kept else _read_again(selection, request, size)
         return LongRange(summary, size, parts, partial(self._release, kept))
 

@@ -35,6 +35,7 @@ def encode_rows(rows: Sequence[Row], *, keys_only: bool = False) -> bytes:
     if not keys_only:
         middle += encoder.add_lengths(_VALUE, page.values)
         last.append(page.values)
+
     if leases:
         last.append(encoder.split(encoder.add(_LEASE, leases)))
     columns = [encoder.split(encoder.add(_ROW, encoder.sizes) + key), page.keys, encoder.split(middle), *last]

@@ -30,5 +30,6 @@ async def snapshot(store: LimitedStore, _request: SnapshotRequest) -> AsyncGener
             checksum.update(chunk)
             left -= len(chunk)
             yield SnapshotResponse(remaining_bytes=left, blob=chunk, version=CLUSTER_VERSION).SerializeToString()
+
     checksum.update(padding)
     yield SnapshotResponse(blob=padding + checksum.digest(), version=CLUSTER_VERSION).SerializeToString()

@@ -84,6 +84,7 @@ class Selection:
             raise
         finally:
             self._memory.large_sorts.discard(self)
+
         if self._is_in_key_order and not request.count_only:
             self.more = 0 < request.limit < self.count
 
@@ -170,6 +171,7 @@ class Selection:
                 page = []
                 size = 0
                 await asyncio.sleep(0)
+
         yield page
 
     async def _next_run(self, last: Row | None) -> tuple[list[Row], bool]:
@@ -190,6 +192,7 @@ class Selection:
                     return await self._next_run(last)
                 size = await build_from(run, partial(self._shorten, run, sort_bytes))
                 edge = run[-1]
+
         await build_from(run, partial(self._sort, run))
         return run, edge is None
 

@@ -90,6 +90,7 @@ def _count(request: pb.TxnRequest, operations_max: int) -> int:
         raise InvalidRequest(
             "a txn branch has more operations than transport.etcd.txn_operations_max", code="txn_too_large"
         )
+
     total = sum(lengths)
     for each in (*request.success, *request.failure):
         if each.HasField("request_txn"):
@@ -98,6 +99,7 @@ def _count(request: pb.TxnRequest, operations_max: int) -> int:
             raise InvalidRequest(
                 f"a transaction may have at most {WIDE_PARTS_MAX} compares and operations", code="txn_too_large"
             )
+
     return total
 
 
@@ -117,6 +119,7 @@ def _compares(compare: pb.Compare) -> list[Compare]:
             return []
         operator = Operator.LESS
         operand = 0
+
     made = [commands.compare(key, target, operator, operand, end=end)]
     if (target, operator, end) == (Target.VALUE, Operator.NOT_EQUAL, None):  # for etcd, a missing key fails it too
         made.append(commands.compare(key, Target.VERSION, Operator.GREATER, 0))
@@ -148,6 +151,7 @@ def put(request: pb.PutRequest) -> Operation:
         raise Refused("a lease id must not be negative", code="lease_not_found")
     if not request.ignore_value and not request.ignore_lease:
         return commands.op_put(key, value, lease=lease, want_previous=request.prev_kv)
+
     return commands.op_put_keeping(
         key,
         None if request.ignore_value else value,
@@ -167,6 +171,7 @@ def _range(request: pb.RangeRequest) -> Operation:
     check_range(request)
     if _is_one_key(request):
         return commands.op_get(request.key)
+
     wants_first = request.limit > 0 and is_in_key_order(request) and request.sort_order != pb.RangeRequest.DESCEND
     return commands.op_range(
         *_bounds(request.key, request.range_end),
@@ -210,6 +215,7 @@ def _check_writes(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], list[tupl
                 deletes.append((deleted.key, deleted.range_end or deleted.key + b"\0"))
             case "request_txn":
                 nested.append(each.request_txn)
+
     claimed: set[bytes] = set()
 
     def claim(keys: Collection[bytes]) -> None:
@@ -223,6 +229,7 @@ def _check_writes(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], list[tupl
         otherwise = _check_writes(inner.failure)
         claim(then[0] | otherwise[0])  # only one of them runs, so both may put the same key
         deletes += then[1] + otherwise[1]
+
     if puts:
         claim(puts)
     return claimed, deletes
@@ -238,6 +245,7 @@ def response_to(request: pb.TxnRequest, payload: Any, header: pb.ResponseHeader)
         same = pb.ResponseOp()
         same.response_put.header.revision = header.revision
         return pb.TxnResponse(header=header, succeeded=succeeded, responses=[same] * len(results))
+
     response = pb.TxnResponse(header=header)
     steps: list[tuple[pb.ResponseHeader, bool]] = []
     _answer(response, request, payload, steps)

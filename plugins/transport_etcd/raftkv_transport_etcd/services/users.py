@@ -116,9 +116,11 @@ class Users:
         own = _virtual_roles(visible, user).get(request.role)
         if own is not None:
             permissions = [*(permissions or ()), *own]  # a real role of this name must not hide them
+
         if permissions is None:
             store.require("admin")
             raise Refused("there is no such role; `etcdctl role list` shows the roles", code="no_such_role")
+
         response = pb.AuthRoleGetResponse(header=await self._header())
         for key, range_end, writes in [_EVERYTHING] if request.role == ROOT_ROLE else permissions:
             response.perm.add(permType="READWRITE" if writes else "READ", key=key, range_end=range_end)

@@ -109,6 +109,7 @@ class Watch:
         self.moved.set()
         if self.left.done():
             return
+
         if error is None:
             self.left.set_result(None)
         else:
@@ -151,6 +152,7 @@ class WatchGroups:
             group.task = asyncio.ensure_future(self._run_group(store, watch.span, group, is_ahead=is_ahead))
             if not is_ahead:
                 self._groups[name] = group
+
         watch.left = asyncio.get_running_loop().create_future()
         watch.is_in_group = True
         watch.moved.set()
@@ -184,6 +186,7 @@ class WatchGroups:
                 if runs is not None:
                     break
                 shared[watch.options, known] = await self._events.runs(changes[known:], watch.options, pacer)
+
             if watch.is_ended:
                 continue
             cost = SEND_COST
@@ -201,6 +204,7 @@ class WatchGroups:
                 watch.sent = page.revision
                 watch.quiet_since = now
                 watch.call.send(header + watch.encoded_id)
+
             if page.revision > watch.after:  # noqa: PLR1730 - hot path; `max` is slower
                 watch.after = page.revision
             if watch.held is not None:
@@ -255,9 +259,11 @@ def _synced_watches(group: _Group, page: ChangesPage) -> Iterator[Watch]:
         if watch.held is None and not watch.call.is_congested:
             yield watch
             continue
+
         if not watch.held:
             watch.skip_quiet_part(page)
             watch.moved.set()
+
         if watch.after >= page.revision:
             continue
         if watch.held is None:

@@ -79,13 +79,16 @@ class Progress:
         held = [watch for watch in self._watches if watch.is_in_group]
         for watch in held:
             watch.held = deque()
+
         revision = await self._store.progress()
         for watch in held:
             await self._advance(watch, revision)
+
         if not all(watch.after >= revision >= watch.sent for watch in self._watches):
             self._is_requested = True
         elif all(watch.skips <= revision for watch in self._watches):  # like etcd: none for a start in the future
             self._answer(revision)
+
         for watch in held:
             await self._groups.replay(watch, sys.maxsize, self._pacer)
             watch.held = None

@@ -76,6 +76,7 @@ class _Stream:
                             self._progress.request()
                     if self._pacer.is_due(REQUEST_COST):
                         await asyncio.sleep(0)
+
             tasks = [*self._tasks.values(), *filter(None, [self._progress.task])]
             if tasks:
                 await asyncio.wait(tasks)  # the client has closed its side and still listens
@@ -106,6 +107,7 @@ class _Stream:
         except Overloaded:
             self._refuse(revision, _TOO_MANY)
             return
+
         watch_id = None
         try:
             async with self._progress.holding:
@@ -140,12 +142,14 @@ class _Stream:
             return "mvcc: watcher range is empty"
         if watch_id and (watch_id in self._watches or watch_id == NO_WATCH):
             return "mvcc: duplicate watch ID provided on the WatchStream"
+
         used = self._shared.metrics["watches"]
         most = self._shared.watches_max
         if used >= most or (
             self._store.share and used > CROWDED * most and self._store.count_watches() > most - used
         ):
             return f"raftkv: this worker has {used:.0f} watches; retry later, or raise watches_max"
+
         try:
             self._store.require_range("read", start, end)
         except Forbidden:

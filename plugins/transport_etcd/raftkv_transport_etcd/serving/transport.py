@@ -52,12 +52,14 @@ class EtcdTransport(InProcessTransport):
         authenticator = self._access.door(token_file=settings.token_file, names=settings.access == "names")
         if self.listener is None:
             (self.listener,) = listen("transport.etcd.bind", settings.bind)
+
         router = Router(methods_of(node, authenticator, settings, self.figures), node, authenticator)
         self._worker = Worker(settings, self.figures)
         connect = partial(ClientSocket, self._worker, partial(Http1, router.route), partial(Http2, router.route))
         self.figures["connections"] = self.figures["watches"] = 0  # reset gauges left by a killed worker
         for counters in CALL_COUNTERS.values():
             counters.cancel_open_calls(self.figures)
+
         await self._access.start()
         self._acceptor = Acceptor(
             settings,
@@ -81,11 +83,13 @@ class EtcdTransport(InProcessTransport):
         await self._acceptor.stop()
         for connection in [*worker.connections]:
             connection.shut_down()
+
         if worker.running:
             await asyncio.wait(worker.running.values(), timeout=deadline_s)
         until = min(until, clock() + DRAIN_S)
         while worker.connections and clock() < until:  # noqa: ASYNC110 - only at shutdown
             await asyncio.sleep(DISCONNECT_DELAY_S)
+
         for connection in [*worker.connections]:
             connection.abort()
         await _cancel([*worker.running.values()])

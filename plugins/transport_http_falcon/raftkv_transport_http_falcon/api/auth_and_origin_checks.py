@@ -56,18 +56,21 @@ class AccessControl:
             host = fields.get(b"host", b"")
             if host not in self._good_hosts:
                 self._check_host(host)
+
         if changes and (b"origin" in fields or b"sec-fetch-site" in fields):
             self._check_site(fields)
         if self._open_store is not None:
             return self._open_store.at(scope[ADDRESS])
         if right == "open":
             return None
+
         header = fields.get(b"authorization", b"")
         token = header[7:].strip() if header[:7].lower() == b"bearer " else b""
         if token:
             store = self._authenticator.enter(token, "", scope[ADDRESS])
         else:  # a header that we cannot read must not fall back on the certificate
             store = self._without_token("" if b"authorization" in fields else scope[SUBJECT], scope[ADDRESS])
+
         scope[USER] = store.name
         scope[CONNECTION].set_share(store.share)
         if store.is_limited:

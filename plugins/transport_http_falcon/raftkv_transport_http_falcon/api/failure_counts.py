@@ -29,6 +29,7 @@ def count_failure(node: Store, req: Request, problem: Problem, *, is_early: bool
         return
     if not is_early and problem.retryable and _has_short_timeout(req):
         return
+
     req.scope[CONNECTION].shared.metrics.count_server_error()
 
     failures = failures_of(node)

@@ -92,12 +92,14 @@ def _describe_operation(path: str, method: str, operation: Operation) -> dict[st
         answer = responses.setdefault(str(status), {"$ref": f"#/components/responses/{status}"})
         if "content" in answer:  # such as /readyz, whose 503 is plain text or a problem document
             answer["content"][CONTENT_TYPE] = {"schema": _schema(Problem)}
+
     parameters: list[dict[str, Any]] = [{"$ref": f"#/components/parameters/{name}"} for name in operation.parameters]
     named = _NAMED.search(path)
     if named:
         text = {"schema": {"type": "string", "minLength": 1}}
         about = _parameter(named[1]) if named[1] in PARAMETERS else text
         parameters.append({**about, "name": named[1], "in": "path", "required": True})
+
     described: dict[str, Any] = {
         "summary": _strip_links(operation.what),
         "x-right": operation.right,

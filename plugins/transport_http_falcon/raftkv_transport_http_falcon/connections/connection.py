@@ -156,6 +156,7 @@ class ServerConnection(asyncio.Protocol):
             if task is not None:
                 self.shared.tasks.add(task)  # the worker waits for these before it stops
                 task.add_done_callback(self.shared.tasks.discard)
+
         self._queue.clear()
         self._reader.close()
 
@@ -165,9 +166,11 @@ class ServerConnection(asyncio.Protocol):
             if self._discarded_bytes > _LINGER_BYTES:
                 self.transport.abort()
             return
+
         if len(data) > STEP_BYTES:
             self._input.feed(data)
             return
+
         try:
             self._reader.feed(data)
         except Problem as problem:
@@ -232,6 +235,7 @@ class ServerConnection(asyncio.Protocol):
             return True
         except Overloaded as error:
             raise Problem(503, error.code, str(error), retryable=True) from None
+
         return is_read
 
     def _admit_again(self, scope: Scope, _answered: object) -> None:
@@ -255,6 +259,7 @@ class ServerConnection(asyncio.Protocol):
         if self._is_stale or (scope["method"] not in SAFE and self.loop.time() > self._checked_until):
             self._check_fresh(scope, reserved)
             keep_alive &= not self._is_stale
+
         scope[BODY] = body
         exchange = Exchange(self, scope, keep_alive=keep_alive, reserved=reserved)
         if self._exchange is None and not self._queue and not self.output.is_full:
@@ -344,6 +349,7 @@ class ServerConnection(asyncio.Protocol):
             else:
                 self.transport.abort()
             return
+
         problem = internal_error(exchange.scope)
         self.shared.metrics.observe(exchange.scope[ROUTE], problem.status, exchange.age_s)
         self.shared.metrics.count_server_error()
@@ -364,15 +370,18 @@ class ServerConnection(asyncio.Protocol):
         self._next_is_due = False
         if self.is_lost or self.output.is_full or self._exchange is not None or not self._queue:
             return
+
         following = self._queue.popleft()
         if isinstance(following, bytes):
             self._send_last(following)
             return
+
         if following.age_s > PAUSE_MIN_S and state_of(self.transport) != ESTABLISHED:
             self._is_stale = True  # the client may have given up, also on the requests that are still unread
         if self._is_stale and following.scope["method"] not in SAFE:
             self._refuse_queued(following)
             return
+
         if not self._queue and self._reader.phase != DISCARDING:
             self._input.resume()
         self._exchange = following
@@ -395,6 +404,7 @@ class ServerConnection(asyncio.Protocol):
             self._reader.streamed_body.abort(problem)
             self._discard_input()
             return
+
         self.shared.metrics.observe(0, problem.status, 0.0)
         self.shared.log.record_refusal(self._reader.partial_scope(), problem)
         response = closing_response(problem, self.shared.common_headers(), self._reader.method)

@@ -221,14 +221,17 @@ class Exchange:
                 shared.log.record(scope, status, self.age_s)
             self.state = self.FINISHED
             return
+
         if shared.log.logs_all:
             shared.log.assign_id(scope, headers)
         if STREAMED_BODY in scope and not scope[STREAMED_BODY].is_whole:
             self.keep_alive = False
+
         length = headers.pop("content-length", None)  # Falcon states it for OPTIONS and for a plugin's HEAD
         lines = "\r\n".join([*map(": ".join, headers.items()), ""])
         if lines.count("\n") != len(headers):
             raise ValueError("a response header contains a line break")
+
         if status in _BODYLESS:
             body = b""
         elif not is_stream:
@@ -237,6 +240,7 @@ class Exchange:
             lines += "transfer-encoding: chunked\r\n"
         else:
             self.keep_alive = False
+
         if scope["method"] == "HEAD":
             body = b""
         end = b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n"
@@ -245,6 +249,7 @@ class Exchange:
         duration_s = perf_counter() - self._began
         if duration_s >= shared.log.threshold_s:
             shared.log.record(scope, status, duration_s)
+
         if is_stream:
             self.state = self.STREAMING
         else:

@@ -162,10 +162,12 @@ class Reader:
                 break
             except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
                 data = self._rewritten(error, data)
+
             # Parse outside the `except` block: within it, Python would replace the cause of the parser's next error.
             if not data:
                 return
             self._parser = httptools.HttpRequestParser(self)
+
         if self.phase == HEAD:
             self._head_bytes += self._read_bytes
             if self._head_bytes > self._limits.header_bytes_max + _READ_BYTES:
@@ -177,6 +179,7 @@ class Reader:
                 self.drop_body()
                 self._stream_body()
                 return
+
             if self._chunked:
                 self._reserve(len(self._body) - self.reserved)
             self._wire_bytes += len(data)
@@ -217,12 +220,14 @@ class Reader:
         if isinstance(error, httptools.HttpParserUpgrade):
             head = head_without_upgrade(self.method.encode(), self._target, self._scope["http_version"], self._fields)
             return head + data[error.args[0] :]
+
         if isinstance(error, httptools.HttpParserCallbackError):
             cause = error.__context__
             if isinstance(cause, Problem):
                 raise cause from None
             _logger.error("cannot process a request", exc_info=cause)
             raise Problem(500, "internal_error", "the request could not be processed; see the node's log") from cause
+
         if isinstance(error, httptools.HttpParserInvalidURLError) and (line := self._refused_line(data)):
             return self._encode_target(line)
         if self.phase != DISCARDING:  # data after the last request is ignored
@@ -238,6 +243,7 @@ class Reader:
             return b"%b %b%b" % (self._parser.get_method(), self._target, data)
         if self._phase_before not in (IDLE, READY):
             return b""
+
         # Bodies of earlier requests may contain such lines, so a second parser has to find the right one.
         parser = httptools.HttpRequestParser(object())
         end = 0
@@ -245,6 +251,7 @@ class Reader:
             found = _NOT_ASCII.search(data, end)
             if found is None:
                 break
+
             start = data.rfind(b"\n", end, found.start()) + 1 or end
             try:
                 parser.feed_data(data[end:start])
@@ -254,6 +261,7 @@ class Reader:
                 return data[start:]
             except httptools.HttpParserError:
                 break
+
         return b""
 
     def _encode_target(self, data: bytes) -> bytes:
@@ -262,19 +270,23 @@ class Reader:
         line, end, rest = data.partition(b"\r\n")
         if len(line) > self._limits.header_bytes_max:
             raise self._header_too_large()
+
         if not end and not line.isascii():
             self._line = data
             if not self.deadline:
                 self.deadline = self._loop.time() + self._limits.header_timeout_s
             return b""
+
         try:
             encoded = quote(line.decode(), safe=_ASCII).encode()
         except UnicodeDecodeError:
             encoded = line
+
         if line.isascii() or encoded == line:
             raise Problem(
                 400, "malformed_request", "a request target must be ASCII or UTF-8, without control characters"
             )
+
         self._line = b""
         return encoded + end + rest
 
@@ -306,6 +318,7 @@ class Reader:
         self._fields.append((name, value))
         if name not in _SPECIAL:
             return
+
         if name == b"host":
             self._hosts += 1
         elif name == b"content-length":
@@ -323,6 +336,7 @@ class Reader:
         limits = self._limits
         if len(self._fields) > limits.headers_max or self._head_bytes + self._read_bytes > limits.header_bytes_max:
             self._check_head()
+
         parser = self._parser
         method = parser.get_method()
         version = parser.get_http_version()
@@ -339,10 +353,12 @@ class Reader:
             raise Problem(400, "bad_host", "a request must have exactly one Host header")
         if self._chunked and version == "1.0":
             raise Problem(400, "malformed_request", "Transfer-Encoding is not allowed in HTTP/1.0")
+
         self._keep_alive = parser.should_keep_alive() and version == "1.1"
         target = self._target if self._target.startswith(b"/") else _path_of(self._target)
         if b"#" in target:
             raise Problem(400, "bad_target", "the URL contains a #; write it as %23")
+
         raw_path, _, query = target.partition(b"?")
         path = raw_path.decode("ascii")
         self._scope = {
@@ -359,6 +375,7 @@ class Reader:
         self.deadline = 0.0
         if self._upgrading:
             return
+
         if (method, raw_path) == _IMPORT:
             self._stream_body()
         elif self._content_length or self._chunked:
@@ -433,6 +450,7 @@ class Reader:
                 self.deadline = 0.0
             streamed_body.end()
             return
+
         if self._chunked:
             self._reserve(len(self._body) - self.reserved)
         self.phase = READY if self._keep_alive else DISCARDING

@@ -60,6 +60,7 @@ class RequestLog:
         is_slow = duration_s >= slow_requests.threshold_s and not _waits_on_purpose(scope)
         if not (is_slow or self.logs_all):
             return
+
         code, outcome = scope.get(FAILURE) or ("", _outcome_of(status))
         path = scope.get("raw_path", b"-")[:_PATH_BYTES_MAX].decode("latin-1")
         fields = {
@@ -90,12 +91,14 @@ class RequestLog:
         client = _parse_address(peer) if self._proxies else None
         if client is None:
             return peer
+
         hops = b",".join(_header_values(scope, b"x-forwarded-for")).decode("latin-1").split(",")
         while hops and any(client in network for network in self._proxies):
             forwarded = _parse_address(hops.pop().strip())
             if forwarded is None:
                 break
             client = forwarded
+
         return str(client)
 
 

@@ -109,11 +109,13 @@ class StreamedBody:
             if not self.is_over:  # otherwise the deadline is already that of the next request
                 self._source.set_deadline(0.0)
             self._time_left_s = max(0.001, self._time_left_s - (self._loop.time() - began))
+
         if self._parts:
             parts = self._parts
             self._parts = []
             self._size = 0
             return b"".join(parts)
+
         if self._problem is not None:
             raise self._problem
         return b""

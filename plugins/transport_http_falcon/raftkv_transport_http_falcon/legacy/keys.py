@@ -49,6 +49,7 @@ class InsertResource(Resource):
         if media_type != MSGPACK:
             await not_found(req, resp)
             return
+
         resp.content_type = TEXT
         try:
             outcome = await req.store.propose(_command(req.body()))
@@ -68,6 +69,7 @@ def _command(body: bytes) -> bytes:
         fields = decode_msgpack(body, max_array_len=0, max_map_len=_FIELDS_MAX)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
         raise InvalidRequest(f"the body is not a msgpack map of op, key and value: {error}") from error
+
     if not isinstance(fields, dict):
         raise InvalidRequest("the body is not a map")
     op = fields.get("op")
@@ -102,6 +104,7 @@ class GetResource(Resource):
             commands.check_key(key)
         except InvalidRequest:
             return  # such a key cannot exist
+
         record, _ = await req.store.get(key, level=level)
         if record is not None:
             resp.data = record.value

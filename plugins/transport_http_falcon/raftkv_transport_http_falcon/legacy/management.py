@@ -45,6 +45,7 @@ class _ChangeResource(Resource):
         parameters = req.scope["query_string"]
         if req.method == "POST" and req.text_field(b"content-type").partition(";")[0].strip().lower() == _FORM:
             parameters += b"&" + req.body()
+
         query = Query(parameters, None)
         resp.content_type = TEXT
         try:
@@ -81,15 +82,18 @@ class JoinResource(_ChangeResource):
         node_id = observer_id or query.text("peerID")
         if not node_id or not address:
             raise InvalidRequest("Missing peerAddress or peerID")
+
         check_member("peerID", node_id, "peerAddress", address)
         cluster_id = await self._check_cluster(req.store, query.text("clusterID"))
         # Nodes always send clusterID. A script that joins on a node's behalf cannot know the node's storage limits.
         if "clusterID" in query:
             await _check_sizes(req, node_id)
+
         role = "observer" if observer_id else ""
         for each in await req.store.members() if role else ():
             if each.role != "learner" and (each.node_id == node_id or each.address == address):
                 role = ""  # this member or its predecessor may have been promoted since it was configured
+
         admit = take_address if query.flag("replace") else add_member
         await admit(req.store, node_id, address, role, timeout_s=ADD_S)
         resp.data = b"Joined successfully"

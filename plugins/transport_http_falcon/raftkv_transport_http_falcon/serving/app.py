@@ -61,6 +61,7 @@ class App(falcon.asgi.App[Request, Response]):
         if self._has_middleware:
             await serve_exchange(self.falcon_loop, exchange)
             return
+
         try:
             scope = exchange.scope
             request = Request(scope, _receive, options=self.req_options)
@@ -83,12 +84,15 @@ class App(falcon.asgi.App[Request, Response]):
                 if isinstance(error, RateLimited) and error.hold_s:
                     exchange.free_body()
                     await asyncio.sleep(error.hold_s)
+
             status, body = response.status, response.data
             if not isinstance(status, int):
                 status = response.status_code
+
             if body is None and status not in (204, 304):
                 body = await response.render_body()
                 response.content_type = response.content_type or self.resp_options.default_media_type
+
             if response.stream is None:
                 exchange.answer(status, response.fields, body or b"")
             else:
@@ -145,11 +149,13 @@ class Site:
         service.authenticator = clients
         if not (clients.is_open and managers.is_open):
             await self._access.start()
+
         access_control = AccessControl(settings.bind, clients, hosts=_hosts(settings.hosts, settings.advertise))
         self.data.set_up(Router(service, "http"), access_control, middleware)
         if self.management is not None:
             access_control = AccessControl(settings.management_bind, managers, hosts=settings.hosts)
             self.management.set_up(Router(service, "management"), access_control)
+
         if middleware:
             self._lifespan = Lifespan(self.data.falcon_loop)
             await self._lifespan.notify("startup")

@@ -87,6 +87,7 @@ class _Channel:
             name = raw_name.decode("latin-1")
             if name != "content-length" or self._exchange.scope["method"] == "HEAD":
                 headers[_RepeatedHeaderName(name) if name in headers else name] = value.decode("latin-1")
+
         self._is_stream = message["is_stream"]  # our addition: a stream's head must not wait for its first part
         if self._is_stream and not self._exchange.begin_stream(self.status, headers):
             raise _StreamAborted

@@ -53,6 +53,7 @@ def dry_run(config: Config, registry: Registry) -> list[str]:
     ]
     for name, component in make_middleware(config, registry).items():
         warnings += _find_typos(f"middleware {name!r}", dir(component), _MIDDLEWARE_HOOKS)
+
     for entry in usable_entry_points(registry):
         names = [name for name in dir(entry.load()) if name.startswith("raft")]
         warnings += _find_typos(f"plugin {entry.label}", names, _PLUGIN_HOOKS)
@@ -72,6 +73,7 @@ def _check_routes(service: Service, registry: Registry) -> list[str]:
             responders = map_http_methods(resource).values()
             if not (responders and all(map(inspect.iscoroutinefunction, responders))):
                 warnings.append(f"the route {route.path} of {entry.label} needs responders like `async def on_get`")
+
     return warnings
 
 

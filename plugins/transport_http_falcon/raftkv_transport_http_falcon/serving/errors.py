@@ -46,12 +46,14 @@ async def add_unknown_outcome(req: Request, resp: Response) -> None:
     if problem.status in (408, 429, 502, 503, 504) and b'"outcome"' not in body:
         req.scope[FAILURE] = problem.code, "unknown"
         return  # clients treat it like a proxy's page: the outcome is unknown, and a retry returns the result
+
     problem.outcome = "unknown"
     problem.headers = {}
     try:
         problem.members = msgspec.json.decode(body, type=dict) | {"outcome": "unknown", "retryable": False}
     except (msgspec.DecodeError, UnicodeDecodeError):
         problem.detail = body.decode(errors="replace") or problem.detail
+
     resp.delete_header("content-encoding")
     set_problem(req, resp, problem)
 
@@ -68,6 +70,7 @@ def _problem(req: Request, error: Exception) -> Problem:
         return error
     if isinstance(error, RequestError):
         return from_error(error)
+
     if isinstance(error, falcon.HTTPError):  # raised by Falcon itself, for example for a missing method
         status = error.status_code
         code = title_of(status).lower().replace(" ", "_").replace("-", "_")
@@ -77,10 +80,12 @@ def _problem(req: Request, error: Exception) -> Problem:
         return Problem(
             status, code, detail, headers={name.lower(): text for name, text in dict(error.headers or {}).items()}
         )
+
     if isinstance(error, StorageDamaged):
         return from_error(to_request_error(error))
     if isinstance(error, StorageError):  # only reads touch storage in this process, so nothing was applied
         _logger.error("%s %s failed: %s", req.method, req.path, error)
         return Problem(500, "storage_failed", "reading the storage failed; see the node's log")
+
     _logger.error("%s %s failed", req.method, req.path, exc_info=error)
     return internal_error(req.scope)

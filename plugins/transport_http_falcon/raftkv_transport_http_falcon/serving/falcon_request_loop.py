@@ -53,6 +53,7 @@ class FalconLoop(falcon.asgi.App[Request, Response]):
         if scope["type"] != "http":
             await super().__call__(scope, receive, send)
             return
+
         call = scope[_CALL] = _Call(self._routes, scope, send)
         scope[WRITES] = 0
         token = CURRENT_SCOPE.set(scope)
@@ -90,9 +91,11 @@ async def _on_error(req: Request, resp: Response, error: Exception, _parameters:
         # A plugin's headers, on the error or on the response, replace our defaults.
         resp.set_headers(error.headers or {})
         problem.headers = {name: resp.fields.get(name, value) for name, value in problem.headers.items()}
+
     if req.scope[WRITES] and error is not call.own_problem and problem.outcome == "not_applied":
         problem.outcome = "unknown"
         problem.retryable = False
+
     set_problem(req, resp, problem)
     call.note_rate_limit(error)
 
@@ -128,16 +131,19 @@ class _Call:
             resp.set_header("allow", "GET, HEAD")
             resp.complete = True
             return
+
         handler, self.parameters = await self._find_route(req)
         if handler.changes and self._original_method in SAFE:
             # The connection serves a read even if its client gave up long ago, and proxies repeat reads.
             raise Problem(400, "rewritten_read", "middleware rewrote a read request into a write; use POST")
+
         is_import = isinstance(handler.resource, ImportResource) and self._original_path == handler.template
         if STREAMED_BODY in scope and handler.right != "open" and not is_import:
             # The connection has not kept the body, so a write would store an empty value.
             raise scope.get(REFUSAL) or Problem(
                 400, "bad_target", "middleware cannot reroute a body of this size; use its final path"
             )
+
         self.handler = handler
 
     async def _find_route(self, req: Request) -> tuple[Handler, dict[str, Any]]:
@@ -148,6 +154,7 @@ class _Call:
                 break
             except SignInPending as pending:
                 await pending.wait()
+
         self._store = getattr(req, "store", None)
         if self._store is not None:
             req.store = track_writes(self._store)
@@ -179,6 +186,7 @@ class _Call:
         req.scope[WRITES] += handler.changes
         if self._store is not None:
             req.store = self._store
+
         try:
             await handler.responder(req, resp, **parameters)
             self._has_api_written = handler.changes and _is_success(resp.status_code)
@@ -220,6 +228,7 @@ class _Call:
             await add_unknown_outcome(req, resp)  # clients would take middleware's error to mean "not applied"
         if self._is_response_authorized:
             return
+
         self._streams += resp.stream, resp.sse
         is_success = _is_success(resp.status_code)
         try:
@@ -255,6 +264,7 @@ class _Call:
             message["is_stream"] = bool(self._resp.stream or self._resp.sse)
         elif message.get("more_body"):
             self._authorize_again(self._req)
+
         await self._send(message)
 
     async def close_streams(self) -> None:

@@ -76,6 +76,7 @@ def read_gunicorn_config(path: str) -> dict[str, Any]:
         names = _run_file(path)
     except (Exception, SystemExit) as error:
         raise ConfigError(f"{where}: {reason_of(error, path)}") from error
+
     config = Config()
     honoured = {}
     refused = []
@@ -90,6 +91,7 @@ def read_gunicorn_config(path: str) -> dict[str, Any]:
             honoured[name] = config.settings[name].get()
         elif value or config.settings[name].default:  # otherwise it leaves a feature off, as we do
             refused.append(f"{name} ({_REMEDY_OF.get(name, 'no equivalent')})")
+
     if refused:
         raise ConfigError(f"{where}: RaftKV's worker cannot honour these settings; remove {', '.join(refused)}")
     return honoured

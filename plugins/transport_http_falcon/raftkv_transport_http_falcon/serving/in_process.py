@@ -74,6 +74,7 @@ class InProcessHttp(InProcessTransport):
             for route in ROUTES:
                 if route.path not in service.paths["http"]:
                     site.data.router.add(route, route.resource(service), route.methods)
+
         sockets = listen(service.settings) if self._listens else []
         management = None if site.management is None else (site.management, sockets[-1].getsockname()[:2])
         self._manager = ConnectionManager(

@@ -24,4 +24,5 @@ def make_middleware(config: Config, registry: Registry) -> dict[str, object]:
                 f"middleware {plugin.name!r} cannot be used: {type(error).__name__}: {error}"
             ) from error
         components[plugin.name] = component
+
     return components

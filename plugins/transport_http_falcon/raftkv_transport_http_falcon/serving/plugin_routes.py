@@ -69,6 +69,7 @@ def add_route(router: Router, route: HttpRoute | HttpFiles, store: Store | None,
     if isinstance(route, HttpFiles):
         router.add_files(route)
         return
+
     factory = resolve_name(route.load)
     resource = factory if store is None else factory(track_writes(store))
     operations = {

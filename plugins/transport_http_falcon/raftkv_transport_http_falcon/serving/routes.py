@@ -224,6 +224,7 @@ class Router:
         before, brace, parameter = route.path.partition("{")
         if before.encode() in (self._with_rest if brace else self._exact):
             raise ValueError(f"the URL path {route.path} is already used by another route")
+
         about = self._number(f"{route.listener}:{route.path}"), route.path, resource
         responders = cast("dict[str, Responder]", map_http_methods(resource))
         set_default_responders(responders, asgi=True)  # type: ignore[arg-type]
@@ -244,6 +245,7 @@ class Router:
             methods[method] = Handler(
                 responder, operation.right, operation.changes, operation.limits, *about, is_plugin=not is_own
             )
+
         self._paths[route.path] = operations
         if brace:
             self._with_rest[before.encode()] = (parameter[:-1], methods)
@@ -256,6 +258,7 @@ class Router:
         taken = (*self._exact, *self._with_rest)
         if any((other + b"/").startswith(path) for other in taken) or path.startswith((*self._with_rest,)):
             raise ValueError(f"the URL path {files.path} is already used by another route")
+
         number = self._number(f"http:{files.path}")
 
         def open_to_all(resource: FilesResource | RedirectResource) -> _Methods:
@@ -289,10 +292,12 @@ class Router:
             else:
                 is_home = raw_path == b"/" and b"text/html" in req.fields.get(b"accept", b"")
                 methods = self._home if is_home else self._unknown
+
         handler = methods[req.method]
         req.limits, req.uri_template, scope[ROUTE] = handler.limits, handler.template, handler.number
         if REFUSED_EPOCHS in req.fields:
             check_epoch(self._service.node, req.fields[REFUSED_EPOCHS])
+
         store = self.access_control.admit(req.fields, scope, handler.right, handler.changes)
         if store is not None:
             req.store = store

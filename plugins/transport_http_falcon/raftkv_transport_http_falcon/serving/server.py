@@ -216,6 +216,7 @@ def serve(config: Config, connect: Connect) -> int:
     from_file = read_gunicorn_config(settings.gunicorn_config_file)
     for warning in find_ignored_settings(from_file):
         _logger.warning(warning)
+
     wait_for_node()
     start_heartbeat("transport http")
     settings.fit_to_cpu_limit()
@@ -231,6 +232,7 @@ def serve(config: Config, connect: Connect) -> int:
         if code in _BOOT_FAILURES and os.getpid() != master_pid:  # a worker exits here too
             _exit_failed_worker(code, is_replacement=master.worker_age > settings.worker_count)
         return 1 if code in _BOOT_FAILURES else code  # for the supervisor, 3 means a refused data directory
+
     return 0
 
 

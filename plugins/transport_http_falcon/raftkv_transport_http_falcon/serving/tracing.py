@@ -112,6 +112,7 @@ def _describe(span: trace.Span, req: Request, status: int) -> None:
     span.set_attributes({name: value for name, value in attributes.items() if value})
     if req.uri_template:
         span.update_name(f"{req.method} {req.uri_template}")
+
     if status >= 500:
         span.set_attribute("error.type", code or str(status))
         span.set_status(trace.StatusCode.ERROR)
@@ -135,6 +136,7 @@ def _find_exporters() -> list[EntryPoint]:
                 f"the trace exporter {name!r} is not installed; install its package, or set OTEL_TRACES_EXPORTER to "
                 f"one of: {', '.join(sorted(installed))}"
             )
+
     return [installed[name] for name in names]
 
 

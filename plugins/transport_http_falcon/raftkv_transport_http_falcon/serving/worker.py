@@ -45,12 +45,14 @@ class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
             asyncio.get_running_loop().add_signal_handler(number, self._on_stop_signal, number, stop)
+
         try:
             config = site.service.config
             await site.open(list(make_middleware(config, node_registry(config.disabled)).values()))
         except Exception:
             _logger.exception("an HTTP worker process failed to start")
             sys.exit(Arbiter.WORKER_BOOT_ERROR)
+
         add_routes(site.data.router, site.service)
         tune_gc()
         manager = self._manager(site)
@@ -58,6 +60,7 @@ class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
         announcing = asyncio.ensure_future(announce(site.service.node, manager))
         if self.alive:  # false if gunicorn's handler received a stop signal before ours was installed
             await stop.wait()
+
         await manager.stop(max(1, math.ceil(self.app.settings.graceful_timeout_s) - 1))  # before gunicorn kills it
         announcing.cancel()
         await site.close()

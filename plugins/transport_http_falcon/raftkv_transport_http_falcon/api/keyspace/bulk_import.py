@@ -82,13 +82,16 @@ class ImportResource(Resource):
         if b"idempotency-key" in req.fields:
             detail = "an import takes no Idempotency-Key; repeating it writes the same values again"
             raise Problem(400, "bad_precondition", detail)
+
         only_changes = req.fields.get(b"raftkv-only-changes")
         if only_changes not in (None, b"true"):
             raise Problem(400, "bad_parameter", "Raftkv-Only-Changes must be true, or be left out")
+
         timeout_s = req.timeout_s
         name, most = (req.store.name, _LIMITED_IMPORTS_MAX) if req.store.is_limited else ("", _IMPORTS_MAX)
         if self._running[name] >= most:
             raise Problem(429, "overloaded", f"{most} imports are already running here; try again", retryable=True)
+
         self._running[name] += 1
         try:
             load = _Import(req.store, timeout_s, only_changes=bool(only_changes))
@@ -96,9 +99,11 @@ class ImportResource(Resource):
             await load.run(_puts(body, self._service.settings.body_bytes_max))
         finally:
             self._running -= Counter([name])
+
         if not load.written:
             await req.store.wait_for_rate("reads")
             load.revision = (await req.store.get_many([]))[1].revision
+
         resp.set_header("raftkv-revision", str(load.revision))
         others = {name: count for name, count in (("skipped", load.skipped), ("unchanged", load.unchanged)) if count}
         respond(req, resp, {"revision": load.revision, "written": load.written, **others})
@@ -124,22 +129,27 @@ class _Import:
             if isinstance(put, Problem):
                 await self._finish()
                 raise self._problem_at_line(put, line)
+
             if isinstance(put, _Leased):
                 self.skipped += 1
                 continue
+
             _op, key, *_ = put
             try:
                 self._store.require("write", key)  # so that the error names this line, not its transaction
             except RequestError as error:
                 await self._finish()
                 raise self._problem_at_line(from_error(error), line) from None
+
             self._waiting.append((line, put))
             size += line_bytes
             if self._may_be_one_transaction(size):
                 continue
+
             if len(self._waiting) >= _BATCH_PUTS or size >= _BATCH_BYTES:
                 await self._begin(_BATCH_PUTS)
                 size = 0
+
         await self._finish()
 
     def _may_be_one_transaction(self, size: int) -> bool:
@@ -177,6 +187,7 @@ class _Import:
                     maximum = len(part) // 2
                     continue
                 raise self._problem_at_line(from_error(error), part[0][0]) from error
+
             del waiting[:maximum]
             self.written += len(puts)
             self.unchanged += len(part) - len(puts)
@@ -195,12 +206,14 @@ class _Import:
             attributes = {CONTENT_TYPE: content_type} if content_type else None
             if not record.lease:  # a put would detach the lease
                 last[key] = commands.op_put(key, record.value, attributes=attributes)
+
         changes = []
         for put in puts:
             _op, key, *_ = put
             if last.get(key) != put:
                 last[key] = put
                 changes.append(put)
+
         return changes
 
     def _problem_at_line(self, problem: Problem, line: int) -> Problem:
@@ -222,6 +235,7 @@ async def _puts(
         except Problem as problem:
             yield number + 1, 0, problem
             return
+
         is_whole = not part
         *lines, rest = [rest, b""] if is_whole else (rest + part).split(b"\n")
         for line in lines:
@@ -233,6 +247,7 @@ async def _puts(
                 yield number, len(line), put
             if isinstance(put, Problem):
                 return
+
         if len(rest) > line_bytes_max:
             yield number + 1, 0, Problem(413, "line_too_large", f"a line must have at most {line_bytes_max} bytes")
             return
@@ -269,6 +284,7 @@ def _check_text(fields: dict[str, Any]) -> None:
                 "or rename them to key_base64 and value_base64"
             )
             raise Problem(400, "malformed_body", detail)
+
     for name in ("key", "value"):
         if not isinstance(fields.get(name), str | None):
             raise Problem(400, "malformed_body", f'{name} must be text; put it in quotes, as in "{name}":"5"')

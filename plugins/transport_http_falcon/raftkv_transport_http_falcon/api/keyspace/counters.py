@@ -36,12 +36,14 @@ class CounterResource(Resource):
         delta = query.get("add") or b"1"
         if not _NUMBER.fullmatch(delta):
             raise Problem(400, "bad_parameter", f"`add` must be an integer, not {query.text('add')[:40]!r}")
+
         command = commands.add(key, int(delta), idempotency_key=req.fields.get(b"idempotency-key"))
         outcome = await req.propose(command, timeout_s=query.seconds("timeout_s"))
         revision = str(outcome.revision)
         resp.set_headers((("etag", f'"{revision}"'), ("raftkv-revision", revision)))
         if outcome.replayed:
             resp.set_header("raftkv-replayed", "true")
+
         resp.content_type = TEXT
         total = await self._sum_at(req, key, outcome.revision) if outcome.payload is None else b"%d" % outcome.payload
         resp.data = total + b"\n"
@@ -59,5 +61,6 @@ class CounterResource(Resource):
                 code="outcome_forgotten",
                 retryable=False,
             ) from error
+
         assert record is not None, "the addition wrote it"
         return record.value

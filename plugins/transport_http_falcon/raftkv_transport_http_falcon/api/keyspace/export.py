@@ -59,6 +59,7 @@ class ExportResource(Resource):
         after = query.get("after")
         if after is not None:
             start, end = continued(start, end, after, reverse=False) or (after, after)
+
         read = partial(read_page, req.store.range, bytes_max=self._service.settings.page_bytes_max)
         first = await read_newest(read, start, end, limit=_PAGE_ROWS, **options)
         options.setdefault("revision", first.info.revision)
@@ -86,9 +87,11 @@ async def _lines(
         lines = (_line(key, record) for key, record in page.rows)
         async for part in in_parts(lines):
             yield part
+
         count += len(page.rows)
         if not page.more:
             break
+
         start = above(page.rows[-1][0])
         assert start is not None, "more keys follow"
         try:
@@ -97,6 +100,7 @@ async def _lines(
             problem = _problem(error)
             yield b'{"error":%b}\n' % problem.body()
             raise problem from error
+
     yield msgspec.json.encode({"end": True, "revision": revision, "rows": count}) + b"\n"
 
 

@@ -103,6 +103,7 @@ class Folders:
                 info = page.info
                 options.setdefault("revision", info.revision)
                 options.update(level="stale", min_revision=info.revision)
+
             if is_full or not page.rows:
                 return Range(rows, bool(page.rows), None, info), folders
             wanted = min(2 * wanted, _ROWS_MAX)  # keys directly below the prefix are often neighbours
@@ -114,6 +115,7 @@ class Folders:
                     wanted = 1
                     bytes_max -= len(folder)
                     break
+
                 if only_peeks and not keys_only:
                     break  # read it again, with its value
                 rows.append((key, record))
@@ -121,6 +123,7 @@ class Folders:
                 bytes_max -= len(key) + len(record.value)
                 if bytes_max <= 0:
                     break
+
             if last is not None:
                 rest = self.continued(start, end, last, reverse=reverse)
                 if rest is None:

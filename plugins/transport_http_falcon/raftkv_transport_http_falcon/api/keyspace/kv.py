@@ -67,18 +67,22 @@ class KeyResource(Resource):
             record, info, left_ms = await self._get_with_ttl(req, key, options)
         else:
             record, info = await req.store.get(key, **options)
+
         revision = str(info.revision)
         if record is None:
             headers = {"raftkv-revision": revision, "raftkv-level": info.level}
             raise Problem(404, "key_not_found", "the key does not exist", headers=headers)
+
         etag = f'"{record.mod_revision}"'
         resp.fields.update({"etag": etag, "raftkv-revision": revision, "raftkv-level": info.level})
         fields = req.fields
         if b"if-match" in fields and not {etag, "*"}.intersection(_etags(req.text_field(b"if-match"))):
             raise _precondition_failed(req, record)
+
         if b"if-none-match" in fields and _etag_matches(etag, req.text_field(b"if-none-match")):
             resp.status = 304
             return
+
         resp.status = 200
         resp.fields["content-type"] = content_type_of(record.attributes) if record.attributes else OCTETS
         if record.attributes and is_header_text(record.writer):
@@ -102,12 +106,14 @@ class KeyResource(Resource):
                 return record, info, None
             if record.lease == ended:
                 return record, info, 0
+
             found, _info = await self._service.node.leases(
                 record.lease, limit=1, level=options.get("level", "linearizable"), timeout_s=options.get("timeout_s")
             )
             if found and found[0].lease == record.lease:
                 return record, info, found[0].left_ms
             ended = record.lease  # a put between the two reads may have given the key a new one
+
         raise Unavailable("the key's lease kept changing while its TTL was read; try again")
 
     @writes(
@@ -129,6 +135,7 @@ class KeyResource(Resource):
         else:
             command = commands.put(key, value, attributes=attributes, idempotency_key=idempotency_key, **lease)
             outcome = await req.propose(command, timeout_s=timeout_s)
+
         revision = str(outcome.revision)
         resp.status = 204
         resp.fields.update({"etag": f'"{revision}"', "raftkv-revision": revision})
@@ -152,6 +159,7 @@ class KeyResource(Resource):
             command = commands.delete(key, idempotency_key=req.fields.get(b"idempotency-key"))
             outcome = await req.propose(command, timeout_s=timeout_s)
             payload = outcome.payload
+
         resp.status = 204
         resp.set_header("raftkv-revision", str(outcome.revision))
         if payload is not None:
@@ -168,6 +176,7 @@ class KeyResource(Resource):
         if compares is None:
             req.store.require("write", key)
             raise _precondition_failed(req, await _read_current(req, key))
+
         command = commands.txn(compares, [operation], idempotency_key=req.fields.get(b"idempotency-key"))
         outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
@@ -176,6 +185,7 @@ class KeyResource(Resource):
                 code="outcome_forgotten",
                 retryable=False,
             )
+
         succeeded, results = outcome.payload
         if not succeeded and outcome.replayed:  # its revision is that of the first attempt
             raise _precondition_failed(req, await _read_current(req, key))
@@ -252,12 +262,14 @@ def _conditions(req: Request, key: bytes) -> Sequence[Compare] | None:
             if not revision:  # in a condition, 0 would match a key that does not exist
                 return None
             compares.append(commands.compare(key, Target.MOD, Operator.EQUAL, revision))
+
     if b"if-none-match" in req.fields:
         tag = _single_etag(req.text_field(b"if-none-match"))
         if tag == "*":
             compares.append(commands.compare(key, Target.MOD, Operator.EQUAL, 0))
         elif revision := _revision(tag.removeprefix("W/")):
             compares.append(commands.compare(key, Target.MOD, Operator.NOT_EQUAL, revision))
+
     return compares
 
 
@@ -292,5 +304,6 @@ def _precondition_failed(req: Request, present: Record | RequestError | None) ->
         detail = f"the key is at revision {present.mod_revision}, not at the requested one"
     else:
         detail = f"the key is still at revision {present.mod_revision}"
+
     headers = {"etag": f'"{present.mod_revision}"'} if isinstance(present, Record) else None
     return Problem(412, "precondition_failed", detail, headers=headers)

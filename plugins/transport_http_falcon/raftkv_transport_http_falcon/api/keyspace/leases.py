@@ -139,10 +139,12 @@ class KeepaliveResource(Resource):
         names = body.get("leases") if isinstance(body, dict) and len(body) == 1 else None
         if not isinstance(names, list) or not names or not all(isinstance(name, str) for name in names):
             raise Problem(400, "malformed_body", 'the body must list lease ids, as in {"leases": ["5d1c", …]}')
+
         leases = await build_from(names, lambda: [read_lease(name) for name in names])
         found: list[int] = []
         for at in range(0, len(leases), COMMAND_KEYS_MAX):
             found += await _keep_alive(req.store, leases[at : at + COMMAND_KEYS_MAX], timeout_s)
+
         rows = ({"lease": name, "ttl_s": ttl_ms / 1_000} for name, ttl_ms in zip(names, found, strict=True))
         await respond_with(req, resp, names, lambda: {"leases": [*rows]})
 

@@ -52,6 +52,7 @@ class LocksResource(Resource):
         if rest is None:
             respond(req, resp, {"names": []})
             return
+
         bytes_max = self._service.settings.page_bytes_max
         page, found = await read_newest(
             folders.read,
@@ -72,9 +73,11 @@ class LocksResource(Resource):
             name = name_of(self.ONE.KIND, folder)
             if name is None:
                 continue
+
             claims = await read(folder, above_prefix(folder), limit=QUICK_ROWS)
             if claims.more:
                 claims = await read(folder, above_prefix(folder), limit=CLAIMS_MAX)
+
             names.append((name, folder, claims))
             rows_left -= len(claims.rows)
             bytes_left -= sum(len(key) + len(record.value) for key, record in claims.rows)
@@ -83,6 +86,7 @@ class LocksResource(Resource):
                 more = True
                 break
             await asyncio.sleep(0)  # a fast read does not yield to other requests
+
         following = urlencode({**dict(query), "after": last[len(root) :]}, quote_via=quote)
         link = {"next": f"/v1/{self.ONE.KIND.decode()}?{following}"} if more else {}
         held = [each for each in names if each[2].rows]

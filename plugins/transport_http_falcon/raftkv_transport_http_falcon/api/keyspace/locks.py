@@ -66,6 +66,7 @@ class LockResource(Resource):
                     claims = await req.store.claims(self.KIND).changed(text, after, wait_s)
             finally:
                 close()
+
         await respond_with(req, resp, claims, partial(self.describe, text, claims))
 
     on_head = on_get
@@ -78,6 +79,7 @@ class LockResource(Resource):
         holders = query.number("holders") or 1
         if self.IS_SEMAPHORE and "holders" not in query:
             raise Problem(400, "bad_parameter", "missing parameter `holders`: the size of the semaphore")
+
         ttl_ms = read_ttl_ms(query) or _TTL_MS
         claim = await req.store.claims(self.KIND).claim(
             text,

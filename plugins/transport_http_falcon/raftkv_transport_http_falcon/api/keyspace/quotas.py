@@ -60,6 +60,7 @@ class QuotasResource(Resource):
             given = msgspec.convert(await read_document(req), schemas.QuotaLimits)
         except msgspec.ValidationError as error:
             raise Problem(400, "malformed_body", f"{error}; the fields are keys_max and bytes_max") from None
+
         maxima = (
             _NO_LIMIT if most is None else None if most is msgspec.UNSET else most
             for most in (given.keys_max, given.bytes_max)

@@ -65,6 +65,7 @@ class RangeResource(Resource):
         if after is not None:
             beyond = continued if folders is None else folders.continued
             start, end = beyond(start, end, after, reverse=reverse) or (after, after)
+
         options.update(limit=limit, keys_only=keys_only, reverse=reverse)
         read = req.store.range
         bytes_max = settings.page_bytes_max
@@ -75,6 +76,7 @@ class RangeResource(Resource):
             )
         else:
             page, found = await read_newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
+
         binary = wants_msgpack(req)
         as_of = options.get("revision", page.info.revision)
         answer: dict[str, Any] = {"more": page.more}
@@ -82,11 +84,13 @@ class RangeResource(Resource):
             answer["folders"] = [key_row(folder, binary=binary) for folder in found]
         if page.count is not None:
             answer["count"] = page.count
+
         ends = [key for key, _record in page.rows[-1:]] + found[-1:]
         if page.more and ends:
             last = min(ends) if reverse else max(ends)
             put_bytes(answer, "after", last, binary=binary)
             answer["next"] = _next_link(query, last, as_of)
+
         resp.set_headers(read_headers(page.info))
         resp.set_header("raftkv-epoch", req.store.standing().history_id.hex())
         await _respond_with_page(req, resp, as_of, page.rows, answer, with_value=not keys_only)
@@ -104,6 +108,7 @@ class RangeResource(Resource):
         start, end = read_range(query)
         if not start and end is None and not query.flag("all"):
             raise Problem(400, "whole_store", "this would remove every key; add all=true if you mean that")
+
         req.store.require_range("write", start, end)  # all of it, not only the part within `limit`
         timeout_s = query.seconds("timeout_s")
         rows_max = min(self._service.settings.page_rows_max, COMMAND_KEYS_MAX)
@@ -114,6 +119,7 @@ class RangeResource(Resource):
             if idempotency_key is not None:
                 detail = "Idempotency-Key cannot be combined with limit: a repeated request removes the next part"
                 raise Problem(400, "bad_parameter", detail)
+
             page = await read_newest(
                 read_page,
                 req.store.range,
@@ -129,6 +135,7 @@ class RangeResource(Resource):
                 respond(req, resp, {"revision": page.info.revision, "deleted": 0, **part})
                 return
             end = await _end_of_part(req, page.rows[-1][0], end, timeout_s)
+
         command = commands.delete(start, end or b"", idempotency_key=idempotency_key)
         try:
             outcome = await req.propose(command, timeout_s=timeout_s)
@@ -138,6 +145,7 @@ class RangeResource(Resource):
             what = str(error).removesuffix("; take it in parts")
             detail = f"{what}; remove it in parts with limit=1000, and repeat that while the response has more=true"
             raise Problem(413, "too_large", detail) from None
+
         resp.set_header("raftkv-revision", str(outcome.revision))
         answer: dict[str, Any] = {"revision": outcome.revision}
         if outcome.payload is not None:

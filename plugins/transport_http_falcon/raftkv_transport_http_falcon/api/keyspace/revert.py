@@ -76,6 +76,7 @@ class RevertResource(Resource):
         req.store.require_range("write", start, end)
         if "revision" not in query:
             raise Problem(400, "bad_parameter", "missing parameter `revision`: copy it from the preview (GET)")
+
         timeout_s = query.seconds("timeout_s")
         idempotency_key = req.fields.get(b"idempotency-key")
         try:
@@ -84,15 +85,18 @@ class RevertResource(Resource):
             if problem.code == "compacted" and await _is_retry(req, idempotency_key, timeout_s):
                 raise _outcome_lost_error() from None
             raise
+
         unchanged_until, changed_key = await find_change(req.store, part, end)
         if changed_key is not None and not await _is_retry(req, idempotency_key, timeout_s):
             raise _conflict_error(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
+
         command = await revert_command(req.store, part, idempotency_key)
         outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
             raise _outcome_lost_error()
         if not outcome.payload[0]:
             raise _conflict_error(part, "a key with this prefix")
+
         resp.set_header("raftkv-revision", str(outcome.revision))
         answer = {"revision": outcome.revision, "changed": len(part.changes), "leased": len(part.leased)}
         respond(req, resp, {**answer, **_link(req, part, unchanged_until)})
@@ -120,12 +124,14 @@ async def _read_part(req: Request) -> RevertPart:
         )
     if not start.startswith(prefix):
         raise Problem(400, "bad_parameter", "`start` must begin with `prefix`; follow the link in `next`")
+
     timeout_s = query.seconds("timeout_s")
     newest = (await req.store.range(start, end, limit=0, timeout_s=timeout_s)).info.revision
     revision = newest if revision is None else revision
     if not to <= revision <= newest:
         detail = f"revision {max(to, revision)} is in the future; the newest is {min(newest, revision)}"
         raise Problem(400, "future_revision", detail)
+
     try:
         return await plan_revert(req.store, start, end, to=to, revision=revision, timeout_s=timeout_s)
     except Compacted as error:

@@ -48,9 +48,11 @@ class SearchResource(Resource):
         wanted = _folded(query.get("contains") or b"")
         if not wanted:
             raise Problem(400, "bad_parameter", "missing parameter `contains`: the text to search for")
+
         folder = (query.get("folder") or b"") if "folder" in query else start
         if not start.startswith(folder):
             raise Problem(400, "bad_parameter", "the parameter `prefix` must start with the value of `folder`")
+
         limit = query.number("limit") or _LIMIT
         timeout_s = query.seconds("timeout_s")
         last = query.get("after")
@@ -70,9 +72,11 @@ class SearchResource(Resource):
                     found.append((last, record))
                     if len(found) == limit:
                         break
+
             is_over = not page.rows or (not page.more and last == page.rows[-1][0])
             rest = None if is_over or last is None else continued(start, end, last, reverse=False)
             await asyncio.sleep(0)
+
         answer: dict[str, Any] = {
             "rows": [row_of(key, record, binary=binary, with_value=in_values) for key, record in found],
             "searched": searched,

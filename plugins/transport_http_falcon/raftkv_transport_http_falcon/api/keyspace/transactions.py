@@ -81,9 +81,11 @@ class TransactionResource(Resource):
             outcome = raise_for_status(await req.store.query(command, timeout_s=timeout_s))
         else:
             outcome = await req.propose(command, timeout_s=timeout_s)
+
         answer: dict[str, Any] = {"revision": outcome.revision}
         if outcome.replayed:
             answer["replayed"] = True
+
         if outcome.payload is not None:  # the store does not keep large results for replays
             succeeded, results = outcome.payload
             answer["succeeded"] = bool(succeeded)
@@ -91,6 +93,7 @@ class TransactionResource(Resource):
                 _result(operation, result, binary=binary)
                 for operation, result in zip(then if succeeded else otherwise, results, strict=True)
             ]
+
         resp.set_header("raftkv-revision", str(outcome.revision))
         await respond_with(req, resp, outcome.payload, lambda: answer)
 
@@ -195,6 +198,7 @@ class _FieldReader:
                 return base64.b64decode(encoded, validate=True)
             except ValueError:
                 raise self._field_error(f"{name}_base64", "base64") from None
+
         raise self._field_error(name, f"text, or {name}_base64, but not both")
 
     def entries(self, name: str) -> list[Any]:
@@ -306,9 +310,11 @@ def _result(operation: Operation, result: Any, *, binary: bool) -> dict[str, Any
     op = operation[0]
     if op == _PUT:
         return _DONE
+
     if op == commands.Op.PUT_LEASED:
         _op, _key, _value, lease, *_ = operation
         return {"op": "put", "lease": lease_id(lease)}
+
     if op == commands.Op.ADD:
         return {"op": "add", "value": result}
     if op == commands.Op.DELETE:

@@ -74,16 +74,19 @@ class WatchResource(Resource):
         last = req.text_field(b"last-event-id")
         if last:
             after = _parse_last_event_id(last)  # an EventSource reconnects with the same URL and this header
+
         store = req.store
         await req.scope[CONNECTION].require_room_to_wait()
         if after is None:
             after = await _current_revision(req.store, start, end)
         if store.is_limited:  # the watch itself begins after the status is sent
             (await store.open_watch())()
+
         # Read the first page now, while an error can still become a status.
         first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT, is_early=True)
         if first.revision <= after:
             store.leader_monitor().raise_if_cut_off()
+
         await _reject_future_revision(req.store, start, end, after, first)
         resp.content_type = EVENTS
         resp.set_header("x-accel-buffering", "no")  # otherwise nginx buffers events
@@ -115,24 +118,29 @@ class ChangesResource(Resource):
         if wait_s is not None:
             req.scope[WATCHING] = True
             await req.scope[CONNECTION].require_room_to_wait()
+
         # reject an excess watch before its reads force an early storage commit
         if store.is_limited and wait_s is not None:
             (await store.open_watch())()
         if after is None:
             after = await _current_revision(store, start, end)
+
         page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)
         if wait_s is not None and page.revision <= after:
             store.leader_monitor().raise_if_cut_off()
+
         await _reject_future_revision(req.store, start, end, after, page)
         clock = asyncio.get_running_loop().time
         until = clock() + _SEARCH_S
         while not page.changes and page.revision > after and clock() < until:  # there may be changes after this page
             after = page.revision
             page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)
+
         if wait_s is not None and not page.changes:
             pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
             with store.leader_monitor().guard():
                 page = _limited(await _wait(page, pages, wait_s), limit)
+
         req.scope.pop(WATCHING, None)  # a shutdown must not interrupt the response
         binary = wants_msgpack(req)
         with_previous = query.flag("previous")
@@ -175,6 +183,7 @@ async def _reject_future_revision(
             return
     except NotApplied:
         return
+
     raise InvalidRequest(
         f"revision {after} is in the future; the store is at {current}. Read the keys again and watch from there",
         code="future_revision",
@@ -224,6 +233,7 @@ async def _events(
         parts = [_RETRY]
         if page.changes:
             parts += await events.of(page, with_previous=with_previous)
+
         parts.append(resume_point(page))
         guard = leader.guard()
         while True:

@@ -78,6 +78,7 @@ class MembersAdminResource(MembersResource):
         role = query.text("role")
         if role not in ("", "voter", "observer"):
             raise InvalidRequest("role must be voter or observer", code="bad_parameter")
+
         old = query.text("replaces")
         if old:
             await self._replace(req.store, old, node_id, address, role, timeout_s=timeout_s)
@@ -90,6 +91,7 @@ class MembersAdminResource(MembersResource):
             check_member("node_id", node_id, "address", address)
             await _wait_for_leader(req.store)
             await add_member(req.store, node_id, address, role, timeout_s=timeout_s)
+
         resp.status = 204
 
     async def _replace(
@@ -107,6 +109,7 @@ class MembersAdminResource(MembersResource):
             )
         if old not in known and node_id not in known:
             raise _no_member(old, known)
+
         address = address or known.get(node_id) or known[old]
         check_member("node_id", node_id, "address", address)
         await _wait_for_leader(store)
@@ -117,6 +120,7 @@ class MembersAdminResource(MembersResource):
                 "Use role=voter",
                 code="last_member",
             )
+
         await _check_demotion(store, successor)
         await store.add_member(successor, timeout_s=timeout_s)
         if old in _addresses(await _members(store)):  # a repeated request may have removed it already
@@ -200,6 +204,7 @@ async def add_member(store: Store, node_id: str, address: str, role: str, *, tim
                 f"{member.node_id}, use `raftkv members replace {each['node_id']} {member.node_id}`",
                 code="address_taken",
             )
+
     await store.add_member(member, timeout_s=timeout_s)
 
 
@@ -217,6 +222,7 @@ async def take_address(store: Store, node_id: str, address: str, role: str, *, t
             f"nothing was changed: the member at {plan.address} is being replaced. If that does not finish, start "
             "its node, or remove the former member with `raftkv members remove`"
         )
+
     await store.add_member(Member(node_id, address, is_observer=plan.is_observer), timeout_s=timeout_s)
     for each in await _members(store):
         if each["node_id"] in plan.predecessors:
@@ -297,10 +303,12 @@ def check_member(id_name: str, node_id: str, address_name: str, address: str) ->
         raise InvalidRequest(
             f"{id_name} must have 1 to 64 letters, digits, dots, dashes and underscores", code="bad_parameter"
         )
+
     try:
         parsed = Address.parse(address)
     except ValueError as error:
         raise InvalidRequest(f"{address_name}: {error}", code="bad_parameter") from None
+
     if parsed.port <= 0 or not _HOST.fullmatch(parsed.host) or parsed.is_wildcard or _is_reserved(parsed.host):
         raise InvalidRequest(
             f"{address_name}: members cannot connect to {address!r}; give a reachable host and port",

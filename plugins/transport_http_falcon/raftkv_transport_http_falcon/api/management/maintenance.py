@@ -65,9 +65,11 @@ class CompactResource(Resource):
         timeout_s = req.timeout_s
         if revision is None:
             revision = (await req.store.get_many([], timeout_s=timeout_s))[1].revision
+
         outcome = await req.store.propose(commands.compact(revision), timeout_s=timeout_s)
         if outcome.status != Status.COMPACTED:
             raise_for_status(outcome)
+
         with suppress(RequestError):  # it is done, whether or not this read succeeds
             # makes the compaction visible to watches and stale reads
             await req.store.get_many([], timeout_s=timeout_s)

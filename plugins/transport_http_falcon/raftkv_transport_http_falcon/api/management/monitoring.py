@@ -111,10 +111,12 @@ class ReadyResource(Resource):
         resp.content_type = TEXT
         if not ready:
             resp.status = HTTP_503
+
         if not verbose:
             why = "; ".join(reasons)
             resp.text = f"ok{', but ' if why else ''}{why}\n" if ready else f"not ready: {why or 'no reason given'}\n"
             return
+
         lines = ["[+]http ok", "[+]node ok" if ready else "[-]node not ready"]
         lines += [f"[{'!' if ready else '-'}]{reason}" for reason in reasons]
         resp.text = "\n".join([*lines, "readyz check passed" if ready else "readyz check failed", ""])

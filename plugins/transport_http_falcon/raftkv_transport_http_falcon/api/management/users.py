@@ -225,6 +225,7 @@ def _parts(req: Request) -> dict[str, Any]:
                 parts[name].append(selected)
             elif parts.setdefault("token_id" if name == "id" else name, selected) != selected:
                 raise Problem(400, "repeated_parameter", f"the parameter {name!r} is given twice")
+
     return parts
 
 

@@ -54,6 +54,7 @@ def encode_columns(page: Mapping[str, Any], rows: Sequence[Row]) -> bytes | None
     }
     if any(leases):
         columns["lease"] = [f"{lease:x}" if lease else None for lease in leases]
+
     if any(attributes):
         columns["content_type"] = [each.get(CONTENT_TYPE, "") if each else "" for each in attributes]
         columns["writer"] = [each.get(WRITER, "") if each else "" for each in attributes]

@@ -45,6 +45,7 @@ async def respond_with(req: Request, resp: Response, data: object, describe: Cal
     if is_small(data, step_bytes):
         respond(req, resp, describe())
         return
+
     binary = wants_msgpack(req)
     document = await build_from(data, describe)
     pieces = _msgpack(document) if binary else chain(_json(document), [b"\n"])
@@ -81,6 +82,7 @@ async def in_parts(
             size = 0
             paused_at = 0
             yield part.pop()
+
     yield b"".join(part)
 
 

@@ -187,11 +187,13 @@ class Query:
         value = self._values.get(name)
         if value is None:
             return None
+
         maximum = self._limits[name][1]
         try:
             seconds = float(value)
         except ValueError:
             seconds = 0.0
+
         if not 0 < seconds <= maximum:
             raise self._parameter_error(name, f"seconds, above 0 and up to {maximum:,.10g}")
         return seconds
@@ -214,15 +216,18 @@ def read_options(query: Query) -> dict[str, Any]:
     level = query.choice("level", ("linearizable", "lease", "stale"))
     if level is not None:
         options["level"] = level
+
     for name in ("revision", "min_revision"):
         number = query.number(name)
         if number is not None:
             options[name] = number
+
     max_lag_ms = query.number("max_lag_ms")
     if max_lag_ms is not None:
         if options.get("level") != "stale":
             raise Problem(400, "bad_parameter", "max_lag_ms requires level=stale; the other levels are never behind")
         options["max_lag_s"] = max_lag_ms / 1_000
+
     timeout_s = query.seconds("timeout_s")
     if timeout_s is not None:
         options["timeout_s"] = timeout_s

@@ -63,12 +63,14 @@ def wants_msgpack(req: Request) -> bool:
     accept = req.text_field(b"accept").lower()
     if not accept:
         return False
+
     types = [entry.partition(";")[0].strip() for entry in accept.split(",")]
     for media_type in types:
         if media_type in (MSGPACK, "application/x-msgpack"):
             return True
         if media_type in _ALLOWED:
             return False
+
     if any(media_type.startswith(("text/", "*")) for media_type in types):
         return False  # a browser, or a client with a careless default
     raise Problem(406, "not_acceptable", f"the response is only available as {JSON} or {MSGPACK}")
@@ -106,17 +108,20 @@ def row_of(key: bytes, record: Record, *, binary: bool, with_value: bool = True)
     row = key_row(key, binary=binary)
     if with_value:
         put_bytes(row, "value", record.value, binary=binary)
+
     row["create_revision"] = record.create_revision
     row["mod_revision"] = record.mod_revision
     row["version"] = record.version
     if record.lease:
         row["lease"] = f"{record.lease:x}"
+
     if record.attributes:
         if CONTENT_TYPE in record.attributes:
             row["content_type"] = record.attributes[CONTENT_TYPE]
         writer = record.writer
         if writer:
             row["writer"] = writer
+
     return row
 
 

@@ -51,6 +51,7 @@ class Events:
         newest = self._newest.get(with_previous)
         if newest is not None and newest[0] is page:
             return newest[1]
+
         cache_key = id(page), with_previous
         if cache_key not in self._encoding:
             if is_small(page):
@@ -87,6 +88,7 @@ class Events:
         cached = self._cache.get(cache_key)
         if cached is not None and cached[0] == change:  # it may be from before a restore
             return cached[1]
+
         row = change_row(change, binary=False, with_previous=with_previous)
         encoded = event(row["type"], msgspec.json.encode(row))
         self._evict(cache_key)
