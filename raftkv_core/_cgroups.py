@@ -18,6 +18,7 @@ def cpu_limit(process: Path = Path("/proc/self")) -> float:
 
 
 def _find_folders(process: Path) -> Iterator[Path]:
+    """Yield the directories of the process's CPU cgroup and of its ancestors."""
     groups = {}
     for line in (process / "cgroup").read_text(errors="surrogateescape").splitlines():
         _number, controllers, name = line.split(":", 2)

@@ -20,10 +20,13 @@ class Address(NamedTuple):
         if text.startswith("unix:"):
             return cls(text, -1)
         host, colon, port = text.rpartition(":")
-        bracketed = host.startswith("[") and host.endswith("]")
-        if not colon or not port.isascii() or not port.isdecimal() or int(port) > 65535:
+        is_number = port.isascii() and port.isdecimal()
+        if not colon or not is_number or int(port) > 65535:
             raise ValueError(f"expected host:port with a port from 0 to 65535, not {text!r}")
-        if (":" in host and not bracketed) or any(letter.isspace() for letter in host):
+
+        bracketed = host.startswith("[") and host.endswith("]")
+        has_space = any(letter.isspace() for letter in host)
+        if (":" in host and not bracketed) or has_space:
             raise ValueError(f"expected host:port, an IPv6 address in brackets ([::1]:8080), not {text!r}")
 
         host = host.strip("[]")

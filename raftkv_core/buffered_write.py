@@ -96,14 +96,11 @@ class BufferedWrite(WriteTransaction):
         if not changed:
             return self._snapshot.scan(table, start, end, reverse=reverse, limit=limit)
 
-        pending = sorted(
-            (
-                (key, row)
-                for key, row in changed.items()
-                if row is not None and key >= start and (end is None or key < end)
-            ),
-            reverse=reverse,
-        )
+        def is_in_range(key: bytes) -> bool:
+            return key >= start and (end is None or key < end)
+
+        pending = [(key, row) for key, row in changed.items() if row is not None and is_in_range(key)]
+        pending.sort(reverse=reverse)
         kept = (row for row in self._snapshot.scan(table, start, end, reverse=reverse) if row[0] not in changed)
         return islice(merge(kept, pending, key=itemgetter(0), reverse=reverse), limit)
 

@@ -38,6 +38,7 @@ async def follow(
     position = _Checkpoint(store, POSITIONS + name)
     stem = prefix.rstrip(b"\xff")
     end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+
     await position.load()
     while True:
         pages = store.watch(position.reached, start=prefix, end=end, heartbeat_s=SAVE_INTERVAL_S)
@@ -55,6 +56,7 @@ async def follow(
                     f"compacted to {error.compacted}. To skip them, delete the key {POSITIONS + name!r}",
                 )
                 raise
+
             _records, now = await store.get_many([])
             await on_gap()
             await position.save(now.revision)
@@ -88,8 +90,11 @@ class _Checkpoint:
         Without changes, it is saved only when the saved revision falls into the older half of the retained history.
         """
         self.reached = max(self.reached, revision)
-        self._is_behind |= has_changes or self.reached - self._saved > self._saved - self._store.standing().compacted
-        if self._is_behind and (now := asyncio.get_running_loop().time()) >= self._save_at:
+        if has_changes or self.reached - self._saved > self._saved - self._store.standing().compacted:
+            self._is_behind = True
+
+        now = asyncio.get_running_loop().time()
+        if self._is_behind and now >= self._save_at:
             self._save_at = now + SAVE_INTERVAL_S
             with suppress(NotApplied, OutcomeUnknown):  # such as during an election; the next page retries
                 await self.save(self.reached)

@@ -142,8 +142,9 @@ def raise_for_status(outcome: Outcome) -> Outcome:
     code = Status(outcome.status).name.lower() if is_known else Refused.code
     if outcome.status == Status.TURN_PASSED:  # it may be a delayed duplicate of an applied write
         raise OutcomeUnknown(str(outcome.payload), code=code, retryable=False)
-    passes = outcome.status in (Status.DEDUPE_FULL, Status.NO_GENESIS, Status.RIGHTS_CHANGED, Status.TOO_MANY_LEASES)
-    raise Refused(str(outcome.payload), code=code, retryable=passes)
+
+    temporary = (Status.DEDUPE_FULL, Status.NO_GENESIS, Status.RIGHTS_CHANGED, Status.TOO_MANY_LEASES)
+    raise Refused(str(outcome.payload), code=code, retryable=outcome.status in temporary)
 
 
 carried_out = raise_for_status  # its name up to 0.1.2

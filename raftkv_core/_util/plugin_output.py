@@ -22,7 +22,8 @@ def diverting_stdout() -> Iterator[None]:
         if sys.stdout and sys.stderr and _permit.acquire(blocking=False):
             undo.callback(_permit.release)
             sys.stdout.flush()
-            undo.callback(os.close, saved := os.dup(1))
+            saved = os.dup(1)
+            undo.callback(os.close, saved)
             undo.callback(os.dup2, saved, 1)
             undo.callback(sys.stdout.flush)
             os.dup2(2, 1)

@@ -239,7 +239,8 @@ def _split(kind: inspect.Type, value: str) -> Any:
     if isinstance(kind, inspect.ListType | inspect.VarTupleType | inspect.SetType):
         return parts
     if isinstance(kind, inspect.DictType):
-        return {key: inner if equals else None for key, equals, inner in (part.partition("=") for part in parts)}
+        pairs = [part.partition("=") for part in parts]
+        return {key: inner if equals else None for key, equals, inner in pairs}
     return value.strip() if not isinstance(kind, inspect.StrType) else value
 
 
@@ -260,11 +261,13 @@ def _is(kind: inspect.Type, cls: type[inspect.Type]) -> bool:
 
 
 def _describe_type(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: PLR0911  (one return per type)
+    """Describe the valid values of a type, for an error message."""
     kind = _unwrap_type(kind)
-    if isinstance(kind, inspect.IntType | inspect.FloatType):
-        what = "a number" if isinstance(kind, inspect.FloatType) else 'a size like "64MiB"' if size else "an integer"
+    if isinstance(kind, inspect.FloatType):
+        return "a number" + _range(kind, size)
+    if isinstance(kind, inspect.IntType):
+        what = 'a size like "64MiB"' if size else "an integer"
         return what + _range(kind, size)
-
     if isinstance(kind, inspect.BoolType):
         return "true or false"
     if isinstance(kind, inspect.StrType):
@@ -285,8 +288,12 @@ def _describe_type(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: P
 
 
 def _range(kind: inspect.IntType | inspect.FloatType, size: bool) -> str:
+    """Describe a number's bounds, with a leading space; "" if it has none."""
+
     def shown(limit: float) -> str:
-        return size_text(limit) if size and isinstance(limit, int) else f"{limit:g}" if limit < 1e6 else str(limit)
+        if size and isinstance(limit, int):
+            return size_text(limit)
+        return f"{limit:g}" if limit < 1e6 else str(limit)
 
     if kind.ge is not None and kind.le is not None:
         return f" from {shown(kind.ge)} to {shown(kind.le)}"
@@ -296,6 +303,7 @@ def _range(kind: inspect.IntType | inspect.FloatType, size: bool) -> str:
 
 
 def _string(kind: inspect.StrType) -> str:
+    """Describe the valid values of a text option."""
     alternatives = re.fullmatch(r"\^\(([\w|]+)\)\$", kind.pattern or "")
     if alternatives:
         return "one of " + ", ".join(alternatives[1].split("|"))

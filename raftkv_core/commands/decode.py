@@ -77,6 +77,7 @@ def parse_command(data: bytes) -> tuple[TypedOperation, bytes | None]:
 
 
 def _parse(data: bytes, amend: Amend | None) -> tuple[TypedOperation, bytes | None]:
+    """Return the command's operation and its idempotency key, without validating their values."""
     try:
         array = msgpack.unpackb(data, use_list=False)  # tuples take less memory, which matters with many operations
     except (ValueError, TypeError, RecursionError, msgpack.exceptions.UnpackException) as error:

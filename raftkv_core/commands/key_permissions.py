@@ -136,7 +136,9 @@ def rule_for(start: bytes, end: bytes | None) -> str:
     """Return the narrowest key pattern that covers a range; "" for a single key that no pattern can express."""
     text = start.decode(errors="surrogateescape")
     if end == start + b"\x00":
-        return text if _RULE.fullmatch(text) and not text.endswith("*") and len(start) <= KEY_BYTES_MAX else ""
+        is_exact_rule = _RULE.fullmatch(text) and not text.endswith("*") and len(start) <= KEY_BYTES_MAX
+        return text if is_exact_rule else ""
+
     usable = re.match(f"{_LETTER}*", text[:KEY_BYTES_MAX])
     prefix = usable[0] if usable else ""
     while prefix and (end is None or _range_of(prefix + "*")[1] < end):

@@ -170,9 +170,11 @@ def decode_change(row: bytes) -> ChangeRow:
     writer = ""
     if flags & HAS_WRITER:
         start = end + 1
-        end = end + 1 + row[end]
+        end = start + row[end]
         writer = row[start:end].decode()
-    return new(ChangeRow, (op, key, (prev_revision, prev_sub), total, row[end:] if flags else None, writer))
+
+    preimage = row[end:] if flags else None
+    return new(ChangeRow, (op, key, (prev_revision, prev_sub), total, preimage, writer))
 
 
 def changed_key(row: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""Deduplication by sequence number, for clients that write sequentially: only the latest write is recorded.
+"""Idempotency keys with sequence numbers: the store remembers one number for each client, not a key for each write.
 
 An idempotency key takes a row for minutes, so a client with a key for each write would soon fill the table of
 idempotency keys. Instead, the client sends its writes one after another and numbers them in their keys:
@@ -28,6 +28,8 @@ _END: Final = 1 << 63
 def split_sequence_number(idempotency_key: bytes) -> tuple[bytes, int]:
     """Split a `NAME;turn=N` idempotency key into client name and sequence number (from 1); else (b"", 0)."""
     name, _, digits = idempotency_key.rpartition(SEQUENCE_MARK)
-    if name and digits.isdigit() and (number := int(digits)) < _END:
-        return name, number
+    if name and digits.isdigit():
+        number = int(digits)
+        if number < _END:
+            return name, number
     return b"", 0

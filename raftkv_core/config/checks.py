@@ -80,7 +80,9 @@ def _guess_protection(listener: Listener, settings: Mapping[str, Any]) -> Listen
     asks = listener.protected
     is_encrypted = None
     if "access" in settings:
-        keys = ["token_file", "tls_client_ca_file", *(["join_token_file"] if listener.name == "management" else [])]
+        keys = ["token_file", "tls_client_ca_file"]
+        if listener.name == "management":
+            keys.append("join_token_file")
         asks = settings["access"] == "names" or any(map(settings.get, keys))
         is_encrypted = bool(settings.get("tls_cert_file"))
 
@@ -175,6 +177,7 @@ def _accepts_unauthenticated_peers(config: Config, registry: Registry) -> bool:
 
 
 def _membership(config: Config, replicated: bool, where: Where) -> str:
+    """Return an error message if the options for bootstrap and join contradict each other or the engine."""
     engine = config.consensus.name
     if config.node.bootstrap and config.node.join_addr:
         return (
@@ -196,18 +199,28 @@ def _membership(config: Config, replicated: bool, where: Where) -> str:
 
 
 def _auto_join(config: Config, where: Where) -> str:
+    """Return an error message if `node.auto_join` lacks an option that it needs, or has one that it excludes."""
     node = config.node
-    faults = {
-        f"generates the node id, so remove node.id{where('node.id')}": where("node.id"),
-        f"never bootstraps, so remove node.bootstrap{where('node.bootstrap')} and run `raftkv begin` "
-        "once": node.bootstrap,
-        "needs node.join_addr: the management addresses of the nodes": not node.join_addr,
-        "needs cluster.secret_file, with which a node proves that it may replace a member; `raftkv config secret` "
-        "creates one": not config.cluster.secret_file,
-        "needs node.raft_advertise: an address at which other members reach this node": _advertises_wildcard(config),
-    }
-    fault = next((text for text, applies in faults.items() if applies), "")
-    return f"node.auto_join{where('node.auto_join')} {fault}" if node.auto_join and fault else ""
+    if not node.auto_join:
+        return ""
+
+    if where("node.id"):
+        fault = f"generates the node id, so remove node.id{where('node.id')}"
+    elif node.bootstrap:
+        fault = f"never bootstraps, so remove node.bootstrap{where('node.bootstrap')} and run `raftkv begin` once"
+    elif not node.join_addr:
+        fault = "needs node.join_addr: the management addresses of the nodes"
+    elif not config.cluster.secret_file:
+        fault = (
+            "needs cluster.secret_file, with which a node proves that it may replace a member; "
+            "`raftkv config secret` creates one"
+        )
+    elif _advertises_wildcard(config):
+        fault = "needs node.raft_advertise: an address at which other members reach this node"
+    else:
+        return ""
+
+    return f"node.auto_join{where('node.auto_join')} {fault}"
 
 
 def _observer(config: Config, registry: Registry, where: Where) -> str:
@@ -220,6 +233,7 @@ def _observer(config: Config, registry: Registry, where: Where) -> str:
 
 
 def _members(config: Config, where: Where) -> str:
+    """Return an error message for an invalid id, a missing node or a shared address in `cluster.members`."""
     members = config.cluster.members
     for member in members:
         if not re.fullmatch(NODE_ID_PATTERN, member):
@@ -253,6 +267,7 @@ def _sync(config: Config, where: Where) -> str:
 
 
 def _addresses(config: Config, where: Where) -> str:
+    """Return an error message for the first address of a member that cannot be parsed."""
     named = {
         "node.raft_bind": [config.node.raft_bind],
         "node.raft_advertise": [config.node.raft_advertise] if config.node.raft_advertise else [],
@@ -286,6 +301,7 @@ def _replicated_settings(config: Config, where: Where) -> str:
 
 
 def _ports(config: Config, registry: Registry, replicated: bool) -> str:
+    """Return an error message if a listener's address is invalid, or overlaps with another."""
     bound = [("node.raft_bind", Address.parse(config.node.raft_bind))] if replicated else []
     for transport, listener in listeners(config, registry):
         name = f"transport.{transport} listener {listener.name!r}"
@@ -336,15 +352,19 @@ def _bypasses_write_checks(config: Config, registry: Registry) -> str:
     if "write_check" not in config.extensions:
         return ""
     fault = f"write_check.use names {config.extensions['write_check'][0].name!r}, but"
-    for name in (each.name for each in config.transports if registry.transport(each.name).load):
-        return (
-            f"{fault} transport {name!r} runs in the node's process, where write checks do not run; remove it from "
-            "transport.use, or have it run in workers (`raftkv_server.frontend.in_workers`)"
-        )
+    for transport in config.transports:
+        if registry.transport(transport.name).load:
+            return (
+                f"{fault} transport {transport.name!r} runs in the node's process, where write checks do not run; "
+                "remove it from transport.use, or have it run in workers (`raftkv_server.frontend.in_workers`)"
+            )
 
     binds = " and ".join(listener.bind for listener in _engine_listeners(config, registry))
+    if not binds:
+        return ""
+
     engine = f"consensus.{config.consensus.name}"
-    return binds and f"{fault} {engine} accepts unchecked writes at {binds}; turn those listeners off in [{engine}]"
+    return f"{fault} {engine} accepts unchecked writes at {binds}; turn those listeners off in [{engine}]"
 
 
 def _exposure(config: Config, registry: Registry, where: Where) -> str:
@@ -358,7 +378,8 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
 
     faults = []
     if not config.node.raft_insecure and _accepts_unauthenticated_peers(config, registry):
-        secret, insecure = (spelt(key, "node.raft_bind") for key in ("cluster.secret_file", "node.raft_insecure"))
+        secret = spelt("cluster.secret_file", "node.raft_bind")
+        insecure = spelt("node.raft_insecure", "node.raft_bind")
         faults.append(
             f"node.raft_bind = {config.node.raft_bind}{where('node.raft_bind')} accepts peers from other machines "
             f"without a credential. Set {secret} (`raftkv config secret` creates one), "
@@ -384,15 +405,15 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
 
     if len(faults) < 2:
         return "".join(faults)
-    node = config.node
-    if "replicated" in capabilities(config, registry) and not (
-        node.bootstrap or node.join_addr or config.cluster.members
-    ):
-        bootstrap, advertise = (spelt(key, "node.raft_bind") for key in ("node.bootstrap", "node.raft_advertise"))
-        faults.append(
-            f"A new node waits until a member adds it; to bootstrap a cluster, set {bootstrap} to true"
-            + (f", and {advertise} to an address that other nodes can reach" if _advertises_wildcard(config) else "")
-        )
+
+    has_cluster = config.node.bootstrap or config.node.join_addr or config.cluster.members
+    if "replicated" in capabilities(config, registry) and not has_cluster:
+        bootstrap = spelt("node.bootstrap", "node.raft_bind")
+        advice = f"A new node waits until a member adds it; to bootstrap a cluster, set {bootstrap} to true"
+        if _advertises_wildcard(config):
+            advertise = spelt("node.raft_advertise", "node.raft_bind")
+            advice += f", and {advertise} to an address that other nodes can reach"
+        faults.append(advice)
 
     return " ".join(f"({number}) {fault}." for number, fault in enumerate(faults, 1))
 

@@ -38,6 +38,7 @@ def config_schema(registry: Registry) -> Schema:
 
 
 def _describe_kind(kind: str, registry: Registry) -> Schema:
+    """Return the schema of a table such as `[storage]`, with a table for each installed plugin."""
     table = _describe_table(PLUGIN_SECTIONS[kind], f"#/properties/{kind}")
     keys = table["properties"]
     names = sorted({row.name for row in registry.rows if row.kind == kind})

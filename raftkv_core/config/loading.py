@@ -96,8 +96,13 @@ class Loader:
         self._warnings += [
             f"[plugins] disabled names {name!r}, which is not installed" for name in self._registry.unknown_disabled
         ]
-        [storage], [consensus], transports = (self._select(kind) for kind in ("storage", "consensus", "transport"))
-        tables["extensions"] = {kind: selected for kind in EXTENSION_KINDS if (selected := self._select(kind))}
+
+        [storage] = self._select("storage")
+        [consensus] = self._select("consensus")
+        transports = self._select("transport")
+        extensions = {kind: self._select(kind) for kind in EXTENSION_KINDS}
+        tables["extensions"] = {kind: selected for kind, selected in extensions.items() if selected}
+
         chosen = {"storage": storage, "consensus": consensus, "transports": transports, **plugins}
         config = msgspec.convert({**tables, **chosen}, Config)
         self._warnings += check_config(config, self._registry, self._where)
@@ -109,10 +114,16 @@ class Loader:
         That is the case under systemd.
         """
         given = self._given.get(("security", "audit_file"))
-        if system.IS_LINUX and given is not None and (path := _convert(given)):
-            with suppress(OSError):  # the node reports a missing directory
-                if os.statvfs(path if Path(path).exists() else Path(path).parent).f_flag & os.ST_RDONLY:
-                    self._given[given.path] = given._replace(base=data_dir)
+        if not system.IS_LINUX or given is None:
+            return
+        path = _convert(given)
+        if not path:
+            return
+
+        with suppress(OSError):  # the node reports a missing directory
+            existing = path if Path(path).exists() else Path(path).parent
+            if os.statvfs(existing).f_flag & os.ST_RDONLY:
+                self._given[given.path] = given._replace(base=data_dir)
 
     def _collect(self, section: str, tree: Tree) -> None:
         if self._file:
@@ -144,6 +155,7 @@ class Loader:
         return plain
 
     def _select(self, kind: str) -> list[Selected]:
+        """Return the chosen plugins of a kind with their settings. The tables of the others are only validated."""
         tree = self._plugin_tree(kind)
         self._collect(kind, tree)
         given = self._given.get((kind, "use"))
@@ -177,6 +189,7 @@ class Loader:
         return selected
 
     def _plugin_tree(self, kind: str) -> Tree:
+        """Return the known keys of a table such as `[storage]`; None stands for an unusable plugin's table."""
         tree = tree_of(PLUGIN_SECTIONS[kind])
         in_file = self._file.table.get(kind, {}) if self._file else {}
         in_environment = self._environment.tables(kind)

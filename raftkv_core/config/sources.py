@@ -182,11 +182,12 @@ class Environment:
 
     def tables(self, section: str) -> dict[str, str]:
         """Map each sub-table of `section` that the environment sets (in lower case) to one variable that sets it."""
-        return {
-            parts[1].lower(): name
-            for name in self._ours
-            if len(parts := self._parts(name)) > 2 and parts[0] == section.upper()
-        }
+        tables = {}
+        for name in self._ours:
+            parts = self._parts(name)
+            if len(parts) > 2 and parts[0] == section.upper():
+                tables[parts[1].lower()] = name
+        return tables
 
     def values(self, section: str, tree: Tree) -> Iterator[Given]:
         """Yield the values that the environment sets in one section, those of `SHORT_VARIABLES` first."""
@@ -214,11 +215,16 @@ class Environment:
             )
 
         section, _, rest = name.partition("__")
-        wanted = "" if rest else "; options have the form RAFTKV_<SECTION>__<KEY>, with two underscores"
-        near = did_you_mean(name, known)
-        listed = [other for other in known if other.startswith(section + "__")] or list(known)
-        what = "" if near or wanted else f"; expected one of: {', '.join(listed)}"
-        return ConfigError(f"environment variable {name} is not known{wanted or what}.{near}")
+        suggestion = did_you_mean(name, known)
+        if not rest:
+            hint = "; options have the form RAFTKV_<SECTION>__<KEY>, with two underscores"
+        elif suggestion:
+            hint = ""
+        else:
+            in_section = [other for other in known if other.startswith(section + "__")]
+            hint = f"; expected one of: {', '.join(in_section or known)}"
+
+        return ConfigError(f"environment variable {name} is not known{hint}.{suggestion}")
 
 
 def _flat(path: KeyPath, tree: Tree) -> Iterator[tuple[KeyPath, Field]]:

@@ -531,7 +531,9 @@ class Consensus(ABC):
         def role_of(member: Member) -> Role | None:
             if member.is_observer:
                 return "observer"
-            return None if leader is None else "leader" if member.node_id == leader else "follower"
+            if leader is None:
+                return None
+            return "leader" if member.node_id == leader else "follower"
 
         return [
             MemberStatus(member.node_id, member.address, role_of(member), reachable=None, match_index=None, lag=None)

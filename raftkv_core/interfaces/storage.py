@@ -133,11 +133,14 @@ class ReadTransaction(ABC):
         if the engine can count without visiting each key.
         """
         limit = _COUNT_KEYS_MIN
-        while len(keys := self.scan_keys(table, start, end, limit)) == limit:
-            yield limit
+        while True:
+            keys = self.scan_keys(table, start, end, limit)
+            yield len(keys)
+            if len(keys) != limit:
+                return
+
             start = keys[-1] + b"\0"
             limit = min(2 * limit, _COUNT_KEYS_MAX)
-        yield len(keys)
 
     def scan_heads(
         self,

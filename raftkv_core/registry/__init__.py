@@ -178,6 +178,7 @@ class Registry:
         raise PluginError(f"{kind} {name!r} {is_what}: {owner}: {row.reason}")
 
     def _make_rows(self) -> list[PluginRow]:
+        """Return a row for each registered plugin, and for each entry point that is disabled or outdated."""
         rows = []
         for entry in self.entry_points:
             base = PluginRow(
@@ -196,22 +197,26 @@ class Registry:
         return sorted(_with_conflicts(rows), key=lambda row: (_KINDS.index(row.kind), row.name, row.distribution))
 
     def _rows_of(self, entry: PluginEntryPoint, base: PluginRow) -> list[PluginRow]:
+        """Load an entry point, and return a row for each plugin that it registers; `base` alone if it has none."""
         descriptors, fault = load_entry_point(entry)
         if fault:
             base = replace(base, status="broken", reason=fault)
 
-        rows = [
-            replace(
+        rows = []
+        for descriptor in descriptors:
+            capabilities = default_capabilities(descriptor) if base.status == "ok" else ()
+            summary = descriptor.help if isinstance(descriptor, CommandPlugin) else descriptor.summary
+            row = replace(
                 base,
                 kind=descriptor.kind,
                 name=descriptor.name,
-                capabilities=default_capabilities(descriptor) if base.status == "ok" else (),
-                summary=descriptor.help if isinstance(descriptor, CommandPlugin) else descriptor.summary,
+                capabilities=capabilities,
+                summary=summary,
                 descriptor=descriptor,
             )
-            for descriptor in descriptors
-        ]
-        return [self._disable(row) if row.name in self._disabled else _if_complete(row) for row in rows] or [base]
+            rows.append(self._disable(row) if row.name in self._disabled else _if_complete(row))
+
+        return rows or [base]
 
     def _disable(self, row: PluginRow) -> PluginRow:
         return replace(row, status="disabled", reason="by [plugins] disabled; remove it there to use it")
@@ -252,13 +257,10 @@ def _outdated(entry: PluginEntryPoint) -> str:
 
 def _if_complete(row: PluginRow) -> PluginRow:
     """Set the status "incomplete" if an extension's optional dependency is missing. Imports nothing."""
-    if (
-        row.status == "ok"
-        and isinstance(row.descriptor, ExtensionPlugin)
-        and (why := row.descriptor.why_incomplete())
-    ):
-        return replace(row, status="incomplete", reason=why)
-    return row
+    if row.status != "ok" or not isinstance(row.descriptor, ExtensionPlugin):
+        return row
+    reason = row.descriptor.why_incomplete()
+    return replace(row, status="incomplete", reason=reason) if reason else row
 
 
 def _with_conflicts(rows: list[PluginRow]) -> list[PluginRow]:

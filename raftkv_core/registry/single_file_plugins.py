@@ -38,7 +38,8 @@ def import_file(path: str) -> object:
         raise PluginError("the plugin file does not exist; correct the path")
 
     spec = spec_from_file_location(name, path)
-    if spec is None or spec.loader is None or not (path.endswith(".py") and name.isidentifier()) or "," in path:
+    is_valid_path = path.endswith(".py") and name.isidentifier() and "," not in path
+    if spec is None or spec.loader is None or not is_valid_path:
         raise PluginError("a plugin file needs a module name, such as my_plugin.py, in a path without commas")
 
     other = find_spec(name)

@@ -97,12 +97,14 @@ class ConfChanger:
                 raise Unavailable(f"{self._engine.me} is no longer the leader; retry", code=MOVED)
             await self._change_as_leader(change.what, change.node_id, change.address, deadline)
         except RequestError as error:
-            refused, code = str(error), error.code
+            refused = str(error)
+            code = error.code
         self._engine.send(peer, Answer(change.id, 0, 0, refused, code))
 
     # ---------------------------------------------------------------- the leader
 
     async def _change_as_leader(self, what: str, node_id: str, address: str, deadline: float) -> None:
+        """Transfer leadership, add a member or remove one, as `what` says."""
         if what == TRANSFER:
             await self.transfer(node_id or None, deadline - self._engine.context.clock.monotonic())
             return
@@ -149,6 +151,7 @@ class ConfChanger:
 
         if self._changing or node_id in engine.adding:
             raise _busy_error()
+
         raft = engine.raft
         term = engine.raft.term
         link = engine.peers.link(node_id, address)
@@ -156,10 +159,12 @@ class ConfChanger:
         raft.add_learner(node_id)
         engine.report_alone()
         raft.set_connected(node_id, link.connected)
+
         try:
             if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(NEW_MEMBER_TIMEOUT_S))):
                 raise Unavailable(f"{node_id} at {address} is unreachable: {link.refusal or 'no answer'}; retry")
             await self._check_override(link)
+
             with self._exclusive():
                 while True:
                     began = engine.context.clock.monotonic()

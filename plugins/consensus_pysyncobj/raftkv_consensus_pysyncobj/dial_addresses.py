@@ -59,10 +59,13 @@ class DialAddresses:
         stored = self._membership.latest.get(node_id)
         listed = self.configured.get(node_id, stored)
         unlisted = advertised
-        if stored is not None and (meeting := self.meetings.get(node_id)):
+        meeting = self.meetings.get(node_id)
+        if stored is not None and meeting:
             unlisted = meeting.address if meeting.listed == listed else None
-        known = listed, None if unlisted == stored else unlisted
-        found = list(dict.fromkeys(address for address in known if address is not None))
+        if unlisted == stored:
+            unlisted = None
+
+        found = list(dict.fromkeys(address for address in (listed, unlisted) if address is not None))
         return [address for address in found if is_dialable(address)] or found
 
     def record_meeting(self, node_id: str, address: str) -> None:

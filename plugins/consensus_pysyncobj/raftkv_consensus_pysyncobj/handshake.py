@@ -225,11 +225,13 @@ class Handshaker:
         marks = self._known_marks()
         challenged_at = self.context.clock.monotonic()
         connection.send_bytes(_encode(challenge))
+
         hello = _HELLO.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         signed = hello.nonce, hello.node_id, hello.to, hello.kind, hello.directory_id, hello.history_id
         previous = bool(self.previous_secret) and hmac.compare_digest(
             hello.proof, self.proof("hello", challenge, *signed, previous=True)
         )
+
         refused = ""
         if not (previous or hmac.compare_digest(hello.proof, self.proof("hello", challenge, *signed))):
             refused = f"{SECRETS_DIFFER}: use the same secret_file on every node"

@@ -39,6 +39,7 @@ class PeerStatus:
         return [MemberStatus(node_id, address, None, None, None, None) for node_id, address in found.items()]
 
     def _status(self, node_id: str, address: str) -> MemberStatus:
+        """Describe a member as this node sees it. Only the leader knows its match index and lag."""
         engine = self._engine
         raft = engine.raft
         link = engine.peers.links.get(node_id)
@@ -53,11 +54,12 @@ class PeerStatus:
         if engine.leads:
             match = engine.log.synced_index if mine else raft.match(node_id)
 
+        is_connected = link is not None and link.connected
         return MemberStatus(
             node_id,
             address,
             role,
-            reachable=mine or (link is not None and link.connected and not self._is_silent(node_id)),
+            reachable=mine or (is_connected and not self._is_silent(node_id)),
             match_index=match,
             lag=None if match is None else engine.log.last_index - match,
         )

@@ -110,6 +110,7 @@ class Link:
         return self._closed
 
     async def _keep_connected(self) -> None:
+        """Connect to the peer, and reconnect with backoff for as long as the link is wanted."""
         delay = BACKOFF_S[0]
         while not self._is_closed():
             try:
@@ -133,7 +134,8 @@ class Link:
             delay = BACKOFF_S[0]
             self.refusal = ""
             self.lost_disk = False
-            self.directory_id, self.process = connection.directory_id, connection.process
+            self.directory_id = connection.directory_id
+            self.process = connection.process
             self.transport = connection.transport
             self.write = connection.write if connection.is_encrypted else self.transport.write
             self._peers.record_connected(self)
@@ -315,8 +317,12 @@ class PeerTransport:
     def send(self, node_id: str, message: Message) -> bool:
         """Send a message; False if it certainly was not sent."""
         link = self.links.get(node_id)
-        if link is None or (transport := link.transport) is None or transport.is_closing():
+        if link is None:
             return False
+        transport = link.transport
+        if transport is None or transport.is_closing():
+            return False
+
         data = _encode([message])
         frame = len(data).to_bytes(LENGTH_BYTES, "big") + data
         link.write(frame)
@@ -373,6 +379,8 @@ class PeerTransport:
     async def _connect(
         self, node_id: str, address: str, kind: Kind, *, encrypt: bool, previous: bool
     ) -> PeerConnection:
+        """Open a connection, and run the handshake. `previous` selects the previous cluster secret."""
+
         async def initiate() -> str:
             if encrypt and self._tls is not None:
                 await connection.start_tls(self._tls.current().client, Address.parse(address).host)
@@ -415,6 +423,7 @@ class PeerTransport:
         return await self.handshaker.accept(connection)
 
     async def _accept(self, reader: Any, writer: Any) -> None:
+        """Serve an incoming connection: a bootstrap query, a snapshot, or a peer's messages."""
         connection = PeerConnection(reader, writer, self.traffic)
         self._accepted[connection] = asyncio.current_task()
         try:

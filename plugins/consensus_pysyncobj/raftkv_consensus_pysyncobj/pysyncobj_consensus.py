@@ -81,6 +81,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.bootstrap_check = BootstrapCheck(self)
         self.rollback = self.peers.handshaker.rollback = RollbackDetector(context, self.log, self)
         self.clones = CloneDetector(self.peers, self.rollback, self.dial_addresses)
+
         self.peers.handshaker.check_clone = self.clones.check
         self.peers.handshaker.directory_of = lambda peer: self.membership.directories.get(peer, "")
         self.peers.handshaker.is_alone = lambda: list(self.membership.latest) == [self.me]
@@ -88,6 +89,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.peers.bootstrap_status = self.bootstrap_check.encode_status
         self.peers.is_wanted = self._is_wanted
         self.peers.is_member = lambda peer: peer in self.membership.latest
+
         self._handlers: Mapping[type[Any], Callable[[str, Any], object]]
         self._reported: tuple[Any, ...] = ()
         """The role, term and leader last reported to the node."""
@@ -148,6 +150,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         )
         self.raft = Raft(election, self.log, monotonic, machine.applied.index)
         self.rollback.start(self.raft, self._stop_participating)
+
         self.replicator = Replicator(
             self.context,
             self.log,
@@ -165,6 +168,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         election.on_timeout = self.replicator.request_prevotes
         self.raft.on_config = self._on_config
         self.raft.on_truncate = self._on_truncate
+
         self._handlers = {
             **self.replicator.handlers,
             Answer: self._on_response,
@@ -180,6 +184,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.peers.on_message_part = self._received_part
         self.peers.on_inbound = self._on_inbound
         self.peers.on_snapshot = self.snapshots.receive
+
         self._role = "follower"
         # a sole member may use any address, and a new member has no clone
         if self.others() and self.log.last_index > 1:
@@ -281,6 +286,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self._loop.call_soon(self._step)
 
     def _step(self) -> None:
+        """Do all pending work once: timeouts, applying, and as the leader, replication."""
         self._step_is_due = False
         if self._role == "stopped":
             return
@@ -448,6 +454,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             asked[1].set_result(answer)
 
     def _connected(self, peer: str, connected: bool) -> None:
+        """Handle a link that has opened or closed. Requests to a lost peer end without a response."""
         if self._role == "stopped":
             return
         self.raft.set_connected(peer, connected)

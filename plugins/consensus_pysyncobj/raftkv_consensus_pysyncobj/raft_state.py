@@ -18,8 +18,9 @@ class Raft:
 
     def __init__(self, election: Election, log: Log, monotonic: Callable[[], float], applied: int) -> None:
         self.election = election
-        self.term, self.leads = election.term, election.leads
-        """Cached copies of the election's fields, which are cheaper to read: a put reads them many times."""
+        self.term = election.term
+        """Like `leads`, a copy of the election's field, which is cheaper to read: a put reads it many times."""
+        self.leads = election.leads
         election.on_change = self._copy_election
         self._log = log
         self._monotonic = monotonic
@@ -46,7 +47,8 @@ class Raft:
         """Called after the entries from this index on were truncated."""
 
     def _copy_election(self) -> None:
-        self.term, self.leads = self.election.term, self.election.leads
+        self.term = self.election.term
+        self.leads = self.election.leads
 
     def match(self, node_id: str) -> int:
         """Index up to which a peer's log is known to match ours, durably on both sides."""

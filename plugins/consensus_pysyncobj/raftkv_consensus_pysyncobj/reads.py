@@ -22,7 +22,8 @@ RETRY_INTERVAL_S: Final = 0.05
 async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
     """Return the index that a read must see; see `Consensus.read_index`."""
     while True:
-        leader, term = await engine.find_leader(deadline), engine.raft.term
+        leader = await engine.find_leader(deadline)
+        term = engine.raft.term
 
         def leader_changed(leader: str = leader, term: int = term) -> bool:
             return engine.raft.term != term or engine.raft.election.leader != leader
@@ -40,6 +41,7 @@ async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
 async def _request_index(
     engine: RaftNode, leader: str, level: Level, deadline: float, leader_changed: Callable[[], bool]
 ) -> int:
+    """Ask the leader for a read index. Raises Unavailable."""
     left_ms = max(1, int((deadline - engine.context.clock.monotonic()) * 1_000))
     # The response travels on the leader's connection to this node, and is lost if that connection breaks.
     answer = await engine.call(

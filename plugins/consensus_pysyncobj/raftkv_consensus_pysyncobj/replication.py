@@ -135,7 +135,10 @@ class Replicator(Votes):
         """Act on deadlines that have passed. A leader sends heartbeats, or steps down if no quorum responds."""
         if not self.raft.leads:
             self._election.tick()
-        elif (now := self._context.clock.monotonic()) > self.next_deadline:
+            return
+
+        now = self._context.clock.monotonic()
+        if now > self.next_deadline:
             if self._has_active_quorum(now):
                 self.begin_round()
             else:
@@ -144,6 +147,7 @@ class Replicator(Votes):
     # ---------------------------------------------------------------- entries
 
     def _on_append(self, peer: str, append: Append) -> None:
+        """As a follower, append the leader's entries, and acknowledge them once they are synced."""
         if not self._follow(peer, append.term):
             return
         log = self._log
@@ -368,6 +372,7 @@ class Replicator(Votes):
         return Append(raft.term, raft.round, first - 1, prev_term, raft.commit, entries), size
 
     def _send_append(self, follower: Follower, append: Append | None, size: int) -> None:
+        """Send entries to a follower. Without `append`, it needs a snapshot, and gets a heartbeat meanwhile."""
         peer = follower.node_id
         if append is None:
             self._send(peer, Beat(self.raft.term, self.raft.round))
@@ -431,6 +436,7 @@ class Replicator(Votes):
         return wait_s
 
     def _on_ack(self, peer: str, ack: Ack) -> None:
+        """As the leader, record a follower's progress, or go back to where its log matches."""
         raft = self.raft
         if ack.term > raft.term:
             self._election.step_down(ack.term)
@@ -451,7 +457,8 @@ class Replicator(Votes):
             follower.acknowledged = max(follower.acknowledged, ack.index)
             follower.next = max(follower.next, follower.acknowledged + 1)
             while follower.inflight and follower.inflight[0][0] <= ack.index:
-                follower.inflight_bytes -= follower.inflight.popleft()[1]
+                _last_index, size = follower.inflight.popleft()
+                follower.inflight_bytes -= size
             if ack.index > raft.commit:
                 self.advance_commit()
         elif ack.index:

@@ -112,13 +112,15 @@ class RollbackDetector:
         self._stop_node = stop_node
 
     def _load(self) -> None:
+        """Load the saved marks. Raises DataDirectoryError if they show that this node has lost data."""
         try:
             self._saved = self._context.notes.load()
         except OSError as error:
             self._context.logger.warning("cannot read the rollback detection state; rebuilding it", reason=str(error))
 
         saved = msgspec.msgpack.decode(self._saved, type=_Saved) if self._saved else _Saved()
-        self._marks, self._forgotten = saved.marks, saved.forgotten
+        self._marks = saved.marks
+        self._forgotten = saved.forgotten
         self._engine.dial_addresses.meetings = saved.meetings
         self._refusal = Refusal(saved.refusal, saved.witness, saved.address)
         loss = self._check_own(self._marks.get(self._me))
@@ -186,7 +188,10 @@ class RollbackDetector:
                 index = min(synced, raft.commit)
                 directory_id, syncs = self._directories.get(node_id, ("", False))
                 # After that term, another leader may have replaced the entries before they were committed.
-                if term == raft.term and directory_id and (entry_term := self._log.term_at(index)):
+                if term != raft.term or not directory_id:
+                    continue
+                entry_term = self._log.term_at(index)
+                if entry_term:
                     self._advance(node_id, Mark(directory_id, index, entry_term, syncs))
 
         return dict(self._marks)
@@ -268,6 +273,7 @@ class RollbackDetector:
         return refusal
 
     def _check_peer(self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None) -> str:
+        """Return why a peer is refused if its log ends before its mark; otherwise ""."""
         if peer is None:  # earlier releases do not say whether they sync
             self._directories.pop(node_id, None)
             return ""

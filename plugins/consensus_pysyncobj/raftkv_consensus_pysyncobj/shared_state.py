@@ -112,6 +112,7 @@ class RaftNode(ABC):
         return await future
 
     def _check_waits(self) -> None:
+        """Complete the waits whose condition holds, or whose deadline has passed."""
         now = self.context.clock.monotonic()
         left = []
         for wait in self._waits:

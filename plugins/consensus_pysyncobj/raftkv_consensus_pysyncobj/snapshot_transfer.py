@@ -73,6 +73,7 @@ class SnapshotTransfer:
             self._sending.discard(peer)
 
     async def _send(self, peer: str) -> None:
+        """Send a snapshot on a connection of its own, for as long as the peer shows signs of life."""
         engine = self._engine
         try:
             link = engine.peers.links.get(peer)
@@ -90,8 +91,8 @@ class SnapshotTransfer:
                 connection.close()
                 await asyncio.gather(sending, return_exceptions=True)
 
-            if not sending.cancelled() and (error := sending.exception()) is not None:
-                raise error
+            if not sending.cancelled():
+                sending.result()  # raises its error
         except (*CONNECTION_ERRORS, PeerError, RaftkvError) as error:
             engine.context.logger.warning("failed to send snapshot", peer=peer, reason=str(error) or repr(error))
 
@@ -208,6 +209,7 @@ class SnapshotTransfer:
             await self._engine.context.clock.sleep(KEEPALIVE_INTERVAL_S)
 
     async def _receive(self, peer: str, connection: PeerConnection) -> None:
+        """Install a snapshot from the leader, and acknowledge it. One from an earlier term is ignored."""
         engine = self._engine
         header = _header.decode(
             await engine.peers.with_timeout(connection.receive_bytes(HEADER_BYTES_MAX), PREPARE_TIMEOUT_S)
@@ -228,7 +230,8 @@ class SnapshotTransfer:
         finally:
             replicator.installing = False
             self._source = None
-            engine.installs += machine.applied != before  # counts even if a full disk kept it from becoming durable
+            if machine.applied != before:  # even if a full disk kept it from becoming durable
+                engine.installs += 1
 
         self._installed(position)
         engine.context.logger.info("a snapshot was installed", peer=peer, index=position.index, term=position.term)

@@ -139,13 +139,16 @@ class Votes(ABC):
         self._once_synced(lambda: self._election.campaign(term))
 
     def _on_vote_request(self, peer: str, request: VoteRequest) -> None:
+        """Consider a vote, unless this node has a leader and the election is no leadership transfer."""
         raft = self.raft
         if request.term < raft.term:
             self._send(peer, Newer(raft.term))
             return
 
         is_takeover = request.takeover and peer in self._voters()  # a removed node must not depose a leader
-        if ((raft.leads or self.has_leader) and not is_takeover) or self._rollback.awaited_witnesses():
+        if (raft.leads or self.has_leader) and not is_takeover:
+            return
+        if self._rollback.awaited_witnesses():
             return
         if not is_takeover:
             self.unrequested_term = request.term

@@ -137,6 +137,7 @@ class FrameSocket(asyncio.Protocol):
         del received[:start]
 
     def _dispatch(self, kind: int, number: int, message: bytes) -> None:
+        """Complete the call that a response belongs to, or serve a request in a new task."""
         if kind in (pb.FRAME_ANSWER, pb.FRAME_FAILURE):
             response = self._pending_responses.get(number)
             if response is None or response.done():

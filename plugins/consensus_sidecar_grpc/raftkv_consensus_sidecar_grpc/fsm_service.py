@@ -168,14 +168,18 @@ class FsmService(StateMachineServicer):
         Any client may do that, so the call needs no session, but it may need a token. The sidecar forwards its
         caller's token.
         """
-        if self._tokens is not None and (refusal := self._tokens.refusal(context.invocation_metadata() or ())):
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, refusal)
+        if self._tokens is not None:
+            refusal = self._tokens.refusal(context.invocation_metadata() or ())
+            if refusal:
+                await context.abort(grpc.StatusCode.UNAUTHENTICATED, refusal)
+
         await self._require_machine(context)
         return await propose(self._context.propose, command, context.time_remaining())
 
     # ---------------------------------------------------------------- implementation of the calls
 
     async def _apply(self, machine: Machine, entries: Sequence[Entry]) -> pb.NodeState:
+        """Apply the entries that the state machine lacks, once its write buffer has space."""
         async with self._applying:  # an abandoned call may still wait for space in the write buffer
             missing = _missing_entries(machine, entries)
             while missing and not machine.room:

@@ -32,6 +32,12 @@ class Configuration:
             del members[identity.node_id]
 
         lease_ms = settings.leader_lease_timeout_ms or settings.heartbeat_timeout_ms
+        passed_on = {
+            name: value
+            for name, value in msgspec.structs.asdict(settings).items()
+            if name not in _NOT_PASSED_ON and not name.startswith("tls_")
+        }
+
         self._line: dict[str, Any] = {
             "protocol": PROTOCOL,
             "node_id": identity.node_id,
@@ -46,11 +52,7 @@ class Configuration:
             "members": members,
             "tls": settings.tls_files._asdict() if settings.tls_certificate_file else None,
             "accept_clear_text": settings.tls_accept_clear_text,
-            **{
-                name: value
-                for name, value in msgspec.structs.asdict(settings).items()
-                if name not in _NOT_PASSED_ON and not name.startswith("tls_")
-            },
+            **passed_on,
             "keep_entries": _TAIL_ENTRIES if settings.keep_entries < 0 else settings.keep_entries,
             "keep_bytes": _TAIL_BYTES if settings.keep_bytes < 0 else settings.keep_bytes,
             # Raft's heartbeats may be rarer than a short lease, which only these messages then renew.

@@ -141,7 +141,9 @@ class SidecarConsensus(Consensus):
             found: pb.Refusal = await session.call(session.stub.ForgetWitness, pb.ForgetWitnessRequest(), None)
             if not found.reason:
                 return None
-            confirm(stored := Refusal(found.reason, found.witness, found.address))
+
+            stored = Refusal(found.reason, found.witness, found.address)
+            confirm(stored)
             await session.call(session.stub.ForgetWitness, pb.ForgetWitnessRequest(confirmed=True), None)
         except CallFailed as error:
             raise startup_error(error) from error
@@ -240,6 +242,7 @@ class SidecarConsensus(Consensus):
         return self._missed_statuses >= MISSED_STATUSES_MAX
 
     def _on_status(self, session: Session, status: pb.Status) -> None:
+        """Adopt a status from the serving sidecar, without going back to an older term or membership."""
         if self.supervisor.serving is session and not self.supervisor.stopping:
             if self._is_silent():
                 self.context.logger.info("the sidecar is responding again", pid=session.child.pid)
@@ -248,7 +251,8 @@ class SidecarConsensus(Consensus):
             if status.commit_index < self._members_at:  # sent before the newest membership change was applied here
                 status.membership.CopyFrom(self._status.membership)
 
-            self._status, self._status_metrics = status, metrics_of(status.figures)
+            self._status_metrics = metrics_of(status.figures)
+            self._status = status
             if status.leader:
                 session.child.refusal = ""
 

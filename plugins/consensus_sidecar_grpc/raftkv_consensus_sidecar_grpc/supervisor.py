@@ -169,6 +169,7 @@ class Supervisor:
         await session.call(session.stub.RefuseToLead, request, REFUSE_TIMEOUT_S)
 
     async def _new_session(self) -> tuple[Session, pb.HelloResponse]:
+        """Close the current sidecar, start another, and wait for its greeting."""
         context = self._context
         machine = self._fsm_service.machine
         if self._sockets is None:
@@ -184,6 +185,7 @@ class Supervisor:
 
         await self._close()
         self._sockets.clear()
+
         session_id = context.random.randbytes(16).hex()
         self._spawned_at = context.clock.monotonic()
         line = self._configuration.line(
@@ -201,6 +203,7 @@ class Supervisor:
             address=self._sockets.sidecar,
             logger=context.logger,
         )
+
         hello = await session.hello()
         context.logger.info(
             "started the sidecar", pid=session.child.pid, version=hello.version, built_with=hello.built_with
@@ -313,6 +316,7 @@ class Supervisor:
             self._sockets.remove()
 
     async def _shut_down(self, session: Session, transfer: bool, deadline_s: float) -> None:
+        """Ask the sidecar to stop, and kill it if it does not exit in time."""
         clock = self._context.clock
         deadline = clock.monotonic() + EXIT_SHARE * deadline_s
         transfer_s = TRANSFER_SHARE * deadline_s

@@ -136,8 +136,9 @@ class BTreeReader:
     ) -> Iterator[int]:
         """Yield partial key counts for the subtree at page `number`. A bound outside the subtree is None."""
         page, nodes = self._nodes(number, depth)
-        first = 0 if start is None else _bisect_nodes(page, nodes, start, depth) - (depth > 1)
-        nodes = nodes[first : None if end is None else _bisect_nodes(page, nodes, end, depth)]
+        first = 0 if start is None else _first_node(page, nodes, start, depth)
+        last = None if end is None else _bisect_nodes(page, nodes, end, depth)
+        nodes = nodes[first:last]
         if depth == 1:
             yield len(nodes)
             return
@@ -150,9 +151,11 @@ class BTreeReader:
         if end is not None and children:
             yield from self._count(children.pop(), depth - 1, None, end, sum_keys)
 
-        if depth == 2 and children and (keys := sum_keys(children)) is not None:
-            yield keys
-            return
+        if depth == 2 and children:
+            keys = sum_keys(children)
+            if keys is not None:
+                yield keys
+                return
 
         for child in children:
             yield from self._count(child, depth - 1, None, None, sum_keys)
@@ -162,9 +165,10 @@ class BTreeReader:
     ) -> Iterator[tuple[bytes, tuple[int, ...]]]:
         """Yield the leaves below a page, each with the offsets of its nodes that lie past `bound`, in order."""
         page, nodes = self._nodes(number, depth)
-        if bound is not None:
-            at = _bisect_nodes(page, nodes, bound, depth)
-            nodes = nodes[:at] if reverse else nodes[at - (depth > 1) :]
+        if bound is not None and reverse:
+            nodes = nodes[: _bisect_nodes(page, nodes, bound, depth)]
+        elif bound is not None:
+            nodes = nodes[_first_node(page, nodes, bound, depth) :]
 
         if reverse:
             nodes = nodes[::-1]
@@ -194,6 +198,12 @@ class BTreeReader:
         if len(page) != size or _PAGE.unpack_from(page)[0] != number:
             raise _corruption_error(f"page {number} is truncated or has a wrong page number")
         return page
+
+
+def _first_node(page: bytes, nodes: tuple[int, ...], start: bytes, depth: int) -> int:
+    """Return the index of the first node that may hold `start`. In a branch, that child begins before `start`."""
+    index = _bisect_nodes(page, nodes, start, depth)
+    return index - 1 if depth > 1 else index
 
 
 def _bisect_nodes(page: bytes, nodes: tuple[int, ...], bound: bytes, depth: int) -> int:

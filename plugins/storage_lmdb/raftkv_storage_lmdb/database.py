@@ -66,10 +66,12 @@ class Database:
         self.reads: set[LmdbRead] = set()
         """The open read transactions."""
         self._writing = False
-        self._closed = self._refuses_reads = False
+        self._closed = False
+        self._refuses_reads = False
         self._map_fixed = False
         self.may_exceed_limit = False
         """Whether the next write transaction may grow the file beyond `size_max`."""
+
         self._env = open_environment(folder, settings, readonly=readonly)
         try:
             with storage_errors(f"opening the tables in {folder / DATA_NAME}"):
@@ -268,7 +270,9 @@ class Database:
     @property
     def limit_bytes(self) -> int | None:
         """Maximum size of the data file; None if only the file system limits it."""
-        return self._map_bytes if self._map_fixed and not self._is_at_limit else self._size_max or None
+        if self._map_fixed and not self._is_at_limit:
+            return self._map_bytes
+        return self._size_max or None
 
     @property
     def reads_open(self) -> int:

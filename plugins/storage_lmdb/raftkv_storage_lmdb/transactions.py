@@ -177,15 +177,18 @@ class LmdbRead(_BaseTransaction):
             return self._has_long_keys()
 
     def scan_heads(self, table: str, start: bytes, end: bytes, head_bytes: int, *, reverse: bool = False) -> _Rows:
-        """Scan a range without loading large values in full.
+        """Scan a range, and truncate large values to about `head_bytes` instead of loading them.
 
-        Uses the cursor up to the first large value, because for small rows it is twice as fast as `BTreeReader`.
+        It begins with the cursor, which is twice as fast for small rows. After the first large value, a
+        `BTreeReader` reads the rest.
         """
         db = self._tables[table]
         for row in self._scan(db, start, end, reverse):
             yield row
-            if len(row[1]) > _UNREAD_BYTES_MIN:
-                start, end = (start, row[0]) if reverse else (row[0] + b"\x00", end)
+
+            key, value = row
+            if len(value) > _UNREAD_BYTES_MIN:
+                start, end = _range_after(key, start, end, reverse)
                 # so that no truncated value looks like a chunk pointer
                 btree = self._owner.btree(self, table, max(head_bytes, POINTER_BYTES + 1))
                 yield from self._scan(db, start, end, reverse, btree)
@@ -198,6 +201,7 @@ class LmdbRead(_BaseTransaction):
     def _scan(
         self, db: _Database, start: bytes, end: bytes | None, reverse: bool, btree: BTreeReader | None = None
     ) -> _Rows:
+        """Yield the rows of a range, and turn on read-ahead for a long scan. After a map resize, it resumes."""
         row = None
         while True:
             txn = self.txn
@@ -219,8 +223,8 @@ class LmdbRead(_BaseTransaction):
             except lmdb.Error as error:
                 self._raise_unless_renewed(txn, error)
 
-            if row is not None:  # continue after the last row
-                start, end = (start, row[0]) if reverse else (row[0] + b"\x00", end)
+            if row is not None:
+                start, end = _range_after(row[0], start, end, reverse)
 
     def close(self) -> None:
         if not self.ended:
@@ -239,6 +243,11 @@ class LmdbRead(_BaseTransaction):
         if not self._owner.was_renewed(self, txn):
             self.check_open()
             raise to_storage_error(error, "reading") from error
+
+
+def _range_after(key: bytes, start: bytes, end: bytes | None, reverse: bool) -> tuple[bytes, bytes | None]:
+    """Return the part of a range that a scan has left after `key`."""
+    return (start, key) if reverse else (key + b"\x00", end)
 
 
 class LmdbWrite(_BaseTransaction, WriteTransaction):
@@ -372,7 +381,8 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
                     raise
                 error.__traceback__ = None
             self._abort()
-            self._txn, to_do = self._owner.grow_and_begin(), self._written
+            self._txn = self._owner.grow_and_begin()
+            to_do = self._written
 
     def _abort(self) -> None:
         """Abort the LMDB transaction. py-lmdb's `abort` waits until no thread reads, which may never happen.
@@ -456,7 +466,8 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             return 0, []
         key_sizes = [len(key) for key, _value in rows]
         value_sizes = [len(value) for _key, value in rows]
-        if not 1 <= min(key_sizes) <= (longest_key := max(key_sizes)) <= LONG_TABLE_KEY_BYTES_MAX:
+        longest_key = max(key_sizes)
+        if min(key_sizes) < 1 or longest_key > LONG_TABLE_KEY_BYTES_MAX:
             raise self._mark_failed(
                 StorageError(
                     f"lmdb: a key for table {table} is empty or longer than {LONG_TABLE_KEY_BYTES_MAX} bytes"

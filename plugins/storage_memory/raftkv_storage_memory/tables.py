@@ -106,6 +106,7 @@ class MemoryTables:
     def _scan(
         self, table: _Table, start: bytes, end: bytes | None, reverse: bool, pin_now: Callable[[], Pin]
     ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range in growing chunks, and hold the lock only while a chunk is copied."""
         chunk = _CHUNK_ROWS_FIRST
         while True:
             self.check_open()
@@ -166,9 +167,11 @@ class MemoryTables:
 
     def pins_open(self) -> int:
         with self._lock:
-            count, pin = 0, self._newest_pin
+            count = 0
+            pin = self._newest_pin
             while pin is not None:
-                count, pin = count + pin.open, pin.older
+                count += pin.open
+                pin = pin.older
             return count
 
     def _drop_tombstones(self, oldest: Pin) -> None:
@@ -213,6 +216,7 @@ class MemoryTables:
             self.unpin(before)
 
     def _replace(self, name: str, chunk: list[tuple[bytes, bytes | None]]) -> None:
+        """Write rows to a table, and keep what they replace for the open snapshots."""
         table = self._tables[name]
         rows = table.rows
         index = table.index

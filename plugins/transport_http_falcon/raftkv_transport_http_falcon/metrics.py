@@ -95,6 +95,7 @@ class WorkerMetrics:
 
 
 def _requests(counters: Counters) -> Iterator[Any]:
+    """Yield the metric families of connections and requests, summed over all workers."""
     from prometheus_client.metrics_core import (  # noqa: PLC0415 - most workers never export metrics
         CounterMetricFamily,
         GaugeMetricFamily,
@@ -106,11 +107,13 @@ def _requests(counters: Counters) -> Iterator[Any]:
     yield CounterMetricFamily(
         "raftkv_http_connections_refused", "Connections beyond connections_max", totals[_REFUSED]
     )
+
     handshakes = CounterMetricFamily("raftkv_http_handshakes_refused", "Failed TLS handshakes", labels=["listener"])
     handshakes.add_metric(["http"], totals[_HTTP_HANDSHAKES])
     handshakes.add_metric(["management"], totals[_MANAGEMENT_HANDSHAKES])
     yield handshakes
     yield CounterMetricFamily("raftkv_http_server_errors", "Failures on the server's side", totals[_SERVER_ERRORS])
+
     responses = CounterMetricFamily(
         "raftkv_http_responses", "Responses by route and status class", labels=["route", "status"]
     )

@@ -124,6 +124,7 @@ class HttpSettings(ListenerSettings, kw_only=True):
 
 
 def _listeners(settings: HttpSettings) -> Sequence[Listener]:
+    """Describe the clients' listener, and the management listener if there is one."""
     is_encrypted = bool(settings.tls_cert_file)
     both_ask = settings.access == "names" or bool(settings.tls_client_ca_file)
     asks = both_ask or bool(settings.token_file)

@@ -129,14 +129,15 @@ class _KeysMove(Move, frozen=True):
         return [MovedKey(*each) for each in self.keys]
 
     def key_operations(self) -> Sequence[KeyOperation]:
-        return [
-            Delete(key, None, False)
-            if value is None
-            else PutLeased(key, value, lease, 0, None, False)
-            if lease
-            else Put(key, value, 0, None, False)
-            for key, value, lease, *_numbers in self.keys
-        ]
+        operations: list[KeyOperation] = []
+        for key, value, lease, *_numbers in self.keys:
+            if value is None:
+                operations.append(Delete(key, None, False))
+            elif lease:
+                operations.append(PutLeased(key, value, lease, 0, None, False))
+            else:
+                operations.append(Put(key, value, 0, None, False))
+        return operations
 
     def named_leases(self) -> Sequence[int]:
         return [each.lease for each in self.moved_keys() if each.lease]
@@ -165,7 +166,7 @@ class MoveCopy(_KeysMove, frozen=True):
 
     @property
     def newest_change(self) -> int:
-        return self.revision - (not self.is_last)
+        return self.revision if self.is_last else self.revision - 1
 
     def audit_facts(self) -> Mapping[str, Any]:
         return {"source": self.source, "revision": self.revision, "keys": len(self.keys)}

@@ -7,7 +7,7 @@ of the cluster.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate, repeat
 from operator import add
 from typing import Final
@@ -67,20 +67,17 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
         return False
 
     if quotas.prefixes:
-        for key, old, value in zip(keys, map(replaced.get, tkeys), values, strict=True):
-            quotas.note(key, old, value)
-        quotas.commit_usage()  # now, because the rows below cannot be undone
+        _charge_quotas(quotas, keys, map(replaced.get, tkeys), values)  # now, as the rows below cannot be undone
 
     layer = buffer.layer_for(tkeys)
     revision = state.revision + 1
     sub_revisions = _SUB_REVISIONS[:count]
-    at = CHANGE_KEY.pack(revision, 0)[:-4]
+    revision_prefix = CHANGE_KEY.pack(revision, 0)[:-4]
     mark = HAS_ATTRIBUTES if tag else 0
     if tag:
         values = [tag + value for value in values]
 
-    head = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0)[:-4]
-    heads = [head + sub_revision for sub_revision in sub_revisions]
+    heads = _heads_of_new_keys(mark, revision, sub_revisions)
     flags = [0] * count
     changed = [*keys]
     mods, subs = ([each] * count for each in NO_CHANGE)
@@ -105,15 +102,16 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
 
     rows = [*map(add, heads, values)]
     lengths = [*map(len, keys)]
-    hashed = map(add, map(add, map(KEY_LENGTH.pack, lengths), keys), rows)
-    state.kv_digest = (state.kv_digest + sum(map(xxhash.xxh3_64_intdigest, hashed))) & DIGEST_MASK
+    state.kv_digest = (state.kv_digest + _sum_of_hashes(keys, lengths, rows)) & DIGEST_MASK
+
     fixed = CHANGE_OVERHEAD + CHANGE_HEAD.size
     totals = [*accumulate([fixed + len(each) for each in changed], initial=state.history_total)]
     change_heads = map(CHANGE_HEAD.pack, repeat(FORMAT), flags, repeat(CHANGE_PUT), lengths, mods, subs, totals)
     layer.tables["kv"].update(zip(tkeys, rows, strict=True))
     layer.tables["changes"].update(
-        zip(map(add, repeat(at), sub_revisions), map(add, change_heads, changed), strict=True)
+        zip(map(add, repeat(revision_prefix), sub_revisions), map(add, change_heads, changed), strict=True)
     )
+
     tkeys_bytes = sum(map(len, tkeys))
     rows_bytes = sum(map(len, rows))
     layer.pending_bytes += (
@@ -123,3 +121,24 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     state.live_bytes += tkeys_bytes - sum(map(len, replaced)) + rows_bytes - replaced_bytes
     state.keys += count - len(replaced)
     return True
+
+
+def _heads_of_new_keys(flags: int, revision: int, sub_revisions: Sequence[bytes]) -> list[bytes]:
+    """Return the record headers of keys that `revision` creates. They differ only in their last four bytes."""
+    head = RECORD_HEAD.pack(FORMAT, flags, revision, revision, 1, 0, 0)[:-4]
+    return [head + sub_revision for sub_revision in sub_revisions]
+
+
+def _sum_of_hashes(keys: Sequence[bytes], key_lengths: Sequence[int], rows: Sequence[bytes]) -> int:
+    """Return the sum of `row_hash` for all rows, without a Python call for each."""
+    prefixed_keys = map(add, map(KEY_LENGTH.pack, key_lengths), keys)
+    return sum(map(xxhash.xxh3_64_intdigest, map(add, prefixed_keys, rows)))
+
+
+def _charge_quotas(
+    quotas: Quotas, keys: Sequence[bytes], old_rows: Iterable[bytes | None], values: Sequence[bytes]
+) -> None:
+    """Count the puts against their quotas. Raises CommandRefused if one is exceeded."""
+    for key, old, value in zip(keys, old_rows, values, strict=True):
+        quotas.note(key, old, value)
+    quotas.commit_usage()

@@ -58,6 +58,18 @@ def document(listener: str, served: Mapping[str, Mapping[str, Operation]]) -> di
     contents = [answer.content for operation in operations for answer in operation.answers]
     contents += [operation.body or {} for operation in operations]
     shapes = [shape for content in contents for shape in content.values() if shape is not None]
+
+    parameters = {name: _parameter(name) for name in PARAMETERS}
+    headers = {name: {"description": text, "schema": _schema(kind)} for name, (kind, text) in HEADERS.items()}
+    error_responses = {
+        str(status): {
+            "description": f"{title_of(status)}. {_strip_links(text)}",
+            "content": {CONTENT_TYPE: {"schema": _schema(Problem)}},
+        }
+        for statuses, text in ERRORS
+        for status in statuses
+    }
+
     return {
         "openapi": "3.1.0",
         "info": {
@@ -70,23 +82,15 @@ def document(listener: str, served: Mapping[str, Mapping[str, Operation]]) -> di
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
             "schemas": _schemas((Problem, *shapes))[1],
-            "parameters": {name: _parameter(name) for name in PARAMETERS},
-            "headers": {
-                name: {"description": text, "schema": _schema(kind)} for name, (kind, text) in HEADERS.items()
-            },
-            "responses": {
-                str(status): {
-                    "description": f"{title_of(status)}. {_strip_links(text)}",
-                    "content": {CONTENT_TYPE: {"schema": _schema(Problem)}},
-                }
-                for statuses, text in ERRORS
-                for status in statuses
-            },
+            "parameters": parameters,
+            "headers": headers,
+            "responses": error_responses,
         },
     }
 
 
 def _describe_operation(path: str, method: str, operation: Operation) -> dict[str, Any]:
+    """Return OpenAPI's description of one method of a path."""
     responses = {str(answer.status): _describe_response(answer, method) for answer in operation.answers}
     for status in sorted(ANY_REQUEST | operation.errors):
         answer = responses.setdefault(str(status), {"$ref": f"#/components/responses/{status}"})

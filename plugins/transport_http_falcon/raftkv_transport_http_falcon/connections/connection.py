@@ -117,6 +117,7 @@ class ServerConnection(asyncio.Protocol):
         self.output = Output(self.transport, self.shared.unread, self._drop)
         self.write: Callable[[bytes], None] = self.output.write if self._is_tls else self.transport.write
         """Sends a response, or the beginning or end of a stream."""
+
         server = transport.get_extra_info("sockname")
         self._application: Application = self.shared.application_at(server)
         client = (transport.get_extra_info("peername") or ())[:2]  # missing if the connection was reset meanwhile
@@ -133,6 +134,7 @@ class ServerConnection(asyncio.Protocol):
             CONNECTION: self,
         }
         self._reader = Reader(self, self.shared, self.loop, base_scope)
+
         connections = self.shared.connections
         connections.add(self)
         if len(connections) > self._limits.connections_max:
@@ -188,9 +190,10 @@ class ServerConnection(asyncio.Protocol):
         if self._reader.streamed_body is not None:
             self._refuse(Problem(400, "malformed_request", "the connection closed before the body was complete"))
             return True
+
         exchange.keep_alive = False
-        asks = exchange.is_cancellable and exchange.scope["http_version"] == "1.1"
-        self._discard_input(_PROBE_INTERVAL_S if asks else 0.0)
+        can_probe = exchange.is_cancellable and exchange.scope["http_version"] == "1.1"
+        self._discard_input(_PROBE_INTERVAL_S if can_probe else 0.0)
         return True
 
     def pause_writing(self) -> None:
@@ -367,8 +370,11 @@ class ServerConnection(asyncio.Protocol):
             self.loop.call_soon(self._start_next)
 
     def _start_next(self) -> None:
+        """Start the next pipelined request, unless one is running or the client is not reading."""
         self._next_is_due = False
-        if self.is_lost or self.output.is_full or self._exchange is not None or not self._queue:
+        if self.is_lost or self.output.is_full:
+            return
+        if self._exchange is not None or not self._queue:
             return
 
         following = self._queue.popleft()

@@ -228,8 +228,11 @@ class Reader:
             _logger.error("cannot process a request", exc_info=cause)
             raise Problem(500, "internal_error", "the request could not be processed; see the node's log") from cause
 
-        if isinstance(error, httptools.HttpParserInvalidURLError) and (line := self._refused_line(data)):
-            return self._encode_target(line)
+        if isinstance(error, httptools.HttpParserInvalidURLError):
+            line = self._refused_line(data)
+            if line:
+                return self._encode_target(line)
+
         if self.phase != DISCARDING:  # data after the last request is ignored
             raise Problem(400, "malformed_request", f"this is not a valid HTTP/1.1 request: {error}") from error
         return b""

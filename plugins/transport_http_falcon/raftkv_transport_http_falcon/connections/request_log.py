@@ -77,6 +77,7 @@ class RequestLog:
             "trace_id": scope.get(TRACE_ID),
         }
         fields |= {name: value for name, value in optional.items() if value}
+
         if self.logs_all:
             _logger.info("request", extra={"fields": fields})
         if is_slow:

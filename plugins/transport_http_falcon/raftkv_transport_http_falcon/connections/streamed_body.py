@@ -76,7 +76,8 @@ class StreamedBody:
         self._size += len(part)
         self._paced += len(part)
         if self._paced >= _PACE_BYTES:
-            self._paced, self._time_left_s = 0, self._timeout_s
+            self._paced = 0
+            self._time_left_s = self._timeout_s
         if self._size >= _WAITING_BYTES_MAX:
             self._source.pause_reading()
         self._wake()

@@ -90,7 +90,8 @@ class JoinResource(_ChangeResource):
             await _check_sizes(req, node_id)
 
         role = "observer" if observer_id else ""
-        for each in await req.store.members() if role else ():
+        members = await req.store.members() if observer_id else ()
+        for each in members:
             if each.role != "learner" and (each.node_id == node_id or each.address == address):
                 role = ""  # this member or its predecessor may have been promoted since it was configured
 

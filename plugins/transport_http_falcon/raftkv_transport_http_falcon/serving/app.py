@@ -67,6 +67,7 @@ class App(falcon.asgi.App[Request, Response]):
             request = Request(scope, _receive, options=self.req_options)
             response = Response(options=self.resp_options)
             parameters: dict[str, Any] = {}
+
             try:
                 while True:
                     try:
@@ -74,6 +75,7 @@ class App(falcon.asgi.App[Request, Response]):
                         break
                     except SignInPending as pending:
                         await pending.wait()
+
                 if handler.is_plugin:
                     await serve_exchange(self.falcon_loop, exchange)
                     return
@@ -85,7 +87,8 @@ class App(falcon.asgi.App[Request, Response]):
                     exchange.free_body()
                     await asyncio.sleep(error.hold_s)
 
-            status, body = response.status, response.data
+            status = response.status
+            body = response.data
             if not isinstance(status, int):
                 status = response.status_code
 

@@ -61,6 +61,7 @@ def dry_run(config: Config, registry: Registry) -> list[str]:
 
 
 def _check_routes(service: Service, registry: Registry) -> list[str]:
+    """Add the plugins' routes to a router, and return a warning for each that would not work."""
     warnings: list[str] = []
     router = Router(service, "http")
     for entry, route in find_routes(registry, warnings.append):
@@ -69,7 +70,9 @@ def _check_routes(service: Service, registry: Registry) -> list[str]:
         except Exception as error:  # noqa: BLE001 - a plugin may raise anything
             warnings.append(describe_failure(entry, error))
             continue
-        if isinstance(route, HttpRoute) and inspect.isclass(resource := resolve_name(route.load)):
+
+        resource = resolve_name(route.load) if isinstance(route, HttpRoute) else None
+        if inspect.isclass(resource):
             responders = map_http_methods(resource).values()
             if not (responders and all(map(inspect.iscoroutinefunction, responders))):
                 warnings.append(f"the route {route.path} of {entry.label} needs responders like `async def on_get`")

@@ -66,6 +66,7 @@ def to_problem(req: Request, error: Exception) -> Problem:
 
 
 def _problem(req: Request, error: Exception) -> Problem:
+    """Convert any exception of a handler to its response. Unexpected ones are logged."""
     if isinstance(error, Problem):
         return error
     if isinstance(error, RequestError):
@@ -74,12 +75,11 @@ def _problem(req: Request, error: Exception) -> Problem:
     if isinstance(error, falcon.HTTPError):  # raised by Falcon itself, for example for a missing method
         status = error.status_code
         code = title_of(status).lower().replace(" ", "_").replace("-", "_")
-        detail = (
-            f"{req.method} is not allowed on this path" if status == 405 else error.description or error.title or code
-        )
-        return Problem(
-            status, code, detail, headers={name.lower(): text for name, text in dict(error.headers or {}).items()}
-        )
+        detail = error.description or error.title or code
+        if status == 405:
+            detail = f"{req.method} is not allowed on this path"
+        headers = {name.lower(): text for name, text in dict(error.headers or {}).items()}
+        return Problem(status, code, detail, headers=headers)
 
     if isinstance(error, StorageDamaged):
         return from_error(to_request_error(error))

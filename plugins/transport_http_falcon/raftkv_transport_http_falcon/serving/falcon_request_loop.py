@@ -84,6 +84,7 @@ class _ResponseCheck:
 
 
 async def _on_error(req: Request, resp: Response, error: Exception, _parameters: Any) -> None:
+    """Respond to an error of middleware or a plugin's route. After a write, its outcome is unknown."""
     call: _Call = req.scope[_CALL]
     problem = call.problem = to_problem(req, error)
     if isinstance(error, falcon.HTTPError):

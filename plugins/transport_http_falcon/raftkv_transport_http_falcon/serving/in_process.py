@@ -92,7 +92,9 @@ class InProcessHttp(InProcessTransport):
         if not self._is_serving:
             sock.close()
             return
-        self._opening.add(task := self._loop.create_task(self._open(sock)))
+
+        task = self._loop.create_task(self._open(sock))
+        self._opening.add(task)
         task.add_done_callback(self._opening.discard)
 
     async def _open(self, sock: socket.socket) -> None:

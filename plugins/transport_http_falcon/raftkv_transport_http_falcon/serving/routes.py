@@ -294,7 +294,9 @@ class Router:
                 methods = self._home if is_home else self._unknown
 
         handler = methods[req.method]
-        req.limits, req.uri_template, scope[ROUTE] = handler.limits, handler.template, handler.number
+        req.limits = handler.limits
+        req.uri_template = handler.template
+        scope[ROUTE] = handler.number
         if REFUSED_EPOCHS in req.fields:
             check_epoch(self._service.node, req.fields[REFUSED_EPOCHS])
 

@@ -135,8 +135,9 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
 
     def _split(self, listeners: list[Any]) -> tuple[list[Any], list[Any]]:
         """Split the listening sockets into those for clients and the management socket, which is last if present."""
-        clients = len(listeners) - bool(self.settings.management_bind)
-        return listeners[:clients], listeners[clients:]
+        if self.settings.management_bind:
+            return listeners[:-1], listeners[-1:]
+        return listeners[:], []
 
     def _before_fork(self, arbiter: Arbiter, worker: HttpWorker) -> None:
         worker.slot = self.counters.acquire(worker.age)

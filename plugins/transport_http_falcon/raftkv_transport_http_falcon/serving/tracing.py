@@ -96,6 +96,7 @@ def _read_excluded_urls() -> list[re.Pattern[str]]:
 
 
 def _describe(span: trace.Span, req: Request, status: int) -> None:
+    """Set the name, attributes and status of a finished request's span."""
     worker = req.scope[CONNECTION].shared
     code, outcome = req.scope.get(FAILURE, ("", ""))
     attributes = {

@@ -42,6 +42,7 @@ class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
         uvloop.run(self._serve(self.wsgi))
 
     async def _serve(self, site: Site) -> None:
+        """Open the site, serve until a stop signal, and then let the running requests finish."""
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
             asyncio.get_running_loop().add_signal_handler(number, self._on_stop_signal, number, stop)

@@ -237,7 +237,12 @@ async def _puts(
             return
 
         is_whole = not part
-        *lines, rest = [rest, b""] if is_whole else (rest + part).split(b"\n")
+        if is_whole:
+            lines = [rest]
+            rest = b""
+        else:
+            *lines, rest = (rest + part).split(b"\n")
+
         for line in lines:
             number += 1
             if number % _BATCH_PUTS == 0:

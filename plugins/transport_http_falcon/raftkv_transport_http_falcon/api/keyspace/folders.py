@@ -88,6 +88,7 @@ class Folders:
         last: bytes | None = None
         info: ReadInfo | None = None  # from the first read, which is the one with the requested freshness
         wanted = 1
+
         while True:
             is_full = len(rows) + len(folders) >= limit or bytes_max <= 0
             only_peeks = is_full or wanted == 1  # read no value yet: the key may be in a folder
@@ -106,6 +107,7 @@ class Folders:
 
             if is_full or not page.rows:
                 return Range(rows, bool(page.rows), None, info), folders
+
             wanted = min(2 * wanted, _ROWS_MAX)  # keys directly below the prefix are often neighbours
             for key, record in page.rows:
                 folder = self.of(key)

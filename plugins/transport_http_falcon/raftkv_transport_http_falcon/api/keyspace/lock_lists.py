@@ -46,6 +46,7 @@ class LocksResource(Resource):
         start = root + escape_name(query.get("prefix") or b"")
         end = above_prefix(start)
         req.store.require_range("read", start, end)
+
         folders = Folders(root, b"/")
         after = query.get("after")
         rest = (start, end) if after is None else folders.continued(start, end, root + after, reverse=False)
@@ -63,11 +64,13 @@ class LocksResource(Resource):
             keys_only=True,
             reverse=False,
         )
+
         names: list[tuple[str, bytes, Range]] = []
         rows_left = _CLAIMS_MAX
         bytes_left = bytes_max
         more = page.more
-        last = max([key for key, _record in page.rows[-1:]] + found[-1:], default=root)
+        last_keys = [key for key, _record in page.rows[-1:]]
+        last = max(last_keys + found[-1:], default=root)
         read = partial(req.store.range, level="stale", min_revision=page.info.revision, bytes_max=PIECE_BYTES)
         for folder in found:
             name = name_of(self.ONE.KIND, folder)
@@ -81,7 +84,8 @@ class LocksResource(Resource):
             names.append((name, folder, claims))
             rows_left -= len(claims.rows)
             bytes_left -= sum(len(key) + len(record.value) for key, record in claims.rows)
-            if min(rows_left, bytes_left) <= 0 and folder != last:
+            is_full = rows_left <= 0 or bytes_left <= 0
+            if is_full and folder != last:
                 last = folder
                 more = True
                 break
@@ -89,7 +93,7 @@ class LocksResource(Resource):
 
         following = urlencode({**dict(query), "after": last[len(root) :]}, quote_via=quote)
         link = {"next": f"/v1/{self.ONE.KIND.decode()}?{following}"} if more else {}
-        held = [each for each in names if each[2].rows]
+        held = [(name, folder, claims) for name, folder, claims in names if claims.rows]
         await respond_with(req, resp, held, lambda: {"names": [self._describe(*each) for each in held], **link})
 
     on_head = on_get

@@ -61,11 +61,8 @@ class QuotasResource(Resource):
         except msgspec.ValidationError as error:
             raise Problem(400, "malformed_body", f"{error}; the fields are keys_max and bytes_max") from None
 
-        maxima = (
-            _NO_LIMIT if most is None else None if most is msgspec.UNSET else most
-            for most in (given.keys_max, given.bytes_max)
-        )
-        await req.propose(commands.quota_set(_prefix(query), *maxima), timeout_s=query.seconds("timeout_s"))
+        command = commands.quota_set(_prefix(query), _limit_of(given.keys_max), _limit_of(given.bytes_max))
+        await req.propose(command, timeout_s=query.seconds("timeout_s"))
         resp.status = HTTP_204
 
     @writes("remove a quota", NO_CONTENT, "prefix", "timeout_s", right="admin")
@@ -97,6 +94,13 @@ class UsageResource(Resource):
         respond(req, resp, answer)
 
     on_head = on_get
+
+
+def _limit_of(field: int | msgspec.UnsetType | None) -> int | None:
+    """Convert a field of the request for `quota_set`: a missing one keeps the limit, and null removes it."""
+    if field is msgspec.UNSET:
+        return None
+    return _NO_LIMIT if field is None else field
 
 
 def _prefix(query: Query) -> bytes:

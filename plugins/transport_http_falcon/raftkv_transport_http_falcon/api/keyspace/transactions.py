@@ -291,10 +291,12 @@ def _plain_puts(entries: Sequence[Any]) -> list[Operation] | None:
     if set(map(type, entries)) != {dict} or set(map(len, entries)) != {len(_PLAIN_PUT)}:
         return None
     try:
-        ops, *columns = zip(*map(itemgetter(*_PLAIN_PUT), entries), strict=True)
+        ops, given_keys, given_values = zip(*map(itemgetter(*_PLAIN_PUT), entries), strict=True)
     except KeyError:
         return None
-    keys, values = ([cell.encode() if type(cell) is str else cell for cell in column] for column in columns)
+
+    keys = [key.encode() if type(key) is str else key for key in given_keys]
+    values = [value.encode() if type(value) is str else value for value in given_values]
     if ops.count("put") != len(ops) or {*map(type, keys), *map(type, values)} != {bytes}:
         return None
     return commands.op_puts(keys, values)

@@ -68,6 +68,7 @@ class WatchResource(Resource):
             resp.data = _RETRY + event("error", from_error(error).body())
 
     async def _begin(self, req: Request, resp: Response) -> None:
+        """Check the request, and set the response's stream of events."""
         query = req.query()
         start, end = read_range(query)
         after = query.number("after")
@@ -160,7 +161,8 @@ def _limited(page: ChangesPage, limit: int) -> ChangesPage:
 
 def _parse_last_event_id(last: str) -> int:
     """Parse Last-Event-ID. Raises Problem 400 if it is invalid, because ignoring it would lose changes silently."""
-    if not (last.isascii() and last.isdigit() and len(last) <= 19 and int(last) <= REVISION_MAX):
+    is_number = last.isascii() and last.isdigit()
+    if not is_number or len(last) > len(str(REVISION_MAX)) or int(last) > REVISION_MAX:
         raise Problem(400, "bad_last_event_id", "Last-Event-ID must be the id of an event, which is a revision")
     return int(last)
 
@@ -176,12 +178,12 @@ async def _reject_future_revision(
     if page.revision > after:
         return
     try:
-        if (
-            await store.raise_floor(after) >= after
-            or (current := await _current_revision(store, start, end)) >= after
-        ):
+        if await store.raise_floor(after) >= after:
             return
+        current = await _current_revision(store, start, end)
     except NotApplied:
+        return
+    if current >= after:
         return
 
     raise InvalidRequest(
@@ -216,40 +218,40 @@ async def _close(pages: AsyncIterator[ChangesPage]) -> None:
 
 async def _events(
     page: ChangesPage,
-    events: Events,
-    pages: AsyncIterator[ChangesPage],
+    encoder: Events,
+    later_pages: AsyncIterator[ChangesPage],
     leader: LeaderMonitor,
     count_error: Callable[[Exception], None],
     *,
     with_previous: bool,
 ) -> AsyncGenerator[bytes, None]:
-    """Yield the server-sent events of a watch: `page`, then `pages`.
+    """Yield the server-sent events of a watch: `page`, then `later_pages`.
 
     An error, such as a revoked permission, is sent as the last event.
-
-    Pages are dropped before they are sent, because a slow client would keep them in memory for long.
     """
     try:
-        parts = [_RETRY]
+        unsent = [_RETRY]
         if page.changes:
-            parts += await events.of(page, with_previous=with_previous)
+            unsent += await encoder.of(page, with_previous=with_previous)
+        unsent.append(resume_point(page))
+        del page  # a slow client would keep it in memory for long
 
-        parts.append(resume_point(page))
         guard = leader.guard()
         while True:
-            del page
-            while parts:
+            while unsent:
                 # all watchers of a large event would write it in the same loop iteration
-                if len(parts[0]) >= STEP_BYTES:
-                    await events.pause()
-                yield parts.pop(0)
+                if len(unsent[0]) >= STEP_BYTES:
+                    await encoder.pause()
+                yield unsent.pop(0)
+
             with guard:
-                page = await anext(pages)
-            parts += await events.of(page, with_previous=with_previous)
+                page = await anext(later_pages)
+            unsent += await encoder.of(page, with_previous=with_previous)
+            del page
     except Exception as error:
         count_error(error)
         if not isinstance(error, RequestError):
             raise
         yield event("error", from_error(error).body())
     finally:
-        await _close(pages)
+        await _close(later_pages)

@@ -101,7 +101,8 @@ class MembersAdminResource(MembersResource):
         members shows which steps are left, so an interrupted request can be repeated."""
         clock = asyncio.get_running_loop().time
         end = clock() + timeout_s
-        known = _addresses(found := await _members(store))
+        found = await _members(store)
+        known = _addresses(found)
         if old == node_id:
             raise InvalidRequest(
                 f"{old} cannot replace itself; a node that lost its disk needs a new id",
@@ -234,7 +235,8 @@ async def take_address(store: Store, node_id: str, address: str, role: str, *, t
 async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: float) -> None:
     """Remove a member. Unless `force` is set, raises InvalidRequest if the remaining ones cannot form a majority."""
     await _wait_for_leader(store)
-    if not force and (too_few := await _quorum_error_without(node_id, store)):
+    too_few = "" if force else await _quorum_error_without(node_id, store)
+    if too_few:
         raise InvalidRequest(
             f"nothing was changed: {too_few}. Restart or remove them first, or force the removal: `raftkv members "
             f"remove {node_id} --force`, or force=true over HTTP",
@@ -277,7 +279,10 @@ def _timeout_s(query: Query, default_s: float) -> float:
 
 async def _check_demotion(store: Store, member: Member) -> None:
     """Raise InvalidRequest if `member` is to become an observer, and the other voters have no reachable quorum."""
-    if member.is_observer and (too_few := await _quorum_error_without(member.node_id, store)):
+    if not member.is_observer:
+        return
+    too_few = await _quorum_error_without(member.node_id, store)
+    if too_few:
         raise InvalidRequest(f"nothing was changed: {too_few}. Restart or remove them first", code="too_few_left")
 
 
@@ -309,7 +314,8 @@ def check_member(id_name: str, node_id: str, address_name: str, address: str) ->
     except ValueError as error:
         raise InvalidRequest(f"{address_name}: {error}", code="bad_parameter") from None
 
-    if parsed.port <= 0 or not _HOST.fullmatch(parsed.host) or parsed.is_wildcard or _is_reserved(parsed.host):
+    is_well_formed = parsed.port > 0 and _HOST.fullmatch(parsed.host)
+    if not is_well_formed or parsed.is_wildcard or _is_reserved(parsed.host):
         raise InvalidRequest(
             f"{address_name}: members cannot connect to {address!r}; give a reachable host and port",
             code="bad_parameter",

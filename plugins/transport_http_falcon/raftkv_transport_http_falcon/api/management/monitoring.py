@@ -72,7 +72,8 @@ class ClusterResource(Resource):
         found = report(Survey(self._service.config.node.id, statuses, msgspec.to_builtins(list(members))))
         settings = self._service.settings
         if settings.management_bind and req.store.whoami()["admin"]:
-            found["management_url"] = f"http{'s' * bool(settings.tls_cert_file)}://{settings.management_bind}"
+            scheme = "https" if settings.tls_cert_file else "http"
+            found["management_url"] = f"{scheme}://{settings.management_bind}"
         respond(req, resp, {**found, "statuses": statuses} if with_statuses else found)
 
 
@@ -114,12 +115,17 @@ class ReadyResource(Resource):
 
         if not verbose:
             why = "; ".join(reasons)
-            resp.text = f"ok{', but ' if why else ''}{why}\n" if ready else f"not ready: {why or 'no reason given'}\n"
+            if ready:
+                resp.text = f"ok, but {why}\n" if why else "ok\n"
+            else:
+                resp.text = f"not ready: {why or 'no reason given'}\n"
             return
 
         lines = ["[+]http ok", "[+]node ok" if ready else "[-]node not ready"]
-        lines += [f"[{'!' if ready else '-'}]{reason}" for reason in reasons]
-        resp.text = "\n".join([*lines, "readyz check passed" if ready else "readyz check failed", ""])
+        mark = "[!]" if ready else "[-]"
+        lines += [mark + reason for reason in reasons]
+        lines.append("readyz check passed" if ready else "readyz check failed")
+        resp.text = "\n".join(lines) + "\n"
 
     on_head = on_get
 

@@ -151,7 +151,7 @@ def content_type_of(attributes: Mapping[str, str]) -> str:
 
 
 def is_header_text(text: str) -> bool:
-    return bool(text) and len(text) <= CONTENT_TYPE_BYTES_MAX and text.isascii() and text.isprintable()
+    return 0 < len(text) <= CONTENT_TYPE_BYTES_MAX and text.isascii() and text.isprintable()
 
 
 CONTENT_TYPE_BYTES_MAX: Final = 256
