@@ -105,6 +105,7 @@ def _drop_outliers(records: Iterable[_Record], outliers: list[_Record]) -> Itera
 
 
 def _find_stretches(records: Iterable[_Record], time_ms: float) -> Iterator[_Stretch]:
+    """Yield each run of consecutive records that are dated at or before `time_ms`."""
     stretch = None
     previous_ms = -inf
     for record in records:

@@ -41,7 +41,9 @@ def scratch_folder(parent: Path | None = None) -> Iterator[Path]:
     ):
         with suppress(OSError):  # a share without locks; then no other run removes the folder either
             system.lock(descriptor)
-        (content := Path(name, _CONTENT)).mkdir(mode=0o700)
+
+        content = Path(name, _CONTENT)
+        content.mkdir(mode=0o700)
         try:
             yield content
         finally:

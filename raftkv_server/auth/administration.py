@@ -200,7 +200,8 @@ class Administration:
             )
 
         caller = Caller(Validity(inf), name, known, roles=table.roles)
-        if right in (flags := caller.flags()):
+        flags = caller.flags()
+        if right in flags:
             return {"allowed": flags[right], "rule": ""}
 
         commands.check_key(key)
@@ -214,8 +215,10 @@ class Administration:
 
     async def list(self) -> dict[str, Any]:
         """Return all users in order, with their permissions and the ids of their tokens."""
-        rows = [
-            {
+        table = await self._read_table()
+        rows = []
+        for name, known in table.users.items():
+            row = {
                 "name": name,
                 "read": [*known.read],
                 "write": [*known.write],
@@ -224,11 +227,13 @@ class Administration:
                 "backup": known.backup,
                 "subject": known.subject,
                 "tokens": [*map(_describe, known.tokens)],
-                **({"limits": dict(known.limit_rows)} if known.limit_rows else {}),
-                **({"roles": [*known.roles]} if known.roles else {}),
             }
-            for name, known in (await self._read_table()).users.items()
-        ]
+            if known.limit_rows:
+                row["limits"] = dict(known.limit_rows)
+            if known.roles:
+                row["roles"] = [*known.roles]
+            rows.append(row)
+
         return {"names": rows}
 
 

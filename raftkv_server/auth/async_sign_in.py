@@ -75,6 +75,7 @@ class WaitingSignIn:
         raise pending
 
     async def _query_plugin(self, credential: bytes, digest: bytes) -> None:
+        """Ask the plugin about a credential, and cache its identity or the error."""
         began = boottime()
         result = _CachedResult(began + REVALIDATE_S, began + KEEP_S)
         try:

@@ -432,11 +432,15 @@ class LimitedStore:
 
             began = self._failures.now()
             try:
-                if not self.is_limited and (
-                    command.startswith(_PUT_HEADS)
-                    if caller.is_admin
-                    else (key := key_of_put(command)) and bisect_right(caller.writable.bounds, key) & 1
-                ):  # fast path: a permitted put without rate limits is decoded only if a write check covers it
+                if self.is_limited:
+                    is_permitted_put = False
+                elif caller.is_admin:
+                    is_permitted_put = command.startswith(_PUT_HEADS)
+                else:
+                    key = key_of_put(command)
+                    is_permitted_put = bisect_right(caller.writable.bounds, key) % 2 == 1 if key else False
+
+                if is_permitted_put:  # fast path: it is decoded only if a write check covers it
                     tally.puts += 1
                     tally.put_bytes += len(command)
                     if tally.puts >= tally.gap:
@@ -465,9 +469,8 @@ class LimitedStore:
                 self._count_if_refused(outcome.status)
                 return outcome
 
-            await await_new_rights(
-                caller, self._current_caller
-            )  # nothing was applied: recheck with the new permissions
+            # Nothing was applied: check again with the new permissions.
+            await await_new_rights(caller, self._current_caller)
 
     def _count_if_refused(self, why: str | int) -> None:
         if why in ("check_refused", "check_failed", Status.QUOTA_EXCEEDED):
@@ -544,9 +547,9 @@ class LimitedStore:
 
     def _visible(self, status: dict[str, Any]) -> dict[str, Any]:
         caller = self._current_caller()
-        audience = (
-            Audience.ADMINS if caller.is_admin else Audience.MONITORS if caller.sees_metrics else Audience.USERS
-        )
+        if caller.is_admin:
+            return visible_to(Audience.ADMINS, status)
+        audience = Audience.MONITORS if caller.sees_metrics else Audience.USERS
         return visible_to(audience, status)
 
     def standing(self) -> Standing:

@@ -85,7 +85,8 @@ class Passwords:
     async def _find_token(self, name: str, password_hash: str, secret: bytes) -> bytes | None:
         """Return the user's session token, storing it if necessary. None if the password has changed meanwhile."""
         caller = self._users.with_password(name)
-        if caller and (token := find_login(caller, secret)):
+        token = find_login(caller, secret) if caller else None
+        if token:
             return token
 
         async with self._issuing:

@@ -132,6 +132,7 @@ class SignIns:
         return [self._keep_running(name, sign_in) for name, sign_in in self._sign_ins.items()]
 
     async def _keep_running(self, name: str, sign_in: SignIn) -> None:
+        """Run a plugin's background task. After a failure, report a finding and restart it with backoff."""
         delay_s = RETRY_FIRST_S
         while True:
             recovery = asyncio.ensure_future(self._recover(name))

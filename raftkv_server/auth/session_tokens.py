@@ -44,8 +44,10 @@ async def store_login(store: Store, users: UserCache, caller: Caller, secret: by
     )
     # Sent as the user itself, so the state machine rejects it after a password change.
     outcome = await store.propose(caller.head + command)
-    if outcome.status == Status.TOO_LARGE and (eviction := _plan_eviction(users)):
-        outcome = await store.propose(eviction)
+    if outcome.status == Status.TOO_LARGE:
+        eviction = _plan_eviction(users)
+        if eviction:
+            outcome = await store.propose(eviction)
     if outcome.status != Status.RIGHTS_CHANGED:
         raise_for_status(outcome)
 
@@ -57,8 +59,10 @@ def _plan_eviction(users: UserCache) -> bytes | None:
     """
     spare = {name: [*filter(_is_random, tokens)] for name, tokens in users.unused_logins().items()}
     name = max(spare, key=lambda each: len(spare[each]), default="")
-    if not spare.get(name) or (owner := users.with_password(name)) is None:
+    owner = users.with_password(name) if spare.get(name) else None
+    if owner is None:
         return None
+
     # At other processes, clients that have run since the migration hold the oldest tokens, and most others the
     # newest.
     middle = spare[name][(len(spare[name]) - 1) // 2]

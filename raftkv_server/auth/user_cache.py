@@ -96,6 +96,7 @@ class UserCache:
         self._store = store
         self._applied_changes: Callable[[], int] = getattr(store, "applied_user_changes", lambda: 0)
         """Returns the node's version of the user list; always 0 if a plugin's store wrapper lacks that method."""
+
         self._id = secrets.randbits(63)
         self.number = 0
         """The version of the cached user list."""
@@ -112,6 +113,7 @@ class UserCache:
         self._caught_up_at = -inf
         self.has_asked = asyncio.Event()
         """Set once the first request to the node has succeeded or failed."""
+
         self.guards: set[Guard] = set()
         """The watches and waits in progress."""
         self._reports: set[asyncio.Task[None]] = set()
@@ -251,6 +253,7 @@ class UserCache:
             self._trust.until = -inf
 
     async def _follow(self) -> None:
+        """Long-poll the node for changes of the user list, and report changed issuers."""
         known = -1
         reported_issuers: Set[str] | None = None
         while True:
@@ -258,7 +261,8 @@ class UserCache:
                 news = await self._store.names(known, follower=self._id)
                 self._update(news)
                 if self._on_issuers and self.number and reported_issuers != self._issuers:
-                    await self._on_issuers(reported_issuers := self._issuers)
+                    reported_issuers = self._issuers
+                    await self._on_issuers(reported_issuers)
             except RequestError:  # the node is down; its last response expires by itself
                 known = -1
                 reported_issuers = None

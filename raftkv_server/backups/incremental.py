@@ -185,9 +185,13 @@ class Follower:
             assert after is not None
             # A change that was undone since the last cut may be in the full backup.
             is_like_full = full is None or (full.revision, full.rows_digest) == (after.revision, after.rows_digest)
-            request.cut, request.known, request.times_from = True, self._known, after.revision
+
+            request.cut = True
+            request.known = self._known
+            request.times_from = after.revision
             request.members = self._members
             request.idle_digest = after.rows_digest if is_like_full and not has_begun else ""
+
             began_s = time.time()
             page = await self._read(request)
             self.has_reset = self.has_reset or not self._known
@@ -253,6 +257,7 @@ def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBa
 
 
 def _raise_for_gap(request: PageRequest, page: Page) -> None:
+    """Raise BackupGap if the page cannot continue the last backup."""
     if page.epoch != request.epoch:
         raise BackupGap(
             f"the store was restored, recovered or migrated since the last backup: its epoch is {page.epoch}, not "

@@ -208,6 +208,7 @@ class _Merge:
             self._file.write(b"".join([pack(number, len(key), len(row)) + key + row for key, row in some]))
 
     def _finish(self, state_at: int) -> None:
+        """Verify the merged rows, rewrite the state and the header in place, and append the checksum."""
         file = self._file
         meta = self._meta
         counted = self._recount.counted
@@ -215,8 +216,10 @@ class _Merge:
         state.compacted = state.revision
         state.dedupe_keys = 0
         state.dedupe_bytes = 0
-        state.aux_rows, state.aux_bytes = counted.aux_rows, counted.aux_bytes
+        state.aux_rows = counted.aux_rows
+        state.aux_bytes = counted.aux_bytes
         state.local_digest = counted.local_digest & DIGEST_MASK
+
         _check(self._recount, meta)
         if position_of(meta, add_ids(self._scratch.ids()), self._cut.complete_s) != self._cut:
             raise StreamInvalid("the restored users, leases and settings do not match the digest in the last backup")
@@ -226,6 +229,7 @@ class _Merge:
         file.write(state.encode())
         file.seek(0)
         file.write(encode_header(meta, length_bytes))
+
         file.seek(0)
         checksum = xxhash.xxh3_64()
         while chunk := file.read(1 << 20):
@@ -270,7 +274,8 @@ def _copy(full: Iterable[bytes], file: BinaryIO, complete_s: float) -> BackupPos
             found.update(row for row in rows if row[0] < TIMES_START)
         ids_sum += add_ids(map(row_id, unversioned_in(table, rows)))
 
-    _check(recount, meta := meta_from(found))
+    meta = meta_from(found)
+    _check(recount, meta)
     return position_of(meta, ids_sum, complete_s)
 
 
@@ -305,8 +310,10 @@ def _peek(chunks: Iterable[bytes]) -> tuple[bytes, Iterator[bytes]]:
     """Return a backup's first bytes (header and timestamps), and an iterator that still yields the whole backup."""
     chunks = iter(chunks)
     head = b""
-    while len(head) < LABEL_BYTES_MAX and (chunk := next(chunks, None)) is not None:
+    for chunk in chunks:
         head += chunk
+        if len(head) >= LABEL_BYTES_MAX:
+            break
     return head, chain([head], chunks)
 
 

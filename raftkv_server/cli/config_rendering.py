@@ -178,7 +178,7 @@ def _checked(name: str, field: Field, value: Any) -> Any:
 def default_of(field: Field) -> Any:
     """Return a default as a person would write it: sizes with their unit."""
     value = to_plain(field.default)
-    if field.is_size and isinstance(value, int) and value >= 1024 and not isinstance(value, bool):
+    if field.is_size and isinstance(value, int) and value >= 1024:
         return size_text(value)
     return "" if value is None else value
 
@@ -186,6 +186,7 @@ def default_of(field: Field) -> Any:
 def _show_table(
     path: tuple[str, ...], table: Mapping[str, Any], origins: Mapping[str, str], with_origins: bool
 ) -> Iterator[str]:
+    """Yield the TOML lines of a table, and then those of the tables inside it."""
     if not table:
         return
     nested = []

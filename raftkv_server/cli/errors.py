@@ -63,8 +63,10 @@ def report(error: BaseException) -> int:
     failures = _client_failures(error)
     if failures:
         return int(failures.report(error))
-    if not isinstance(error, RaftkvError) and (code := _report_click(error)) is not None:
+    code = None if isinstance(error, RaftkvError) else _report_click(error)
+    if code is not None:
         return code
+
     if debugging():
         traceback.print_exception(type(error), error, error.__traceback__)
 

@@ -107,7 +107,8 @@ def _name_error(kind: str, name: str, distribution: str) -> str:
     row = Registry.discover().find(kind, name)
     if row:
         return f"{row.distribution} has a plugin of that name"
-    if find_spec(module := distribution.replace("-", "_")):
+    module = distribution.replace("-", "_")
+    if find_spec(module):
         return f"the module {module} exists already"
     return ""
 

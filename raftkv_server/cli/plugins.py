@@ -87,8 +87,10 @@ def _checked(row: PluginRow, registry: Registry) -> PluginRow:
         plugin = registry.plugin(row.kind, row.name)
         try:
             settings_of(plugin)
-            if isinstance(plugin, StoragePlugin | ConsensusPlugin) and (defaults := _defaults(plugin)) is not None:
-                plugin.check(defaults)
+            if isinstance(plugin, StoragePlugin | ConsensusPlugin):
+                defaults = _defaults(plugin)
+                if defaults is not None:
+                    plugin.check(defaults)
         except PluginError as error:
             return replace(row, status="broken", reason=str(error))
         except ConfigError as error:

@@ -1,4 +1,4 @@
-"""`raftkv` itself: the options before a command, and the choice of the command."""
+"""The entry point of the `raftkv` command: its global options, and the dispatch to a subcommand."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ def run(words: list[str]) -> Any:
     """Run a command line. Return the command's return value or its exit code; other exceptions pass through."""
     if "_RAFTKV_COMPLETE" in os.environ:  # typer wraps descriptions, and fish takes each line for a word
         os.environ["TERMINAL_WIDTH"] = "10000"
-    command = find_client_command(words[0]) if words else None
-    path = "raftkv" if command is None else f"raftkv {words.pop(0)}"
-    return (command or typer.main.get_command(app)).main(
-        words or ([] if command else ["--help"]),  # `raftkv` alone shows the help
-        prog_name=path,
-        standalone_mode=False,
-        **_SETTINGS,
-    )
+
+    client_command = find_client_command(words[0]) if words else None
+    if client_command is not None:
+        name = words.pop(0)
+        return client_command.main(words, prog_name=f"raftkv {name}", standalone_mode=False, **_SETTINGS)
+
+    arguments = words or ["--help"]
+    return typer.main.get_command(app).main(arguments, prog_name="raftkv", standalone_mode=False, **_SETTINGS)

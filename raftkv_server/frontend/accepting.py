@@ -116,6 +116,7 @@ class Acceptor:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _listen(self, listener: socket.socket) -> None:
+        """Accept connections in batches. A worker without free slots waits briefly first."""
         is_readable = asyncio.Event()
         while True:
             self._loop.add_reader(listener, is_readable.set)
@@ -155,6 +156,7 @@ class Acceptor:
         task.add_done_callback(self._opened)
 
     async def _open(self, client: socket.socket) -> None:
+        """Complete the TLS handshake, if any, and pass the connection to the protocol."""
         if self._tls is None:
             await self._loop.connect_accepted_socket(partial(self._connect, silent_s(client) > PAUSE_MIN_S), client)
             return
@@ -192,6 +194,9 @@ class Acceptor:
         client = self.opening.pop(task)
         if task.cancelled():
             client.close()
-        elif (error := task.exception()) is not None:  # not TLS, too slow, or gone
+            return
+
+        error = task.exception()
+        if error is not None:  # not TLS, too slow, or gone
             _logger.debug("a connection closed before its first request: %r", error)
             client.close()

@@ -91,11 +91,16 @@ class Shares(Generic[ConnectionT]):
 
         The user's watches would otherwise evict each other endlessly.
         """
-        if len(self._connections) > CROWDED * connections_max and (share := self._owners.get(connection)):
-            own = len(self._held[share])
-            if own > 1 and own * len(self._held) >= sum(map(len, self._held.values())):
-                await asyncio.sleep(HOLD_S)
-                raise _refusal(share, "connections_max")
+        is_crowded = len(self._connections) > CROWDED * connections_max
+        share = self._owners.get(connection) if is_crowded else None
+        if not share:
+            return
+
+        own = len(self._held[share])
+        total = sum(map(len, self._held.values()))
+        if own > 1 and own * len(self._held) >= total:
+            await asyncio.sleep(HOLD_S)
+            raise _refusal(share, "connections_max")
 
     def require_room(
         self, connection: ConnectionT, setting: str, used: int, most: int, held_by: Callable[[ConnectionT], int]

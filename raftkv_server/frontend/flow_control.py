@@ -155,7 +155,8 @@ class Output(Account):
         if self._stalled_since is None:
             self._stalled_since = now
         elif self._undelivered_bytes not in (0, before):
-            self._stalled_since, self.read_at = now, monotonic()
+            self._stalled_since = now
+            self.read_at = monotonic()
         return now - self._stalled_since
 
     def _count_buffered(self, size: int) -> None:

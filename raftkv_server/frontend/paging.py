@@ -87,9 +87,14 @@ async def read_page(
     page = await read(start, end, limit=limit, bytes_max=piece_bytes, reverse=reverse, count=count, **options)
     options.setdefault("revision", page.info.revision)
     options.update(level="stale", min_revision=page.info.revision)  # the first batch was fresh enough
+
     piece = page
     rows = [*page.rows]
-    while piece.more and len(rows) < limit and (bytes_max := bytes_max - _size(piece.rows)) > 0:
+    while piece.more and len(rows) < limit:
+        bytes_max -= _size(piece.rows)
+        if bytes_max <= 0:
+            break
+
         rest = continued(start, end, rows[-1][0], reverse=reverse)
         assert rest is not None, "there are more rows"
         piece_bytes = min(bytes_max, PIECE_BYTES)
@@ -196,8 +201,10 @@ class Pages:
             reverse=self._reverse,
             bytes_max=PAGE_BYTES,
         )
+
         self.revision = self.revision or page.info.revision
-        self._level, self._revision = "stale", self._revision or self.revision  # this node has that revision now
+        self._revision = self._revision or self.revision
+        self._level = "stale"  # this node has that revision now
         return page
 
     def _advance_past(self, key: bytes) -> None:

@@ -89,7 +89,8 @@ class _Connection:
         return getattr(self._protocol, name)
 
     def connection_made(self, transport: asyncio.Transport) -> None:
-        self.transport, self._socket = transport, transport.get_extra_info("socket")
+        self.transport = transport
+        self._socket = transport.get_extra_info("socket")
         self.subject = subject_of(transport.get_extra_info("peercert"))
         self.address = (transport.get_extra_info("peername") or ("",))[0]
         self._owner._register(self)

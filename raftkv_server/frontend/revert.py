@@ -139,21 +139,20 @@ async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
             written_bytes += len(key) + max(0, len(key) - KEY_BYTES_MAX) + _size(old) + _ENCODING_BYTES
             replaced_bytes += _size(now)
 
-        if (
-            len(part.changes) + is_changed > _GUARDS_MAX
-            or (is_changed and part.changes and written_bytes > _WRITTEN_BYTES_MAX)
-            or replaced_bytes > _REPLACED_BYTES_MAX
-            or examined > _EXAMINED_KEYS_MAX
-            or examined_bytes > _EXAMINED_BYTES_MAX
-        ):
+        changes = len(part.changes) + 1 if is_changed else len(part.changes)
+        writes_too_much = is_changed and part.changes and written_bytes > _WRITTEN_BYTES_MAX
+        is_too_large = changes > _GUARDS_MAX or writes_too_much or replaced_bytes > _REPLACED_BYTES_MAX
+        if is_too_large or examined > _EXAMINED_KEYS_MAX or examined_bytes > _EXAMINED_BYTES_MAX:
             part.end = key
             part.more = True
             break
 
         if is_leased:
-            part.leased += [key] * differs
+            if differs:
+                part.leased.append(key)
         else:
-            part.gaps += [(gap_start, key)] * is_in_gap
+            if is_in_gap:
+                part.gaps.append((gap_start, key))
             gap_start = key + b"\0"
             if is_changed:
                 part.changes.append((key, now, old))
@@ -162,7 +161,8 @@ async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
 
         is_in_gap = is_leased
 
-    part.gaps += [(gap_start, part.end)] * is_in_gap
+    if is_in_gap:
+        part.gaps.append((gap_start, part.end))
 
 
 def _content(record: Record | None) -> tuple[bytes, Mapping[str, str]] | None:
@@ -240,8 +240,10 @@ def _transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: 
     else:
         guarded = [(key, now.mod_revision) for key, now, _old in part.changes if now is not None and not is_strict]
 
-    ranges = _ranges_between_gaps(part, [] if is_strict else part.untouched)[: TXN_OPERATIONS_MAX - len(guarded)]
-    guarded += [] if is_strict else part.untouched[: TXN_OPERATIONS_MAX - len(guarded) - len(ranges)]
+    untouched = [] if is_strict else part.untouched
+    ranges = _ranges_between_gaps(part, untouched)[: TXN_OPERATIONS_MAX - len(guarded)]
+    guarded += untouched[: TXN_OPERATIONS_MAX - len(guarded) - len(ranges)]
+
     compares = [compare_key(key, mod) for key, mod in guarded]
     compares += [
         commands.compare(start or b"\0", Target.MOD, Operator.LESS, part.revision + 1, end=end or b"")

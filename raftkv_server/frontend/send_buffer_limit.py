@@ -131,7 +131,8 @@ class Backlog:
         unshared = 0
         if isinstance(first, bytes):
             self._account.unread.release(first)
-            first, unshared = bytearray(first), len(first)
+            unshared = len(first)
+            first = bytearray(first)
 
         taken = first
         if len(first) > bytes_max:

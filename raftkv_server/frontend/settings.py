@@ -59,21 +59,26 @@ class ServingSettings(ListenerSettings, kw_only=True):
 
 def in_workers(settings: type[ServingSettings], *, load: str, summary: str = "") -> TransportPlugin:
     """Return the descriptor of a transport that runs `load`, an `InProcessTransport`, in worker processes."""
+
+    def listeners(chosen: ServingSettings) -> list[Listener]:
+        asks_for_token = bool(chosen.token_file) or chosen.access == "names"
+        is_encrypted = bool(chosen.tls_cert_file)
+        clients = Listener(
+            "clients",
+            chosen.bind,
+            protected=asks_for_token or is_encrypted,
+            insecure=chosen.insecure,
+            asks_for_credential=asks_for_token or bool(chosen.tls_client_ca_file),
+            is_encrypted=is_encrypted,
+        )
+        return [clients]
+
     schema = f"{settings.__module__}:{settings.__qualname__}"
     return TransportPlugin(
         name=settings.transport,
         settings=settings,
         command=lambda _settings: [sys.executable, "-m", "raftkv_server.frontend", schema, load],
-        listeners=lambda chosen: [
-            Listener(
-                "clients",
-                chosen.bind,
-                protected=bool(chosen.token_file or chosen.tls_cert_file or chosen.access == "names"),
-                insecure=chosen.insecure,
-                asks_for_credential=bool(chosen.token_file or chosen.tls_client_ca_file or chosen.access == "names"),
-                is_encrypted=bool(chosen.tls_cert_file),
-            )
-        ],
+        listeners=listeners,
         stop_s=lambda chosen: chosen.graceful_timeout_s + EXIT_TIMEOUT_S,
         check=lambda chosen: chosen.check_files(),
         waits=True,

@@ -64,7 +64,9 @@ class Client(asyncio.StreamReader):
 
     @property
     def activity(self) -> Activity:
-        return Activity.WRITING if self.busy else Activity.READING if self.watches else Activity.IDLE
+        if self.busy:
+            return Activity.WRITING
+        return Activity.READING if self.watches else Activity.IDLE
 
     def abort(self) -> None:
         self.writer.transport.abort()
@@ -179,8 +181,10 @@ class StreamTransport(SecuredTransport):
     # ---------------------------------------------------------------- connections
 
     def _accept(self, client: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_stale: bool) -> None:
+        """Refuse a new connection, or start the task that serves it."""
         assert isinstance(client, Client)
-        client.writer, client.forget = writer, self._forget
+        client.writer = writer
+        client.forget = self._forget
         if self._stopping:  # the kernel had accepted it before the listener was closed
             writer.transport.abort()
             return
@@ -207,6 +211,7 @@ class StreamTransport(SecuredTransport):
             asyncio.get_running_loop().call_later(LINGER_S, writer.transport.abort)
 
     async def _serve(self, client: Client) -> None:
+        """Read and serve a client's requests one after another, until it leaves or the transport stops."""
         try:
             while not self._stopping:
                 client.wait()
@@ -236,26 +241,28 @@ class StreamTransport(SecuredTransport):
         return InvalidRequest(f"malformed request, or more than {self.request_bytes_max} bytes", code="malformed")
 
     async def _respond(self, client: Client, request: Any) -> None:
+        """Authenticate one request, and send its response or error. A stream is authenticated for each part."""
         client.busy = True
         client.deadline = None
         self.figures["requests_total"] += 1
         try:
-            shown = self.token(request)
-            if shown is not None:
-                client.token = shown
+            token = self.token(request)
+            if token is not None:
+                client.token = token
 
             await self._admit(client)
             client.store.begin_request()
-            answer = await self.answer(request)
-            if isinstance(answer, bytes):
-                await client.send(answer)
+            response = await self.answer(request)
+            if isinstance(response, bytes):
+                await client.send(response)
                 return
-
             if client.has_left:
                 return
+
+            # The response is a stream, so the connection now counts as a watch.
             client.busy = False
             client.watches = True
-            async for part in answer:
+            async for part in response:
                 await self._admit(client)
                 await client.send(part)
         except Exception as error:

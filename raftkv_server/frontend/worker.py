@@ -136,6 +136,7 @@ async def administration(config: Config) -> AsyncIterator[Administration]:
 
 
 def _open(config: Config, registry: Registry) -> SharedStore | SocketStore:
+    """Return a store that reads storage itself if the engine allows that, and otherwise through the node."""
     layout = Layout(config.node.data_dir)
     make_checks = selected_checks(config, registry)
     plugin = registry.storage(config.storage.name)
@@ -547,6 +548,7 @@ class _GetBatcher:
         task.add_done_callback(self._tasks.discard)
 
     async def _fetch(self, level: Level, timeout_s: float, pending: list[_PendingGet]) -> None:
+        """Request the rows of the pending gets from the node, and complete their futures."""
         deadline = self._loop.time() + timeout_s
         count = len(pending)
         try:

@@ -109,9 +109,12 @@ class CheckRules:
                 continue
             rows = await self._rows(prefix, keys_only=False)
             self._use(name, check, {key[len(prefix) :]: record.value for key, record in rows})
-            self._known[name], self.prefixes = _versions(rows), self._shortest_prefixes()
+            self._known[name] = _versions(rows)
+            self.prefixes = self._shortest_prefixes()
             await self._report_findings(name, prefix.decode(errors="backslashreplace"))
-        self._read_at, self.renew_at = began, began + TRUST_S * RENEW_AFTER
+
+        self._read_at = began
+        self.renew_at = began + TRUST_S * RENEW_AFTER
 
     def _use(self, name: str, check: WriteCheck, rules: Mapping[bytes, bytes]) -> None:
         try:
@@ -131,7 +134,7 @@ class CheckRules:
     async def _report_findings(self, name: str, folder: str) -> None:
         summary = f"the write check {name} cannot load its rules, so it refuses all writes of its keys"
         remedy = f"Correct or delete the wrong rule under {folder!r}; the node's log has the cause"
-        findings = [Finding("check_rules", "critical", summary, remedy)] * (name in self.broken)
+        findings = [Finding("check_rules", "critical", summary, remedy)] if name in self.broken else []
         with suppress(RequestError):  # the node is down, and forgets its findings anyway
             await self._store.tell_findings(f"write_check.{name}", findings)
 

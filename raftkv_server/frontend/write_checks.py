@@ -253,13 +253,16 @@ class WriteChecks:
 
         prefixes = self._rules.prefixes
         deadline = began + timeout_s
-        validations = [
-            partial(self._check_put, user, each, deadline)
-            if isinstance(each, KeyWrite)
-            else partial(self._check_delete, user, each, deadline)
-            for each in writes
-            if each.is_range() or each.key.startswith(prefixes[bisect_right(prefixes, each.key) - 1])
-        ]
+        validations = []
+        for write in writes:
+            is_covered = write.is_range() or write.key.startswith(prefixes[bisect_right(prefixes, write.key) - 1])
+            if not is_covered:
+                continue
+            if isinstance(write, KeyWrite):
+                validations.append(partial(self._check_put, user, write, deadline))
+            else:
+                validations.append(partial(self._check_delete, user, write, deadline))
+
         if len(validations) == 1:
             return await validations[0]()
 
@@ -272,6 +275,7 @@ class WriteChecks:
         return None
 
     async def _check_put(self, user: str, put: KeyWrite, deadline: float) -> RequestError | None:
+        """Return the first refusal of a put by the checks that cover its key. A lock's claim needs no check."""
         key = put.key
         value = put.new_value()
         lease = put.named_lease()
@@ -295,6 +299,7 @@ class WriteChecks:
         return None
 
     async def _check_delete(self, user: str, delete: KeyOperation, deadline: float) -> RequestError | None:
+        """Return the first refusal of a delete by the checks that cover it. A lock's release needs no check."""
         start, end = delete.bounds()
         keys = self._rules.keys
         names = [name for name in self._delete_checks if any(_writes_below(each, delete) for each in keys[name])]
@@ -320,6 +325,7 @@ class WriteChecks:
     async def _run_check(
         self, name: str, key: bytes, validate: Callable[[], Awaitable[str]], deadline: float
     ) -> RequestError | None:
+        """Call one check. Returns its refusal, an error if it failed or timed out, or None."""
         if name in self._rules.broken:
             return Refused(
                 f"write check {name!r} cannot load its rules, so nothing was written; an admin must correct those "

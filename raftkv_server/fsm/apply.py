@@ -50,11 +50,11 @@ class Applier(ApplyContext):
         self.entry_format = format_version
         idempotency = self.idempotency if format_version >= _SEQUENCES_FORMAT else None
         principals = self.users.principals if format_version >= _USERS_FORMAT else {}
-        while (done := len(outcomes)) < len(commands):
+        while len(outcomes) < len(commands):
             if self.accepts_puts:
                 outcomes += apply_put_run(
                     commands,
-                    done,
+                    len(outcomes),
                     self.buffer,
                     self.state,
                     self.history_bound,
@@ -131,6 +131,7 @@ class Applier(ApplyContext):
         quotas = self.quotas
         saved = state.copy()
         self.at = at
+
         try:
             if command.format_version > max(2, self.entry_format):
                 raise CommandRefused(Status.UNSUPPORTED, f"log format {self.entry_format} does not allow {op.name}")

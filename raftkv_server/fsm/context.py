@@ -95,6 +95,7 @@ class ApplyContext:
         """State hashes reported by members since the last `take_digest_reports`. They do not change the store."""
         self.tick_allowed_ms: int | None = None
         """How far the newest tick could advance the clock; None if it had no effect."""
+
         self.users = Users(buffer, self.state)
         self.users_seen: dict[str, int] = {}
         """The latest version of the user list that each member has acknowledged. It is not part of the store."""
@@ -110,6 +111,7 @@ class ApplyContext:
         """
         self.format_raises: list[FormatRaise] = []
         """The store format upgrades that this process has applied, oldest first."""
+
         self.history_bound = HistoryBound(buffer.get, self.state)
         self.keys = KeyWriter(buffer, self.state, self.users, self.leases, self.quotas)
         self.wide = WideExecutor(buffer, self.state)

@@ -102,7 +102,8 @@ class IdempotencyTable:
         `sequence` is its sequence number, if it has one.
         """
         row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if sequence else None
-        if row is not None and (last := _last_sequence(row)):
+        last = 0 if row is None else _last_sequence(row)
+        if last:
             return last == sequence
         return self._buffer.get("dedupe", key) is not None
 
@@ -182,7 +183,10 @@ class IdempotencyTable:
         Returns None if there is no such record, or if its expiry must be extended.
         """
         row = self._buffer.get("dedupe", client_id) if client_id else None
-        if row is None or not (last := _last_sequence(row)) or _expiry(row) < self._expiry(settings):
+        if row is None:
+            return None
+        last = _last_sequence(row)
+        if not last or _expiry(row) < self._expiry(settings):
             return None
         return last, 0, b"", row[10:18]
 

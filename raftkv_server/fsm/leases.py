@@ -167,7 +167,8 @@ class Leases:
             return [self._keep_alive(lease, tick_ms) for lease in leases]
         lost = set()
         for lease in dict.fromkeys(leases):
-            if not self._may_take_over(row := self._row(lease), lease):
+            row = self._row(lease)
+            if not self._may_take_over(row, lease):
                 if self._has_lost_permission(lease, row):
                     lost.add(lease)
             elif len(leases) > 1 and self._is_at_limit(self.principal):
@@ -231,8 +232,11 @@ class Leases:
         return False
 
     def _may_take_over(self, row: LeaseRow | None, lease: int) -> bool:
+        """Whether the lease's owner is gone, and the current user may write all its keys."""
         user = self.principal
-        if user is None or user.is_admin or row is None or row.principal_id in (user.encoded, _ANYONE):
+        if user is None or user.is_admin:
+            return False
+        if row is None or row.principal_id in (user.encoded, _ANYONE):
             return False
         if self._state.format_version < _TAKEOVER_FORMAT or user_of(row.principal_id) in self._users.by_name:
             return False
@@ -262,7 +266,9 @@ class Leases:
         Raises CommandRefused if the lease belongs to another user.
         """
         principal = self.principal
-        if principal is None or principal.is_admin or row is None or row.principal_id == principal.encoded:
+        if principal is None or principal.is_admin:
+            return False
+        if row is None or row.principal_id == principal.encoded:
             return False
         if row.principal_id != _ANYONE:
             self._check_owner(lease, row)
@@ -270,7 +276,10 @@ class Leases:
 
     def _has_unwritable_key(self, lease: int, principal: Principal) -> bool:
         at = None if principal.is_admin else b""
-        while at is not None and (key := next(self.keys(lease, at), None)) is not None:
+        while at is not None:
+            key = next(self.keys(lease, at), None)
+            if key is None:
+                break
             if key not in principal.writable:
                 return True
             at = principal.writable.first_refused(key)

@@ -127,8 +127,11 @@ class Quotas:
         slots: Sequence[int] | None
         if self.uncounted:
             slots = self._slots_for_key(key)
-        elif (slots := self._innermost.get(key[: key.find(_SLASH, self._slash_min) + 1])) is None:
-            slots = self._slots[bisect_right(self._bounds, key)]
+        else:
+            likely_prefix = key[: key.find(_SLASH, self._slash_min) + 1]
+            slots = self._innermost.get(likely_prefix)
+            if slots is None:
+                slots = self._slots[bisect_right(self._bounds, key)]
 
         used = self._used
         if size > 0:  # as with every new key
@@ -145,10 +148,19 @@ class Quotas:
 
     def note(self, key: bytes, old: bytes | None, value: bytes | None) -> None:
         """Record the pending usage change of replacing record `old` by `value`. None means a missing key."""
-        keys = (value is not None) - (old is not None)
-        size = keys * len(key) + len(value or b"") - (0 if old is None else len(old) - value_start(old))
+        keys = 0
+        size = 0
+        if value is not None:
+            keys += 1
+            size += len(key) + len(value)
+        if old is not None:
+            keys -= 1
+            size -= len(key) + len(old) - value_start(old)
+        if not keys and not size:
+            return
+
         changes = self._changes
-        for slot in self._slots_for_key(key) if keys or size else ():
+        for slot in self._slots_for_key(key):
             changes[slot] = changes.get(slot, 0) + keys
             changes[slot + 1] = changes.get(slot + 1, 0) + size
 
@@ -159,7 +171,9 @@ class Quotas:
         """
         slots = self._slots[bisect_right(self._bounds, key)]
         uncounted = self.uncounted
-        return [slot for slot in slots if slot not in uncounted or key < uncounted[slot]] if uncounted else slots
+        if not uncounted:
+            return slots
+        return [slot for slot in slots if slot not in uncounted or key < uncounted[slot]]
 
     def commit_usage(self) -> None:
         """Commit the current command's usage changes. Raises CommandRefused if they exceed a quota."""

@@ -123,7 +123,10 @@ def check_size_limits(command: DecodedCommand, sizes: int) -> None:
 
     `sizes` is the bit mask of the size limits that have been raised.
     """
-    if sizes != ALL_SIZES and (lacking := required_sizes(command) & ~sizes):
+    if sizes == ALL_SIZES:
+        return
+    lacking = required_sizes(command) & ~sizes
+    if lacking:
         raise BadCommand(f"the store does not accept {describe(lacking)}")
 
 
@@ -132,7 +135,7 @@ def required_sizes(command: DecodedCommand) -> int:
     if len(command.data) <= KEY_BYTES_MAX:
         return 0
     operation = command.operation
-    needed = LONG_KEYS * (operation.key_length() > KEY_BYTES_MAX)
+    needed = LONG_KEYS if operation.key_length() > KEY_BYTES_MAX else 0
     if len(command.data) > VALUE_BYTES_MAX and largest_value(operation) > VALUE_BYTES_MAX:
         needed |= LARGE_VALUES
     return needed

@@ -123,6 +123,7 @@ class StateMachine(Applier):
             self.durable = self.visible
 
     def _load(self) -> None:
+        """Read the state from storage, and reset all positions to it."""
         meta = read_meta(self.buffer.txn)
         super().__init__(self.buffer, meta, held_by(self._storage))
         self._engine_state = meta.engine_state
@@ -362,6 +363,7 @@ class StateMachine(Applier):
         return None
 
     def _apply_in_steps(self, entry: DecodedEntry, at: Position, is_reported: bool) -> Steps[AppliedEntry]:
+        """Apply one entry, and yield wherever it may pause. It becomes readable only at its end."""
         format_version, _history_id, proposal, commands = entry
         self.idempotency.write_sequences()
         self._completed_state = self.state.copy()
@@ -424,10 +426,12 @@ class StateMachine(Applier):
             self._set_applied(Position(index, term))
 
     def _set_applied(self, at: Position) -> None:
+        """Record that the entry at `at` is complete, with the engine's state and a digest if either is due."""
         state = self.state
         index = at.index
         is_digest_due = index % DIGEST_EVERY_INDEXES == 0 and index > state.index
-        state.index, state.term = self.applied = at
+        state.index, state.term = at
+        self.applied = at
         while self._engine_pending and self._engine_pending[0][1].index <= index:
             self._engine_state, _at = self._engine_pending.popleft()
             self.buffer.put("meta", ENGINE_KEY, bytes((FORMAT, 0)) + self._engine_state)

@@ -89,7 +89,7 @@ class Users:
         self.principals = {principal_id.encoded: principal_id for principal_id in principals}
         """The current principals, by their encoded form."""
         self._expiring = _first_expiries(self.by_name)
-        self.limits = {name: limits for name, known in self.by_name.items() if (limits := known.limits)}
+        self.limits = {name: known.limits for name, known in self.by_name.items() if known.limits}
         """The limits of each user that has some."""
 
     def first_to_expire(self, after_s: float = 0) -> tuple[str, Token] | None:
@@ -108,8 +108,11 @@ class Users:
         if not self._expiring:
             return None
         admins = [known for known in self.by_name.values() if known.admin]
+        if any(known.subject for known in admins):
+            return None
+
         ends = [token.expires_s for known in admins for token in known.tokens]
-        return max(ends) if ends and all(ends) and not any(known.subject for known in admins) else None
+        return max(ends) if ends and all(ends) else None
 
     def add(self, change: NameAdd) -> int:
         """Create a user, or add permissions or credentials.
@@ -126,8 +129,9 @@ class Users:
                 )
 
         is_new_token = change.digest and all(token.digest != change.digest for token in old.tokens)
+        replaces_subject = subject and old.subject not in ("", subject)
         new = old._replace(
-            rights_version=self.number + 1 if subject and old.subject not in ("", subject) else old.rights_version,
+            rights_version=self.number + 1 if replaces_subject else old.rights_version,
             read=tuple(sorted({*old.read, *change.read})),
             write=tuple(sorted({*old.write, *change.write})),
             admin=old.admin or change.admin,
@@ -152,17 +156,23 @@ class Users:
         subject = change.subject
         token_id = change.token_id
         old = self.existing(name)
-        if not (read or write or change.admin or change.metrics or change.backup or subject or token_id):
+        if not any((read, write, change.admin, change.metrics, change.backup, subject, token_id)):
             return self.save({name: None})
 
         tokens = tuple(token for token in old.token_rows if token[0][:TOKEN_ID_BYTES] != token_id)
         missing = [f"read permission {rule!r}" for rule in read if rule not in old.read]
         missing += [f"write permission {rule!r}" for rule in write if rule not in old.write]
-        missing += ["permission admin"] * (change.admin and not old.admin)
-        missing += ["permission metrics"] * (change.metrics and not old.metrics)
-        missing += ["permission backup"] * (change.backup and not old.backup)
-        missing += ["subject"] * (subject and not old.subject)
-        missing += [f"token {token_id.hex()}"] * (bool(token_id) and tokens == old.token_rows)
+        if change.admin and not old.admin:
+            missing.append("permission admin")
+        if change.metrics and not old.metrics:
+            missing.append("permission metrics")
+        if change.backup and not old.backup:
+            missing.append("permission backup")
+        if subject and not old.subject:
+            missing.append("subject")
+        if token_id and tokens == old.token_rows:
+            missing.append(f"token {token_id.hex()}")
+
         if missing:
             raise CommandRefused(
                 Status.NOT_GRANTED, f"{name} has no {missing[0]}; `raftkv token list` shows what it has"
@@ -300,5 +310,8 @@ class Users:
                 if new.limits:
                     self.limits[name] = new.limits
 
-        self.row, self.number, self.by_name, self.roles = row, self.number + 1, users, roles
+        self.row = row
+        self.number += 1
+        self.by_name = users
+        self.roles = roles
         return self.number

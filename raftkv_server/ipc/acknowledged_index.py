@@ -106,8 +106,10 @@ class IndexReader:
         `connection` is the descriptor of the socket to the node. Raises OSError if the memory is not this node's.
         """
         if self._floor[_FLOOR] > self._earlier_floor:
-            self._earlier_floor, self._earlier_until = self._floor[_FLOOR], time.monotonic() + EARLIER_FLOOR_S
+            self._earlier_floor = self._floor[_FLOOR]
+            self._earlier_until = time.monotonic() + EARLIER_FLOOR_S
         self._floor = _NOTHING
+
         descriptor = os.open(place, os.O_RDONLY | os.O_CLOEXEC)
         try:
             memory = mmap.mmap(descriptor, _WORDS_BYTES + TOKEN_BYTES, prot=mmap.PROT_READ)

@@ -118,6 +118,7 @@ class NodeClient:
         self.on_store_replaced: Callable[[], None] = lambda: None
         """Called for the first store and whenever the node replaces its store, before messages about that store are
         handled."""
+
         self._generation = 0
         self._deadlines = Deadlines(self._loop)
         self._pause_detector = PauseDetector()
@@ -127,6 +128,7 @@ class NodeClient:
         self._is_node_stuck = False
         self._changed = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
+
         self._next_id = 1
         self._gathered: list[_Gathered] = []
         self._commands: dict[int, asyncio.Future[Outcome]] = {}

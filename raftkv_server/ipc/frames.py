@@ -99,11 +99,13 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
 
         frame = bytearray(_HEAD)
         self._encoder.encode_into(self.frame_of(messages) if self.frame_of else messages, frame, _HEAD)
-        if len(frame) > FRAME_BYTES_TARGET and (parts := _halves(messages)) is not None:
-            self.frame_dropped()
-            for part in parts:
-                self.flush(*part)
-            return
+        if len(frame) > FRAME_BYTES_TARGET:
+            halves = _halves(messages)
+            if halves is not None:
+                self.frame_dropped()
+                for half in halves:
+                    self.flush(*half)
+                return
 
         _LENGTH.pack_into(frame, 0, len(frame) - _HEAD)
         self._transport.write(frame)

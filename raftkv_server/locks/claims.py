@@ -129,6 +129,7 @@ class Claims:
         mine = msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
         command = put_and_list(commands.op_put(key, msgspec.json.encode(mine), lease=lease, ttl_ms=ttl_ms), prefix)
         put = asyncio.ensure_future(self._store.propose(command))
+
         try:
             with self._changes.of(prefix) as waiter:
                 claim, claims, revision = await self._find_claim(prefix, key, lease, mine, await asyncio.shield(put))

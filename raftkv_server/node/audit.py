@@ -87,7 +87,8 @@ class AuditLog:
 
         machine.on_format_raised = self._log_raise
         if self._path:
-            machine.on_executed, machine.is_reported = self.executed, self._may_log
+            machine.on_executed = self.executed
+            machine.is_reported = self._may_log
 
     def metrics(self) -> dict[str, int]:
         return {"lines_lost": self.lines_lost}
@@ -142,6 +143,7 @@ class AuditLog:
             yield Finding("audit_log", "critical", summary, "Make security.audit_file writable, or free disk space")
 
     def _append(self, events: Sequence[Event]) -> bool:
+        """Write the events as lines, after rotating a full file. Returns whether that succeeded."""
         now = timestamp()
         lines = "".join(json.dumps({"time": now, "node": self._node_id, **event}) + "\n" for event in events)
         try:
@@ -231,8 +233,11 @@ class AuditLog:
 
             if outcome.revision > revision and self._keys.bounds:
                 revision = outcome.revision
+                is_expiry = op in (Op.EXPIRE, Op.EXPIRE_PART)
                 for key, is_put in self._machine.changes_at(revision):
-                    event = "expire" if op in (Op.EXPIRE, Op.EXPIRE_PART) else "put" if is_put else "delete"
+                    event = "put" if is_put else "delete"
+                    if is_expiry:
+                        event = "expire"
                     is_logged = key in self._keys
                     yield {"event": event, **sender, **_key(key), "revision": revision} if is_logged else {}
 

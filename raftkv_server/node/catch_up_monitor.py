@@ -155,7 +155,8 @@ class CatchUpMonitor:
                 yield Finding("copy_failed", "warning", f"{node_id}: {each['summary']}", each["remedy"])
 
     def _explain_too_old(self, node_id: str, peer_status: _PeerStatus) -> str:
-        if not peer_status.version or peer_status.format_max >= (format_version := self._store_format()):
+        format_version = self._store_format()
+        if not peer_status.version or peer_status.format_max >= format_version:
             return ""
         return f"{node_id} runs release {peer_status.version}, which cannot read this store's format {format_version}"
 
@@ -188,7 +189,12 @@ class CatchUpMonitor:
     def findings(self) -> Iterator[Finding]:
         yield from self._failures
         now = self._clock.monotonic()
-        shares = {node_id: share for (node_id, _), trend in self._trends.items() if (share := trend.share(now))}
+        shares = {}
+        for (node_id, _), trend in self._trends.items():
+            share = trend.share(now)
+            if share:
+                shares[node_id] = share
+
         for node_id, share in shares.items():
             yield Finding(
                 "slow_member",

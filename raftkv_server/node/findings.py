@@ -60,8 +60,7 @@ class Findings:
 
     def __call__(self) -> list[Finding]:
         now = self._now()
-        return [
-            *(finding for finder in self._finders for finding in finder()),
-            *(finding for told in self._told.values() for finding in told),
-            *(finding for end, finding in self._events.values() if now < end),
-        ]
+        polled = [finding for finder in self._finders for finding in finder()]
+        reported = [finding for told in self._told.values() for finding in told]
+        recent = [finding for end, finding in self._events.values() if now < end]
+        return polled + reported + recent

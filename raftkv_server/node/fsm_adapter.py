@@ -79,6 +79,7 @@ class NodeMachine:
         self._on_role = on_role
         self._fatal = fatal
         self._blame = blame
+
         self._dead = False
         self.applied = machine.applied
         """The last entry that was applied or is in the backlog."""
@@ -95,6 +96,7 @@ class NodeMachine:
         self._redo: list[Callable[[], object]] | None = None
         """Changes made to the old store while a snapshot replaces it, to be repeated on the new one; otherwise
         None."""
+
         self.on_applied: list[Callable[[], None]] = []
         """Called after entries that may have changed more than keys, and once `committer.check_at_bytes` have been
         logged."""
@@ -159,6 +161,7 @@ class NodeMachine:
             self.applied = max(self.applied, Position(entries[-1].index, entries[-1].term))
 
     def _apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
+        """Apply entries, send their outcomes, notify watches, and schedule a storage commit."""
         if self._dead:
             return
         machine = self._machine
@@ -229,6 +232,7 @@ class NodeMachine:
             self._working = asyncio.get_running_loop().create_task(self._work())
 
     async def _work(self) -> None:
+        """Finish a paused entry step by step, and then the calls that have queued behind it."""
         try:
             while self._backlog and not self._dead:
                 if self._machine.steps is not None:
@@ -245,6 +249,7 @@ class NodeMachine:
             self._working = None
 
     def _resume(self) -> None:
+        """Run one step of the paused entry. If that completes it, send its outcomes and notify watches."""
         machine = self._machine
         applied = machine.resume(self._list_changes)
         if applied is None:
@@ -283,7 +288,8 @@ class NodeMachine:
     # ---------------------------------------------------------------- after entries
 
     def _notify(self) -> None:
-        self._non_key_commands, self._digest_index = self._machine.non_key_commands, self._machine.digest_index
+        self._non_key_commands = self._machine.non_key_commands
+        self._digest_index = self._machine.digest_index
         for listener in self.on_applied:
             listener()
 
@@ -333,6 +339,7 @@ class NodeMachine:
             await self._backlog_done()
 
     async def _restore(self, chunks: AsyncIterator[bytes]) -> Position:
+        """Build a new store from the snapshot, and switch to it unless this node is already as far."""
         with self._thread("raftkv-restore") as thread:
             run = partial(asyncio.get_running_loop().run_in_executor, thread)
             with self._blame.failing("begin_restore"):
@@ -418,6 +425,7 @@ class NodeMachine:
         self._notify()
 
     async def _activate(self, identity: EpochIdentity, restore: Restore) -> None:
+        """Record the snapshot's epoch, make its store the current one, and reload the state machine."""
         if identity.history_id != self._history_id:
             self._on_epoch(identity.cluster_id, identity.history_id)
             self._history_id = identity.history_id
@@ -445,14 +453,16 @@ class NodeMachine:
             self._redo.append(partial(self._machine.set_engine_state, state, at))
 
     def on_role(self, role: Role, term: int, leader: str | None) -> None:
-        before = self.role
-        self.role = (role, term, leader)
-        if before == self.role:
+        if self.role == (role, term, leader):
             return
-        self.leader_changes += leader not in (None, before[2])
+        _old_role, old_term, old_leader = self.role
+        self.role = (role, term, leader)
+
+        if leader not in (None, old_leader):
+            self.leader_changes += 1
         if role != "leader":
             self.on_alone(False)
-        if before[1] != term:
+        if old_term != term:
             self._proposer.on_term_changed()
         self._on_role(role, term, leader)
 

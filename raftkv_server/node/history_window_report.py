@@ -74,9 +74,13 @@ class HistoryReach:
 
         revisions_part = kept / max(1, revisions_max)
         bytes_part = machine.history_bytes / max(1, bytes_max)
-        if max(revisions_part, bytes_part) < FULL_PART or (reach_s := self.status()["reach_s"]) is None:
+        if max(revisions_part, bytes_part) < FULL_PART:
             return
-        if reach_s >= WANTED_S or not (used := self._sample(by_bytes=bytes_part > revisions_part)):
+        reach_s = self.status()["reach_s"]
+        if reach_s is None or reach_s >= WANTED_S:
+            return
+        used = self._sample(by_bytes=bytes_part > revisions_part)
+        if not used:
             return
 
         [(name, most)] = used.most_common(1)
@@ -89,6 +93,7 @@ class HistoryReach:
             f"To keep an hour of history, all callers together may send {revisions_max / WANTED_S:,.1f} writes and "
             f"{bytes_max // WANTED_S:,} bytes a second, unless you raise history_revisions and history_bytes"
         )
+
         limits = _half_of_the_rates(revisions_max, bytes_max, max(1, len(self._members())))
         can_limit = any(each.name == name and not each.is_admin for each in machine.users.principals.values())
         if not (can_limit and 2 * most >= used.total() and all(limits.values())):
@@ -137,13 +142,14 @@ def _sample_writers(txn: ReadTransaction, *, by_bytes: bool) -> Counter[str]:
         return int(CHANGE_HEAD.unpack_from(next(rows)[1])[-1])
 
     first = bytes_before(kept[0])
-    places = [
-        bisect_right(kept, first + part * (state.history_total - first), key=bytes_before) - 1
-        if by_bytes
-        else int(part * len(kept))
-        for part in (number * _GOLDEN % 1 for number in range(1, SAMPLES + 1))
-    ]
-    return Counter(_writer_of(txn, kept[place]) for place in places)
+    total_bytes = state.history_total - first
+    fractions = [number * _GOLDEN % 1 for number in range(1, SAMPLES + 1)]
+    if by_bytes:
+        indexes = [bisect_right(kept, first + part * total_bytes, key=bytes_before) - 1 for part in fractions]
+    else:
+        indexes = [int(part * len(kept)) for part in fractions]
+
+    return Counter(_writer_of(txn, kept[index]) for index in indexes)
 
 
 def _writer_of(txn: ReadTransaction, revision: int) -> str:

@@ -109,6 +109,7 @@ class LocalStore(ReadingStore):
             node_id=status.config.node.id,
             timeout_s=timeout_s,
         )
+
         self._watched = watched
         self._loop = asyncio.get_running_loop()
         self._admission = admission
@@ -121,6 +122,7 @@ class LocalStore(ReadingStore):
         self.names = users.names
         self.applied_user_changes = users.applied_changes
         self.names_unconfirmed = users.unconfirmed
+
         ledger = status.ledger
         self.tell_use = ledger.tell_use
         self.draw = ledger.draw

@@ -273,6 +273,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             Cancel: self._cancel,
             Hello: self._hello,
         }
+
         self.gone: asyncio.Future[None] = self._loop.create_future()
         self.greeted = False
         self._hello_timer: asyncio.TimerHandle | None = None
@@ -363,6 +364,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     # ---------------------------------------------------------------- requests
 
     def _hello(self, hello: Hello) -> None:
+        """Welcome a worker, or refuse one of another release or node."""
         mine = self._services.node_id
         reason = ""
         if hello.protocol not in (CALLS_PROTOCOL, PROTOCOL):
@@ -401,6 +403,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self.send(from_error(batch.token, len(batch.commands), error))
 
     def _barrier(self, message: BarrierRequest) -> None:
+        """Reply when the worker's reads may proceed: with an index, or with buffered rows."""
         if not self._admit(message.id):
             return
         level: Level = "lease" if message.lease else "linearizable"
@@ -516,6 +519,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self._streams.pop(request_id, None)
 
     async def _answer(self, call: Call) -> None:
+        """Run a worker's call, and send its result. A failed call that may change state has an unknown outcome."""
         failed = OutcomeUnknown if call.method in CHANGES else Unavailable
         try:
             if call.method == "backup":

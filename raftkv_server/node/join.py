@@ -233,6 +233,7 @@ async def _request_members(node: NodeSettings, address: str) -> _Response:
 
 
 async def _request(node: NodeSettings, address: str, path: str, *more_headers: str) -> _Response:
+    """Send one GET to a member's management listener, and return the response."""
     host, port = Address.parse(address)
     lines = [f"GET {path} HTTP/1.1", f"Host: {address}", "Connection: close", *more_headers]
     token = join_token(node)
@@ -245,11 +246,15 @@ async def _request(node: NodeSettings, address: str, path: str, *more_headers: s
         if writer.is_closing():  # writing would make uvloop raise an error that looks like a bug
             raise ConnectionResetError("the server closed the connection at once")
         writer.write("\r\n".join([*lines, "", ""]).encode())
-        head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
-        headers = {name.lower(): text.strip() for name, _, text in (line.partition(":") for line in head[1:])}
+
+        head = await reader.readuntil(b"\r\n\r\n")
+        status_line, *header_lines = head.decode("latin-1").split("\r\n")
+        fields = [line.partition(":") for line in header_lines]
+        headers = {name.lower(): text.strip() for name, _, text in fields}
+
         length = min(int(headers.get("content-length", "0")), ANSWER_BYTES_MAX)
         body = await reader.readexactly(length)
-        return _Response(int(head[0].split(" ")[1]), headers, body.decode(errors="replace"))
+        return _Response(int(status_line.split(" ")[1]), headers, body.decode(errors="replace"))
     except IndexError as error:
         raise ValueError("the server at this address does not speak HTTP") from error
     except asyncio.LimitOverrunError as error:

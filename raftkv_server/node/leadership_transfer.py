@@ -242,6 +242,7 @@ class Leadership:
         return status.term if status.role == "leader" else None
 
     async def _leave(self, move: Move, impairment: Impairment, note: Callable[[Finding], None]) -> None:
+        """Give up leadership because of an impairment: transfer it, or step down."""
         self._logger.warning("this member gives up leadership: a health check failed", **impairment._asdict())
         can_step_down = type(self._engine).step_down is not Consensus.step_down
         try:
@@ -270,6 +271,7 @@ class Leadership:
                 await self._check_priority(own())
 
     async def _check_priority(self, own: NodeFacts) -> None:
+        """Request leadership if this member has the highest priority, and the cluster has been stable."""
         me = own["node_id"]
         members = [member.node_id for member in self._engine.members()]
         statuses: dict[str, Mapping[str, Any]] = {
@@ -287,23 +289,24 @@ class Leadership:
             self._settled_term = own["term"]
             return
 
-        stable_s = min(
-            [self._stable_for_s((own["term"], priorities)), *(each["uptime_s"] for each in healthy.values())]
-        )
-        if (
-            stable_s >= max(self._stable_s, 0 if len(healthy) == len(members) else HOLD_S)
-            and now >= self._others_hold_until
-            and max(priorities, key=priorities.__getitem__, default=None) == me
-        ):
+        unchanged_s = self._stable_for_s((own["term"], priorities))
+        uptimes_s = [each["uptime_s"] for each in healthy.values()]
+        stable_s = min([unchanged_s, *uptimes_s])
+        required_s = self._stable_s if len(healthy) == len(members) else max(self._stable_s, HOLD_S)
+
+        preferred = max(priorities, key=priorities.__getitem__, default=None)
+        if preferred == me and stable_s >= required_s and now >= self._others_hold_until:
             await self._take_over(me)
 
     def _stable_for_s(self, seen: object) -> float:
         if seen != self._seen:
-            self._seen, self._seen_at = seen, self._clock.monotonic()
+            self._seen = seen
+            self._seen_at = self._clock.monotonic()
         return self._clock.monotonic() - self._seen_at
 
     async def _take_over(self, me: str) -> None:
-        self._seen, self._stable_s = None, min(2 * self._stable_s, STABLE_S_MAX)
+        self._seen = None
+        self._stable_s = min(2 * self._stable_s, STABLE_S_MAX)
         self._logger.info("requesting leadership, as this member has the highest leader_priority")
         try:
             await self._engine.transfer_leadership(me, TRANSFER_TIMEOUT_S)

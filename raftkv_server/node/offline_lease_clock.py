@@ -88,7 +88,8 @@ class OfflineLeaseClock:
         machine = self._machine
         path = self._env.data.clock_file
         if not self._has_replayed:
-            self._has_replayed, self._closing = True, self._read_checkpoint()
+            self._closing = self._read_checkpoint()
+            self._has_replayed = True
 
         had_leases = self._has_leases
         self._has_leases = bool(machine.state.leases)

@@ -52,10 +52,11 @@ class QuotaMonitor:
         if prefixes:
             named = ", ".join(map(describe_prefix, prefixes[:NAMED_MAX]))
             more = f" and {len(prefixes) - NAMED_MAX:,} more" if len(prefixes) > NAMED_MAX else ""
+            quotas = "quotas" if len(prefixes) > 1 else "quota"
             yield Finding(
                 "quota",
                 "warning",
-                f"{WARNING_PERCENT} % or more is used of the quota{'s' * (len(prefixes) > 1)} on {named}{more}",
+                f"{WARNING_PERCENT} % or more is used of the {quotas} on {named}{more}",
                 "Writes beyond a quota are refused. Delete keys there, or raise it with `raftkv quota set`",
                 "raftkv quota list",
             )

@@ -72,6 +72,7 @@ class RestartCheck:
         self._context_for = context_for
         self._is_new = is_new
         self._logger = logger
+
         self.origin = Origin.inherited(config)
         self._fingerprint = self.origin.fingerprint
         self._files_refusal = ""
@@ -122,11 +123,17 @@ class RestartCheck:
         """
         self._runs = True
         while True:
-            has_failed = self._refusal or self._unreached
-            pause_s = WAITING_INTERVAL_S if self._is_waiting() else CACHE_S if has_failed else INTERVAL_S
+            if self._is_waiting():
+                pause_s = WAITING_INTERVAL_S
+            elif self._refusal or self._unreached:
+                pause_s = CACHE_S
+            else:
+                pause_s = INTERVAL_S
+
             timer = asyncio.get_running_loop().call_later(pause_s, self._is_due.set)
             await self._is_due.wait()
             timer.cancel()
+
             began = time.monotonic()
             try:
                 await self._check()
@@ -190,6 +197,7 @@ class RestartCheck:
         return fingerprint(self._config, self.origin.file) != self._fingerprint
 
     async def _check(self) -> None:
+        """Check the node's files, its data directory, and new connections to the other members."""
         if self._have_changed() or time.monotonic() >= self._files_valid_until:
             await self._check_files()
         is_waiting = self._is_waiting()
@@ -222,7 +230,9 @@ class RestartCheck:
                 self._config = msgspec.convert(verdict.config, Config)
             if fingerprint(self._config, file) == before or verdict.refusal:
                 break
-        self._fingerprint, self._files_refusal = before, verdict.refusal
+
+        self._fingerprint = before
+        self._files_refusal = verdict.refusal
         self._files_valid_until = time.monotonic() + (INTERVAL_S if verdict.refusal else FILES_TRUSTED_S)
 
     async def _try_connections(self) -> Mapping[str, str] | None:
@@ -242,6 +252,7 @@ class RestartCheck:
 
 
 def _other_node(member: str, other: str, engine: Consensus) -> Finding:
+    """Return the finding that the node `other` responds at the address of `member`."""
     summary = f"{other} answers at the address of {member}"
     if other in member_ids(engine):
         remedy = "Unless it is replacing that member, give each node its own volume, or correct cluster.members"

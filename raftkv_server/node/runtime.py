@@ -170,11 +170,14 @@ class NodeRuntime:
         self._failed.clear()
 
     async def _start_parts(self) -> None:
-        self._read_only, self._restart = False, asyncio.get_running_loop().create_future()
+        """Open the store, start the background tasks and the transports, and wait until the node has settled."""
+        self._read_only = False
+        self._restart = asyncio.get_running_loop().create_future()
         try:
             await select_store(self._env)
             await self._start_or_read_only()
             self._check_failure()
+
             self._spawn(self._poll(), "poll")
             self._spawn(self._housekeeping(), "housekeeping")
             self._spawn(self.parts.reads.lag_monitor.run(), "catching up")
@@ -214,6 +217,7 @@ class NodeRuntime:
                 await self._start_read_only(self._failure)
 
     async def _start(self, make_engine: EngineFactory | None) -> None:
+        """Assemble the node's parts, bootstrap or join if configured, start the engine, and replay the log."""
         socket = None if self._env.is_embedded else self._env.data.prepare_socket()
         parts = self._parts = Assembly(
             self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine, triage=self._triage
@@ -302,9 +306,11 @@ class NodeRuntime:
 
         if is_member():
             data.end_joining()
-        elif config.node.join_addr and (
-            data.joining_file.exists() or (parts.consensus.is_new and not parts.engine.members())
-        ):
+            return
+        if not config.node.join_addr:
+            return
+
+        if data.joining_file.exists() or (parts.consensus.is_new and not parts.engine.members()):
             joiner = Joiner(config, data, self._logger, is_member=is_member, held_sizes=parts.machine.held_sizes)
             data.begin_joining()
             parts.status.why_not_joined = lambda: joiner.refusal
@@ -497,7 +503,8 @@ class NodeRuntime:
 
         def ended(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
-            if not task.cancelled() and (error := task.exception()) is not None:
+            error = None if task.cancelled() else task.exception()
+            if error is not None:
                 self._logger.error("a background task failed", task=name, exc_info=error)
                 self._fatal(f"{name} failed: {self._describe_fault(error, name)}", error)
 
@@ -517,6 +524,7 @@ class NodeRuntime:
                 await self.parts.writes.timekeeper.wait_for_role_change()
 
     async def _housekeeping(self) -> None:
+        """Poll all parts that have periodic work."""
         maintained = self._env.clock.monotonic()
         while True:
             parts = self.parts
@@ -529,8 +537,10 @@ class NodeRuntime:
             parts.writes.quota_monitor.poll()
             parts.state.audit.poll()
             parts.status.tls.poll(self._logger)
+
             pipe = inherited_pipe()
-            if pipe is not None and (incidents := [*pipe.read()]):
+            incidents = [] if pipe is None else [*pipe.read()]
+            if incidents:
                 parts.status.findings.take_incidents(incidents)
                 if any(each.check in SUSPICIOUS for each in incidents):
                     parts.damage.scrubber.suspect()

@@ -82,12 +82,13 @@ def needs_named_admin(config: Config, registry: Registry) -> bool:
     file.
     """
     managing = {transport for transport, listener in listeners(config, registry) if listener.name == "management"}
-    return any(
-        each.settings.get("access") == "names"
-        and not _has_token(each.settings.get("join_token_file") or each.settings.get("token_file"))
-        for each in config.transports
-        if each.name in managing
-    )
+    for transport in config.transports:
+        settings = transport.settings
+        if transport.name in managing and settings.get("access") == "names":
+            token_file = settings.get("join_token_file") or settings.get("token_file")
+            if not _has_token(token_file):
+                return True
+    return False
 
 
 def _has_token(file: str | None) -> bool:

@@ -44,6 +44,7 @@ def report_start(config: Config, registry: Registry) -> None:
 
 
 async def _report(config: Config, listeners: Sequence[Address]) -> None:
+    """Notify systemd once the node serves, and extend its timeout for as long as the node makes progress."""
     client = NodeClient(Layout(config.node.data_dir).node_socket, config.node.id, pending_max=1)
     await client.start(wait_s=0.0)
     last = None

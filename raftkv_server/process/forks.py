@@ -62,7 +62,8 @@ def preload(config: Config, own_fds: Collection[int] = ()) -> bool:
     registry = keep_registry(config)
     selected = [("storage", config.storage), ("consensus", config.consensus)]
     selected += [("transport", transport) for transport in config.transports]
-    if any((row := registry.find(kind, each.name)) is None or row.distribution != CORE for kind, each in selected):
+    rows = [registry.find(kind, each.name) for kind, each in selected]
+    if any(row is None or row.distribution != CORE for row in rows):
         return False
 
     selected += [(kind, each) for kind, chosen in config.extensions.items() for each in chosen]
@@ -168,7 +169,8 @@ def _run(
             os.environ.update(environ)
             _shown = _set_proc_strings(command, environ)
             _libc.prctl(_PR_SET_NAME, os.fsencode(Path(command[0]).name), 0, 0, 0)
-            sys.orig_argv, sys.argv = list(command), list(command[command.index("-m") + 1 :])
+            sys.orig_argv = list(command)
+            sys.argv = list(command[command.index("-m") + 1 :])
             exec(_main_code(sys.argv[0]), {"__name__": "__main__"})  # noqa: S102
             status = 0
         except SystemExit as end:
@@ -196,7 +198,8 @@ def _detach(pass_fds: Sequence[int], output: IO[bytes] | None) -> None:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
 
-    sys.stdout, sys.stderr = sys.__stdout__, sys.__stderr__
+    sys.stdout = sys.__stdout__
+    sys.stderr = sys.__stderr__
     for number in {*map(int, os.listdir("/proc/self/fd"))} - {0, 1, 2, *pass_fds}:  # noqa: PTH208
         with suppress(OSError):  # the descriptor of this directory listing
             os.close(number)

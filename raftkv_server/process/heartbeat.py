@@ -48,7 +48,8 @@ def start_heartbeat(name: str, *, is_worker: bool = False, is_node: bool = False
     table = _table(os.getpid())
     if table is not None and not table.has_joined:
         faulthandler.register(STACK_SIGNAL, table.descriptor)
-        table.join(Kind.NODE if is_node else Kind.WORKER if is_worker else Kind.OTHER, name)
+        kind = Kind.WORKER if is_worker else Kind.OTHER
+        table.join(Kind.NODE if is_node else kind, name)
 
 
 def beat() -> None:

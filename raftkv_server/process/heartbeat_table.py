@@ -143,16 +143,21 @@ class HeartbeatTable:
         now = self._now()
         step_s = min(now - self._polled_at, STEP_S_MAX)
         self._polled_at = now
+
         count = min(len(self._seen) + NEW_ROWS_MAX, ROWS_MAX)
         rows = _ROW.iter_unpack(os.pread(self.descriptor, count * _ROW.size, 0))
-        before, self._seen = self._seen, [*takewhile(itemgetter(1), rows)]  # a row that was never used has no kind
+        before = self._seen
+        self._seen = [*takewhile(itemgetter(1), rows)]  # a row that was never used has no kind
+
         silent = {}
         stuck = {}
         for row, (old, (beats, kind, name)) in enumerate(zip(before, self._seen, strict=False)):
             is_silent = beats == old[0]
             is_stuck = kind & _STUCK
-            if (is_silent or is_stuck) and (pid := self._owner(row)):
-                seconds = step_s + (known.seconds if (known := self.silent.get(pid)) else 0.0)
+            pid = self._owner(row) if is_silent or is_stuck else 0
+            if pid:
+                known = self.silent.get(pid)
+                seconds = step_s + known.seconds if known else step_s
                 found = Silence(pid, kind & ~_STUCK, name.rstrip(b"\0").decode(errors="replace"), beats, row, seconds)
                 if is_silent:
                     silent[pid] = found

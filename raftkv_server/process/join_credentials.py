@@ -48,7 +48,8 @@ def join_tls(node: NodeSettings) -> SSLContext | None:
     try:
         context = client_context(path)
         if node.join_cert_file:
-            key, path = "join_cert_file", node.join_cert_file
+            key = "join_cert_file"
+            path = node.join_cert_file
             context.load_cert_chain(path, password="")
     except OSError as error:
         raise ConfigError(f"node.{key} {path}: {error}; expected unencrypted PEM") from error

@@ -132,15 +132,18 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
         if plugin.command is not None:
             transports.append((plugin.name, without_current_folder(plugin.command(settings))))
             stops_s.append(plugin.stop_s(settings))
-            waiting += [plugin.name] * plugin.waits
+            if plugin.waits:
+                waiting.append(plugin.name)
 
     services = [selected.name for selected in config.extensions.get("service", ())]
     stops_s += [SERVICE_STOP_S + 1.0 for _name in services]
+
     lock = DirectoryLock.acquire(layout)
     layout.run.mkdir(mode=0o700, exist_ok=True)
     layout.write_running(layout.resolved_file, config.to_json())
     incidents = IncidentPipe()
     heartbeats = HeartbeatTable.create(config.node.hang_timeout_s)
+
     return Launch(
         node=without_current_folder(
             (sys.executable, "-m", "raftkv_server.node", str(layout.resolved_file), NODE_LABEL)

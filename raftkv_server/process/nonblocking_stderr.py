@@ -47,7 +47,10 @@ def make_nonblocking(log: Callable[..., object], stream: Literal["stderr", "stdo
 def _with_priority(event: str) -> str:
     """Mark each line of an event with its level, as systemd's journal expects."""
     found = _LEVEL.match(event)
-    if found and (priority := _PRIORITIES.get(found[1] or found[2])):
+    if not found:
+        return event
+    priority = _PRIORITIES.get(found[1] or found[2])
+    if priority:
         return re.sub(r"(?m)^(?=.)", f"<{priority}>", event)
     return event
 
@@ -96,6 +99,7 @@ class NonblockingWriter(io.TextIOBase):
         return True
 
     def _write_loop(self) -> None:
+        """In a thread, write the queued text, report dropped lines, and set the events that wait for a flush."""
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # signals belong to the main thread
         while True:
             piece = self._waiting.get()

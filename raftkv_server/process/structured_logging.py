@@ -73,6 +73,7 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
             ],
         )
     )
+
     root = logging.getLogger()
     root.handlers[:] = [handler, _incident_handler(str(bound.get("process", "node")))]
     handler.setLevel(level)

@@ -220,6 +220,7 @@ class NodeSupervisor:
         self._wake_at = self.clock() + self.timeouts.still_starting
 
     def _check_ready_pipe(self) -> None:
+        """Notice that the node has become ready, and start the transports the first time."""
         if self._ready_pipe is None:
             return
         try:
@@ -240,12 +241,18 @@ class NodeSupervisor:
             self._start_transports()
 
     def _check_node(self) -> None:
-        if self._node is None or (code := self._node.poll()) is None:
+        """If the node has exited, restart it or fail, depending on the phase and its exit code."""
+        if self._node is None:
             return
+        code = self._node.poll()
+        if code is None:
+            return
+
         has_hung = self._has_hung(self._node)
         self._check_ready_pipe()  # the node may have become ready just before it exited
         self._node = None
         self._close_ready_pipe()
+
         if self.state in (Phase.DRAINING, Phase.STOPPING):
             if code not in (0, -signal.SIGTERM):  # SIGTERM may arrive before the node has a handler
                 self._fail_with(EXIT_FAILED, "node did not stop cleanly", ended=_describe_exit(code))
@@ -335,7 +342,10 @@ class NodeSupervisor:
 
         While the node starts, do nothing: its own error may explain why a transport exited.
         """
-        for transport in list(self._transports) if self.state is not Phase.STARTING else ():
+        if self.state is Phase.STARTING:
+            return
+
+        for transport in list(self._transports):
             if transport.child is None:
                 if self._serves and self.clock() >= transport.start_at:
                     self._start_transport(transport)
@@ -357,6 +367,7 @@ class NodeSupervisor:
         return self.clock() - transport.start_at >= self.timeouts.restart_max
 
     def _on_transport_exit(self, transport: _Transport, code: int, ended: str) -> None:
+        """Schedule the restart of a transport or service, or stop the node if the transport never served."""
         if transport.kind == "service":
             transport.unreported = () if code in (0, SERVICE_FAILED) else (ended,)
         elif ended != HUNG and not (self.restart and transport.has_served):

@@ -69,14 +69,16 @@ class Watchdog:
         `children` names the supervisor's direct children by pid; a child without a heartbeat hangs only if it is
         stopped. `starting` is the pid of a node that is not ready yet.
         """
-        silent = {
+        stopped = {
             pid: Silence(pid, Kind.OTHER, name, 0, None, 0.0) for pid, name in children.items() if is_stopped(pid)
-        } | {**self._table.silent, **self._table.stuck}
+        }
+        silent = {**stopped, **self._table.silent, **self._table.stuck}
         self._suspects = {
             pid: suspect
             for pid, suspect in self._suspects.items()
             if pid in silent or (suspect.was_killed and pid in children)
         }
+
         killed = []
         for each in silent.values():
             with suppress(FileNotFoundError, ProcessLookupError):  # it has exited

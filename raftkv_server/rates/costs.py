@@ -65,17 +65,20 @@ def cost_of(command: Command) -> Cost:
 
 
 def _cost_of_keys(command: Command, compares: Sequence[TypedCompare], operations: Sequence[KeyOperation]) -> Cost:
+    """Return the cost of a command that reads or writes keys."""
     compared = [each.bounds() for each in compares if each.end is not None] if compares else []
     ranges = []
     reads = 0
     for each in () if isinstance(operations, PlainPuts) else operations:
-        reads += not each.writes
+        if not each.writes:
+            reads += 1
         if each.is_range():
             ranges.append(each.bounds())
 
+    first_key = operations[0].key if operations else b""
     return Cost(
         command,
-        key if operations and type(key := operations[0].key) is bytes else b"",
+        first_key if type(first_key) is bytes else b"",
         max(1, len(operations) - reads),
         len(compares) + reads,
         compared,
@@ -89,7 +92,8 @@ def _claimed_locks(operations: Sequence[KeyOperation]) -> set[tuple[bytes, bytes
     keys = (
         each.key for each in operations if isinstance(each, PutLeased) and is_claim(each.key, each.value, each.lease)
     )
-    return {(name + b"/", name + b"0") for key in keys if (name := key.rpartition(b"/")[0])}
+    names = (key.rpartition(b"/")[0] for key in keys)
+    return {(name + b"/", name + b"0") for name in names if name}
 
 
 def reads_of_values(records: Iterable[Record | None]) -> int:

@@ -56,6 +56,7 @@ class Waivers:
         return Waiver(None, self._recall(command), is_in_flight)
 
     def _charge_for(self, name: str, command: DecodedCommand) -> int | None:
+        """Return how many writes an exempt command is still charged, usually 0; None if it is not exempt."""
         leases = self._machine.leases
         match command.operation, command.idempotency_key:
             # the command's other leases are exempt too: clients renew all their leases together

@@ -82,7 +82,10 @@ class MeteredStore:
     async def wait_for_rate(self, what: str, refresh: Callable[[], object]) -> None:
         """Wait until the caller is within its read or write rate limit. `refresh` reloads the caller's limits."""
         kinds = _WRITING if what == "writes" else _READING
-        while self.allowance is not None and (refusal := await self.allowance.check(*kinds)):
+        while self.allowance is not None:
+            refusal = await self.allowance.check(*kinds)
+            if not refusal:
+                break
             await asyncio.sleep(min(refusal.retry_after_s + YIELD_S, LIMIT_POLL_INTERVAL_S))
             refresh()
         _admitted.set({what, *_READING})
@@ -210,12 +213,10 @@ class MeteredStore:
         query = partial(self._store.query, command.data, timeout_s=timeout_s)
         if not cost.has_ranges:
             outcome = await self.read_keys(cost.key, cost.reads or 1, query)
-            if (
-                self.tally.name
-                and not outcome.status
-                and (reads := rows_examined(cost.command.operation, outcome.payload))
-            ):
-                self.charge(cost.key, reads=reads)
+            if self.tally.name and not outcome.status:
+                reads = rows_examined(cost.command.operation, outcome.payload)
+                if reads:
+                    self.charge(cost.key, reads=reads)
             return outcome
 
         async def read() -> Outcome:

@@ -45,8 +45,12 @@ class Ledger:
         known_rate, spent_until = self._buckets.get((name, kind), (0, 0.0))
         if known_rate != rate:  # a debt under the old limit must not delay the new one
             spent_until = now - 1
+
         saved = min(now - spent_until, 1.0) * rate - owed
-        granted = max(0, min(int(saved + 1e-6), max(1, rate // DRAWS_PER_S)))
+        available = max(0, int(saved + 1e-6))
+        portion = max(1, rate // DRAWS_PER_S)
+        granted = min(available, portion)
+
         self._buckets[name, kind] = rate, now - (saved - granted) / rate
         return granted, 0.0 if granted else max(WAIT_MIN_S, (1 - saved) / rate)
 

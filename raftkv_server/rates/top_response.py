@@ -50,7 +50,9 @@ def shortened(uses: Sequence[Use]) -> list[Use]:
             others.leases = leases
             others.limits = {}
 
-    kept += [others] * (others != Use("", ""))
+    if others != Use("", ""):
+        kept.append(others)
+
     for use in kept:
         prefixes = _busiest(use.prefixes)
         use.prefixes = dict(prefixes[:PREFIXES_MAX])

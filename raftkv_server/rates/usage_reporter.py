@@ -54,7 +54,8 @@ class Meter:
         """Return all members' statuses, cached for `SURVEY_KEEP_S`."""
         now = asyncio.get_running_loop().time()
         if self._survey is None or (self._survey.done() and now >= self._survey_until):
-            self._survey, self._survey_until = asyncio.ensure_future(self._store.statuses()), now + SURVEY_KEEP_S
+            self._survey = asyncio.ensure_future(self._store.statuses())
+            self._survey_until = now + SURVEY_KEEP_S
         return await asyncio.shield(self._survey)
 
     async def close(self) -> None:
@@ -63,7 +64,8 @@ class Meter:
         if self._timer is not None:
             self._timer.cancel()
         others = [self._survey, *(caller.watches.ending for caller in self._callers.values())]
-        for task in (tasks := [*self._reports, *filter(None, others)]):
+        tasks = [*self._reports, *filter(None, others)]
+        for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
@@ -93,7 +95,9 @@ class Meter:
         nameless = [use for use in uses if not use.name]
         if len(nameless) > ADDRESSES_MAX:  # or `top` would stall the node
             uses = [use for use in uses if use.name] + shortened(nameless)
-        self._due, self._active = inf, {tally for tally in self._active if tally.watches}
+
+        self._due = inf
+        self._active = {tally for tally in self._active if tally.watches}
         if self._active:
             self._report_within(REPEAT_INTERVAL_S)
         if hasattr(self._store, "tell_use"):  # a plugin's own `Store` may lack it

@@ -64,8 +64,10 @@ class WatchCount:
 
     async def open(self, allowance: Allowance | None) -> OpenWatch | None:
         """Register a new watch; return None if the caller has reached its watch limit."""
-        if allowance is None or (most := self._limit) is None:
+        most = self._limit
+        if allowance is None or most is None:
             return self._add()
+
         for pause_s in (0.0, CLOSING_S):
             if len(self._open) >= most:
                 break
@@ -76,9 +78,8 @@ class WatchCount:
             is_open = False
             try:
                 is_within_limit = len(self._open) + await self._count_elsewhere(len(self._open)) <= most
-                if (
-                    is_within_limit and allowance.is_flooding
-                ):  # not before: workers would refuse for each other's queues
+                # Only now: workers would otherwise refuse for each other's queues.
+                if is_within_limit and allowance.is_flooding:
                     await allowance.take_turn()
                 is_open = is_within_limit
             finally:

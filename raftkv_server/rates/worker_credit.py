@@ -155,6 +155,7 @@ class Allowance:
         return self._refills[kind]
 
     async def _refill(self, kind: str) -> None:
+        """Draw credit of one kind from the node, until the debt is paid."""
         credit = self._credit
         now = asyncio.get_running_loop().time
         try:

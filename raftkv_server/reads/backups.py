@@ -94,7 +94,9 @@ async def _confirm(barrier: _Barrier, status: _Status, *, stale: bool) -> Label:
                 f"{known['node_id']} may lack acknowledged writes, so no backup was made ({error}). Back up a member "
                 "that reaches a majority, or pass --stale to `raftkv backup` to back up what this one has"
             ) from error
-        now_s, behind_s = int(time.time()), known.get("behind_s")
+
+        now_s = int(time.time())
+        behind_s = known.get("behind_s")
         return Label(now_s, None if behind_s is None else int(now_s - behind_s))
 
     return Label(now_s, now_s)

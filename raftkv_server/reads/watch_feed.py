@@ -124,6 +124,7 @@ class Feed:
         """Calls of `progress` that have not been sent to the node yet."""
         self._unconfirmed: deque[tuple[list[KeyRange], list[asyncio.Future[int]]]] = deque()
         """Calls of `subscribe` without a confirmation, in order."""
+
         self._connections = 0
         self._connected_at = 0.0
         self._is_closed = False
@@ -230,6 +231,7 @@ class Feed:
         return max(after, self._delivered.revision)
 
     def _join(self, after: int, wanted: KeyRange, *, is_patient: bool) -> WatchPosition:
+        """Add a watch to the subscription of its range, and subscribe to the range if it is new."""
         subscription = self._subscriptions.get(wanted)
         if subscription is None:
             subscription = self._subscriptions[wanted] = _Subscription()
@@ -416,6 +418,7 @@ class Feed:
     # ---------------------------------------------------------------- changes
 
     async def _read(self) -> None:
+        """Read and deliver the reported changes, until none are due."""
         try:
             while spans := self._due.take(revision := self._reported):
                 connections = self._connections
@@ -500,7 +503,8 @@ class Feed:
             page = ChangesPage(some, revision)
             last = some[-1].revision
             self._record_change(wanted, last)
-            for watch in (watches := self._watches_of(wanted)):
+            watches = self._watches_of(wanted)
+            for watch in watches:
                 if watch.needs(last):
                     self._queue(watch, page)
                     if len(watches) <= EARLY_WATCHES_MAX:

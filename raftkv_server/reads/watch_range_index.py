@@ -91,6 +91,7 @@ def _collect(node: _Node | None, key: bytes, found: list[KeyRange]) -> None:
 
 
 def _insert(node: _Node | None, new: _Node) -> _Node:
+    """Insert `new` into a treap, rotating it up by its priority. Returns the subtree's root."""
     if node is None:
         return new
     if new.order < node.order:

@@ -55,9 +55,11 @@ class ServiceRunner:
         work = asyncio.ensure_future(self._work(started))
         leading = asyncio.ensure_future(self._wait_for_leadership_loss(started))
         await asyncio.wait([work, leading, stopping], return_when=asyncio.FIRST_COMPLETED)
+
         ending()
         has_failed = work.done() and not stop.is_set()
-        for task in (tasks := (recovery, stopping, work, leading)):
+        tasks = (recovery, stopping, work, leading)
+        for task in tasks:
             task.cancel()
 
         await asyncio.wait(tasks)
@@ -100,7 +102,9 @@ class ServiceRunner:
             status = await self._store.status()
         except RequestError:  # the node is down, so it does not lead
             return False
-        return (status["ready"] or not to_start) and (status["role"] == "leader" or not self._plugin.leader_only)
+        if to_start and not status["ready"]:
+            return False
+        return status["role"] == "leader" or not self._plugin.leader_only
 
     async def _recover(self) -> None:
         await asyncio.sleep(RECOVERED_S)

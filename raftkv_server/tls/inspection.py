@@ -53,7 +53,8 @@ def inspect_files(files: TlsFiles, keys: TlsFiles, hosts: Sequence[str]) -> Insp
         )
 
     if keys == MEMBER_KEYS:
-        signed = [until for each in (own, *chain) if (until := ca_expiry(each, authorities)) is not None]
+        expiries = [ca_expiry(each, authorities) for each in (own, *chain)]
+        signed = [until for until in expiries if until is not None]
         if signed:
             ends[keys.authority] = max(signed)
         elif own not in authorities:

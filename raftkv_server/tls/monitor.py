@@ -54,7 +54,9 @@ class TlsMonitor:
         self._members = "none"
         if "replicated" in capabilities(config, registry):
             has_tls = self._follow(self._engine, engine, MEMBER_KEYS, own)
-            self._members = "both" if engine.get("tls_accept_clear_text") else "tls" if has_tls else "clear"
+            self._members = "tls" if has_tls else "clear"
+            if engine.get("tls_accept_clear_text"):
+                self._members = "both"
 
         self._clients_have_tls = False
         bound = listeners(config, registry)
@@ -83,7 +85,8 @@ class TlsMonitor:
         self._errors.pop(table, None)
         before = self._found.get(table)
         self._found[table] = found
-        if found is not before and (members := self._found.get(self._engine)):
+        members = self._found.get(self._engine)
+        if found is not before and members:
             self._shares_authority = [
                 name for name, each in self._found.items() if each is not members and members.trusts_peers_of(each)
             ]

@@ -104,7 +104,10 @@ class _RealFile:
             return data
         pieces = [data]
         got = len(data)
-        while got < size and (data := system.read_at(self._descriptor, size - got, offset + got)):
+        while got < size:
+            data = system.read_at(self._descriptor, size - got, offset + got)
+            if not data:
+                break
             pieces.append(data)
             got += len(data)
         return b"".join(pieces)
@@ -113,7 +116,8 @@ class _RealFile:
         # RWF_DSYNC would do both in one call. It was not faster when measured, even with a busy event loop, and not
         # every file system honours it.
         size = len(data)
-        if sync and self._direct >= 0 and not (offset | size) % _DIRECT_ALIGN and size <= _DIRECT_BYTES_MAX:
+        fits_direct_write = (offset | size) % _DIRECT_ALIGN == 0 and size <= _DIRECT_BYTES_MAX
+        if sync and self._direct >= 0 and fits_direct_write:
             if self._aligned is None:
                 self._aligned = mmap.mmap(-1, _DIRECT_BYTES_MAX)
             self._aligned[:size] = data
@@ -131,7 +135,8 @@ class _RealFile:
                 if descriptor != self._direct or error.errno != errno.EINVAL:
                     raise
                 os.close(self._direct)  # this file system opens files for direct writes, but then rejects the writes
-                self._direct, descriptor = -1, self._descriptor
+                self._direct = -1
+                descriptor = self._descriptor
 
         if sync:
             system.sync_data(self._descriptor)

@@ -74,6 +74,7 @@ class DurableLog(Contents):
         self.created, pointer, recovered = open_directory(
             disk, directory, self._reserve, segment_bytes, random_bytes, sync=sync
         )
+
         self.on_synced = on_synced
         self.on_sync_time: Callable[[float], None] = lambda _seconds: None
         """Called with the duration of each synced write."""
@@ -87,6 +88,7 @@ class DurableLog(Contents):
         super().__init__(recovered.frames, recovered.terms, recovered.last_index, cache_bytes)
         self.term, self.vote = recovered.at.state
         self._files = recovered.files
+
         self._writer = Writer(
             recovered.at,
             self.last,
@@ -97,6 +99,7 @@ class DurableLog(Contents):
             sync=sync,
             random_bytes=random_bytes,
         )
+
         self._recheck_s = min(STALL_RECHECK_S, stall_s / 2)
         self._suspect_s = stall_s - self._recheck_s
         self._flushed = 0
@@ -115,6 +118,7 @@ class DurableLog(Contents):
         self._closed = False
         self._ended: str | None = None
         """Why nothing more will be flushed."""
+
         self._groups = 0
         self._grouped_entries = 0
         self._sync_s_last = 0.0

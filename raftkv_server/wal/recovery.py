@@ -71,6 +71,7 @@ def recover(disk: Disk, directory: Path, pointer: Pointer, segment_bytes: int, *
 def _recover(
     disk: Disk, directory: Path, pointer: Pointer, segment_bytes: int, opened: list[Segment], *, sync: bool
 ) -> Recovered:
+    """Read the log up to its last valid frame, and erase what a crash left beyond it."""
     beyond = [segment for segment in opened if segment.number >= pointer.first]
     present = [segment.number for segment in beyond]
     for expected in range(pointer.first, max(present, default=pointer.first) + 1):
@@ -147,6 +148,7 @@ class _Reader:
         return bool(self.segments) and self.segments[-1] is segment
 
     def _take(self, segment: Segment, frame: _Frame) -> None:
+        """Add a frame to the index. It replaces the entries from its first index on."""
         header, content, offset = frame
         if not self._base_index < header.first_index <= self.last_index + 1:
             raise _frame_order_error(segment, offset, f"begins at entry {header.first_index}")
@@ -232,11 +234,15 @@ def _find_strays(reader: _Reader, beyond: list[Segment]) -> list[_Stray]:
     """Find all frame headers beyond the log's end. Raises LogDamaged if they prove that the log was damaged there."""
     end = reader.segments[-1]
     found = []
-    for segment, start in ((end, reader.offset), *((segment, 0) for segment in beyond)):
+    unread = [(end, reader.offset)] + [(segment, 0) for segment in beyond]
+    for segment, start in unread:
         window = _Window(segment.file)
         for offset in range(start, segment.size, FRAME_ALIGN):
             data = window.read(offset, HEADER_BYTES)
-            if data.startswith(MAGIC) and (header := decode_header(segment.seed, data)) is not None:
+            if not data.startswith(MAGIC):
+                continue
+            header = decode_header(segment.seed, data)
+            if header is not None:
                 found.append(_Stray(header, segment, offset))
 
     sequence = reader.last.header.sequence
@@ -246,8 +252,8 @@ def _find_strays(reader: _Reader, beyond: list[Segment]) -> list[_Stray]:
         if stray.header.sequence > sequence + 1 and stray.header.prior_synced:
             path = end.path
             offset = reader.offset
-            opens_after = stray.segment.number - (stray.offset == 0) > end.number
-            if opens_after and stray.header.sequence == sequence + 2:
+            predecessors_segment = stray.segment.number - 1 if stray.offset == 0 else stray.segment.number
+            if predecessors_segment > end.number and stray.header.sequence == sequence + 2:
                 # Only one frame is missing: the first one of the next segment.
                 path = end.path.with_name(segment_name(end.number + 1))
                 offset = 0

@@ -34,7 +34,8 @@ def segment_name(number: int) -> str:
 
 def segment_numbers(names: Iterable[str]) -> list[int]:
     """Return the segment numbers among these file names, ascending."""
-    return sorted(int(match[1]) for name in names if (match := _NAME.fullmatch(name)))
+    matches = map(_NAME.fullmatch, names)
+    return sorted(int(match[1]) for match in matches if match)
 
 
 def is_full(error: OSError) -> bool:
@@ -105,9 +106,12 @@ class SegmentFiles:
                 self._starved = True
             return True
 
-        ahead = fill and (self.fill(last, offset) or (self.next is not None and self.fill(self.next, 0)))
-        self.prepared = not ahead and not self._starved
-        return ahead
+        has_filled = fill and self.fill(last, offset)
+        if fill and not has_filled and self.next is not None:
+            has_filled = self.fill(self.next, 0)
+
+        self.prepared = not has_filled and not self._starved
+        return has_filled
 
     def make(self, number: int) -> Segment:
         """Create an empty segment with this number. It is durably in the directory when this returns."""

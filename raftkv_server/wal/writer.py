@@ -108,6 +108,7 @@ class Writer:
         self._sync = sync
         self._random_bytes = random_bytes
         self._stopped = False
+
         self._lock = threading.RLock()
         """Protects the fields below. Held for microseconds."""
         self.ticket = 0
@@ -155,7 +156,8 @@ class Writer:
         with self._lock:
             self.ticket += 1
             self.reset_count += 1
-            self._first, self._prior_term = base.index + 1, base.term
+            self._first = base.index + 1
+            self._prior_term = base.term
             self._entries = []
             self._state = None
             self._changed = False
@@ -189,6 +191,7 @@ class Writer:
             segment.file.close()
 
     def _step(self) -> None:
+        """In the log's thread, do the most urgent work: write a group, trim or reset, or prepare the next segment."""
         if self._stopped:
             return
         ahead = False

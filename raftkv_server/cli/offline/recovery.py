@@ -112,6 +112,7 @@ def _check(opened: OfflineParts) -> None:
 
 
 async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None]) -> Survivor:
+    """After confirmation, apply the whole log to the store, committed or not, and make that durable."""
     with progress("reading the data"):
         await select_store(env)
         opened = OfflineParts(env)
@@ -132,7 +133,8 @@ async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None]) 
                 f"{env.data.path} holds no cluster data; there is nothing to recover. Start it as a new node"
             )
 
-        confirm(survivor := _survivor(env, parts, log.last))
+        survivor = _survivor(env, parts, log.last)
+        confirm(survivor)
         if is_recovered:
             return survivor
 

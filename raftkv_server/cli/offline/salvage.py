@@ -97,12 +97,15 @@ class Salvage:
         for tkey, stored in rows:
             key = user_key(tkey)
             try:
-                record = decode_record(row := verify_row("kv", tkey, stored))
+                row = verify_row("kv", tkey, stored)
+                record = decode_record(row)
             except (StorageError, *UNREADABLE):
                 self.bad_keys.append(key)
                 continue
+
             self.keys += 1
-            self._unchecked += not has_checksum(stored)
+            if not has_checksum(stored):
+                self._unchecked += 1
             self._digest += row_hash(key, row)
             yield key, record
 

@@ -79,7 +79,9 @@ def holds(row: bytes | None, compare: TypedCompare) -> bool:
 def _bounds(key: bytes, end: bytes | None) -> tuple[bytes, bytes]:
     """Return the [start, end) bounds in the storage table `kv` for a client's key, or for the range up to `end`."""
     at = table_key(key)
-    return at, at + b"\0" if end is None else table_key(end) if end else KEYS_END
+    if end is None:
+        return at, at + b"\0"
+    return at, table_key(end) if end else KEYS_END
 
 
 ExecuteWrite = Callable[[KeyOperation], Any]
@@ -184,7 +186,10 @@ class WideExecutor:
             return False
 
         at, stop = _bounds(compare.key, compare.end)
-        while at < stop and (rows := list(islice(self._buffer.scan("tombstones", at, stop), STEP_ROWS))):
+        while at < stop:
+            rows = list(islice(self._buffer.scan("tombstones", at, stop), STEP_ROWS))
+            if not rows:
+                break
             if not all(fits(max(compacted, decode_pointer(row)[0]), operand) for _tkey, row in rows):
                 return False
             at = rows[-1][0] + b"\0"
@@ -196,6 +201,7 @@ class WideExecutor:
     # ---------------------------------------------------------------- operations
 
     def _execute_plan(self, keys: Keys, plan: _Plan, execute_write: ExecuteWrite) -> Steps[Any]:
+        """Execute the operations of the chosen branch, and return whether it succeeded, with their results."""
         payloads = []
         for step in plan.steps:
             if isinstance(step, _Plan):
@@ -217,6 +223,7 @@ class WideExecutor:
         return [plan.succeeded, payloads]
 
     def _delete(self, keys: Keys, delete: KeyDelete) -> Steps[Any]:
+        """Delete a key or range. Returns the count, and the previous rows if they are wanted."""
         rows: list[_Row] = []
 
         def visit(tkey: bytes, row: bytes) -> bool:
@@ -238,6 +245,7 @@ class WideExecutor:
         return [len(rows), previous if delete.want_previous else None]
 
     def _range(self, keys: Keys, read: GetRange) -> Steps[Any]:
+        """Read a range. Returns its rows, whether there are more, and their total if it is wanted."""
         state = self._state
         revision = read.revision
         limit = read.limit

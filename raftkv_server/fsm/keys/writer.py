@@ -93,8 +93,12 @@ class KeyWriter:
         elif lease:
             self._leases.attach(lease, key)
 
-        if len(value) > VALUE_BYTES_MAX and len(value) > (most := largest(state.sizes)["value_bytes"]):
-            raise CommandRefused(Status.TOO_LARGE, f"the value would have {len(value)} bytes; the limit is {most}")
+        if len(value) > VALUE_BYTES_MAX:
+            bytes_max = largest(state.sizes)["value_bytes"]
+            if len(value) > bytes_max:
+                message = f"the value would have {len(value)} bytes; the limit is {bytes_max}"
+                raise CommandRefused(Status.TOO_LARGE, message)
+
         tkey = KEY_PREFIX + key
         old = buffer.get("kv", tkey)
         revision = self.revision

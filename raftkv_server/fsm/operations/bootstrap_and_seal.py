@@ -20,6 +20,7 @@ from raftkv_server.fsm.storage.meta import SEAL_KEY, EpochIdentity, encode_seal
 
 @applies(cluster.Genesis)
 def _genesis(context: ApplyContext, genesis: cluster.Genesis) -> None:
+    """Begin an epoch: set its ids and settings, and start an empty history at the base revision."""
     state = context.state
     if context.history_id:
         raise CommandRefused(Status.NO_GENESIS, "the cluster is already bootstrapped")

@@ -31,6 +31,7 @@ def _put_leased(context: ApplyContext, put: keys.PutLeased) -> bytes | None:
 
 @applies(keys.PutKeeping)
 def _put_keeping(context: ApplyContext, put: keys.PutKeeping) -> bytes | None:
+    """Write an existing key, and keep its value or its lease."""
     old = context.keys.get(put.key)
     if old is None:
         raise CommandRefused(Status.KEY_NOT_FOUND, "the key does not exist, so it has no value or lease to keep")

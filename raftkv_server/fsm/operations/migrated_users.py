@@ -41,8 +41,9 @@ def _plan_users(users: Users, move: migration.MoveNames) -> dict[str, User | Non
     for each in move.moved_names():
         if each.name in users.by_name and each.name not in moved:
             raise CommandRefused(Status.INVALID, f"the user {each.name} exists here already; remove it first")
-        if each.subject and (other := subjects.setdefault(each.subject, each.name)) != each.name:
-            raise CommandRefused(Status.INVALID, f"the subject {each.subject!r} belongs to {other}; remove it there")
+        owner = subjects.setdefault(each.subject, each.name) if each.subject else each.name
+        if owner != each.name:
+            raise CommandRefused(Status.INVALID, f"the subject {each.subject!r} belongs to {owner}; remove it there")
         if len(each.read) + len(each.write) > RULES_MAX:
             raise CommandRefused(Status.TOO_LARGE, f"{each.name} would have more than {RULES_MAX} rules")
 

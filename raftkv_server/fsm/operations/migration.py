@@ -34,16 +34,20 @@ def current_move(context: ApplyContext, command: migration.Move) -> MoveState:
 
 @applies(migration.MoveCopy)
 def _copy(context: ApplyContext, copy: migration.MoveCopy) -> None:
+    """Copy a batch of etcd's keys. A repeat after the copy is complete changes nothing."""
     state = context.state
     if context.identity.move is None:
         if state.keys or state.revision > copy.revision:
             raise CommandRefused(
                 Status.INVALID, "cannot move from etcd into a store with keys or later revisions; use a new one"
             )
-    elif (move := current_move(context, copy)).phase == "following" and copy.revision <= state.revision:
-        return
-    elif copy.revision < move.revision:
-        raise CommandRefused(Status.INVALID, f"etcd is already being copied at the later revision {move.revision}")
+    else:
+        move = current_move(context, copy)
+        if move.phase == "following" and copy.revision <= state.revision:
+            return
+        if copy.revision < move.revision:
+            message = f"etcd is already being copied at the later revision {move.revision}"
+            raise CommandRefused(Status.INVALID, message)
 
     for each in copy.moved_keys():
         _copy_key(context, each)
@@ -64,8 +68,10 @@ def _copy_key(context: ApplyContext, moved: migration.MovedKey) -> None:
     context.keys.touch(0 if old is None else len(old))
     if context.quotas.prefixes and (old, moved.value) != (None, None):
         context.quotas.note(key, old, moved.value)
-    if old is not None and (old_lease := RECORD_HEAD.unpack_from(old)[5]):
-        context.leases.detach(old_lease, key)
+    if old is not None:
+        _format, _flags, _create, _mod, _version, old_lease, _sub = RECORD_HEAD.unpack_from(old)
+        if old_lease:
+            context.leases.detach(old_lease, key)
 
     if moved.value is not None:
         if moved.lease:
@@ -91,10 +97,15 @@ def _adopt_lease(context: ApplyContext, lease: int) -> None:
 
 @applies(migration.MoveReplay)
 def _replay(context: ApplyContext, replay: migration.MoveReplay) -> None:
+    """Apply the changes of etcd's next revision, if each gives the revisions that etcd has."""
     if current_move(context, replay).phase == "copying" or replay.revision > context.keys.revision:
         raise CommandRefused(Status.FUTURE_REVISION, f"cannot replay etcd: missing revision {replay.revision - 1}")
-    for each in replay.moved_keys() if replay.revision == context.keys.revision else ():
-        old = context.buffer.get("kv", tkey := table_key(each.key))
+    if replay.revision != context.keys.revision:  # a repeat
+        return
+
+    for each in replay.moved_keys():
+        tkey = table_key(each.key)
+        old = context.buffer.get("kv", tkey)
         if each.value is None and old is not None:
             context.keys.touch(len(old))
             context.keys.remove(tkey, old)
@@ -121,7 +132,8 @@ def _move_leases(context: ApplyContext, move: migration.MoveLeases) -> None:
 
 @applies(migration.MoveEnd)
 def _end_move(context: ApplyContext, end: migration.MoveEnd) -> None:
-    if context.identity.move == (ended := MoveState(end.source, "ended", end.revision)):
+    ended = MoveState(end.source, "ended", end.revision)
+    if context.identity.move == ended:
         return
     if current_move(context, end).phase == "copying" or end.revision != context.state.revision:
         raise CommandRefused(Status.INVALID, f"cannot cut over: the store is not at revision {end.revision}")
@@ -131,10 +143,11 @@ def _end_move(context: ApplyContext, end: migration.MoveEnd) -> None:
 
 def conflicts_with_move(operation: TypedOperation) -> bool:
     """Return whether an operation conflicts with a running migration by changing keys, leases or the revision."""
-    return not isinstance(operation, migration.Move) and (
-        isinstance(operation, leases.LeaseOperation | cluster.SkipRevisions)
-        or any(each.writes for each in operation.key_operations())
-    )
+    if isinstance(operation, migration.Move):
+        return False
+    if isinstance(operation, leases.LeaseOperation | cluster.SkipRevisions):
+        return True
+    return any(each.writes for each in operation.key_operations())
 
 
 def _revisions_after_put(old: bytes | None, revision: int) -> tuple[int, int, int]:

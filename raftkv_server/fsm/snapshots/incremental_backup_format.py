@@ -110,7 +110,8 @@ def read_frames(chunks: Iterable[bytes]) -> Iterator[Begin | Rows | End]:
 
 def _read_frame(source: _Source) -> Begin | Rows | End:
     length, checksum = _FRAME.unpack(source.take(_FRAME.size))
-    if length > FRAME_BYTES_MAX or xxhash.xxh3_64_intdigest(content := source.take(length)) != checksum:
+    content = source.take(length) if length <= FRAME_BYTES_MAX else None
+    if content is None or xxhash.xxh3_64_intdigest(content) != checksum:
         raise StreamInvalid("the file is damaged: a checksum does not match")
     try:
         return _DECODER.decode(content)
@@ -127,9 +128,12 @@ class _Source:
 
     def fill(self, size: int) -> bool:
         """Buffer at least `size` bytes; return False if the input ends first."""
-        while len(self._buffer) < size and (chunk := next(self._chunks, None)) is not None:
+        while len(self._buffer) < size:
+            chunk = next(self._chunks, None)
+            if chunk is None:
+                return False
             self._buffer += chunk
-        return len(self._buffer) >= size
+        return True
 
     def take(self, size: int) -> bytearray:
         if not self.fill(size):

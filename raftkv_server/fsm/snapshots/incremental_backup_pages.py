@@ -128,7 +128,9 @@ def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
         page.cursor = rest or max(request.cursor, change_key(meta.state.revision + 1, 0))
         if request.cut and not page.has_more:
             page.end = _add_unversioned(txn, meta, request, rows)
-            page.added, page.removed, page.has_more = [*rows.added], rows.removed, page.end is None
+            page.added = [*rows.added]
+            page.removed = rows.removed
+            page.has_more = page.end is None
         if rows != Rows():
             page.frame = encode_frame(rows)
 
@@ -153,7 +155,9 @@ def _add_keys(txn: ReadTransaction, state: State, cursor: bytes, rows: Rows) -> 
     changes = txn.scan_heads("changes", cursor, _CHANGES_END, CHANGE_HEAD.size + LONG_KEY_BYTES_MAX)
     changed = [(KEY_PREFIX + changed_key(head), at) for at, head in islice(changes, PAGE_CHANGES)]
     rest = next((at for at, _head in changes), None)
-    keys, size = [*dict(changed)], 0  # in the order of their first changes
+
+    keys = [*dict(changed)]  # in the order of their first changes
+    size = 0
     for first in range(0, len(keys), ROWS_AT_ONCE):
         if size >= PAGE_BYTES:
             rest = next(at for key, at in changed if key == keys[first])
@@ -172,7 +176,8 @@ def _add_keys(txn: ReadTransaction, state: State, cursor: bytes, rows: Rows) -> 
         if len(txn.get_many("tombstones", rows.deleted)) < len(rows.deleted):
             raise StorageDamaged("the store is inconsistent: a key is missing although it was not deleted")
 
-    leased = {key: lease for key, record in rows.records.items() if (lease := record[LEASE_OF_RECORD]) != NO_LEASE}
+    lease_ids = {key: record[LEASE_OF_RECORD] for key, record in rows.records.items()}
+    leased = {key: lease for key, lease in lease_ids.items() if lease != NO_LEASE}
     leases = txn.get_many("lease", [*set(leased.values())])
     rows.own_leases = {key: leases[lease] for key, lease in leased.items() if is_own(leases[lease])}
     return rest
@@ -187,7 +192,8 @@ def _add_unversioned(txn: ReadTransaction, meta: Meta, request: PageRequest, row
     added: dict[bytes, TableRow] = {}
     size = 0
     for row in read_unversioned(txn):
-        ids.add(each := row_id(row))
+        each = row_id(row)
+        ids.add(each)
         if size < PAGE_BYTES and each not in request.known:
             added[each] = row
             size += len(each) + sum(map(len, row))
@@ -198,7 +204,9 @@ def _add_unversioned(txn: ReadTransaction, meta: Meta, request: PageRequest, row
     if position.rows_digest == request.idle_digest and has_same_members and not (rows.records or rows.deleted):
         return End(position, [])
 
-    rows.is_reset, rows.added, rows.removed = not request.known, added, [*request.known - ids]
+    rows.is_reset = not request.known
+    rows.added = added
+    rows.removed = [*request.known - ids]
     if len(request.known) + len(added) - len(rows.removed) < len(ids):
         return None
 

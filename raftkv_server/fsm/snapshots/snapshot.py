@@ -136,7 +136,11 @@ class SnapshotSource:
                     chunk = b"".join(piece)
                     checksum.update(chunk)
                     yield chunk
-                    piece, rows, size, sent_bytes = [], [], 0, sent_bytes + size
+
+                    sent_bytes += size
+                    piece = []
+                    rows = []
+                    size = 0
 
             self._check(table, rows, recount)
 

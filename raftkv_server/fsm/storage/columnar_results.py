@@ -50,12 +50,16 @@ class Columns(Sequence[_Row]):
         plain = RECORD_HEAD.size
         attributes = RECORD_HEAD.size + KEY_LENGTH.size
         for tkey, row in rows:
-            keys.append(key := tkey[1:])
+            key = tkey[1:]
+            keys.append(key)
             heads += row[:_HEAD_BYTES]
             bytes_left -= len(key)
             if not keys_only:
-                has_attributes = len(row) > attributes and row[1]
-                value = row[attributes + (row[plain] << 8 | row[plain + 1]) if has_attributes else plain :]
+                if len(row) > attributes and row[1]:
+                    attributes_bytes = row[plain] << 8 | row[plain + 1]
+                    value = row[attributes + attributes_bytes :]
+                else:
+                    value = row[plain:]
                 values.append(value)
                 bytes_left -= len(value)
             if bytes_left <= 0:

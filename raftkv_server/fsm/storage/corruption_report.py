@@ -50,13 +50,15 @@ class Census:
             rows = read_step(txn, table, self._cursor)
             if not rows:
                 state = read_state(CheckedRead(txn))
-                self._end_table(is_unreadable=self._count < {"kv": state.keys, "lease": state.leases}.get(table, 0))
+                expected = {"kv": state.keys, "lease": state.leases}.get(table, 0)
+                self._end_table(is_unreadable=self._count < expected)
         except StorageDamaged:
             self._end_table(is_unreadable=True)
             return
 
         for key, stored in rows:
-            self._cursor, self._count = key + b"\0", self._count + 1
+            self._cursor = key + b"\0"
+            self._count += 1
             if not _matches(table, key, stored):
                 self._record_bad_row(table, key, stored)
                 return  # that may have taken a step's time

@@ -66,8 +66,9 @@ def _first_step(
     The walk starts at the key's newest version, unless the key changed at revision `before` or soon after. So paging
     through a busy key does not step over all later versions.
     """
-    if before is not None and (first := max(before, compacted + 1)) <= (state := read_state(txn)).revision:
-        for searched, (revision, _sub, change) in enumerate(scan_changes(txn, state, first)):
+    if before is not None:
+        first = max(before, compacted + 1)
+        for searched, (revision, _sub, change) in enumerate(scan_changes(txn, read_state(txn), first)):
             if searched >= _SEARCHED_MAX and revision > first:
                 break
             if change.key == key:
@@ -75,8 +76,8 @@ def _first_step(
 
     row = txn.get("kv", table_key(key))
     if row is not None:
-        head = RECORD_HEAD.unpack_from(row)
-        return row, (head[3], head[6])
+        _format, _flags, _create, mod, _version, _lease, sub = RECORD_HEAD.unpack_from(row)
+        return row, (mod, sub)
 
     tombstone = txn.get("tombstones", table_key(key))
     return None, NO_CHANGE if tombstone is None else decode_pointer(tombstone)

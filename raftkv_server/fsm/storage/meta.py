@@ -170,8 +170,13 @@ class EpochIdentity:
     """The epoch from which this one was recovered. Only from format 8 on."""
 
     def encode(self) -> bytes:
-        later = [self.move, self.succeeds] if self.succeeds else [self.move] if self.move else []
-        packed: bytes = msgpack.packb([self.cluster_id, self.history_id, self.base_revision, *later])
+        fields: list[object] = [self.cluster_id, self.history_id, self.base_revision]
+        if self.move or self.succeeds:
+            fields.append(self.move)
+        if self.succeeds:
+            fields.append(self.succeeds)
+
+        packed: bytes = msgpack.packb(fields)
         return bytes((FORMAT, 0)) + packed
 
     @classmethod
@@ -266,7 +271,8 @@ def read_state(txn: ReadTransaction) -> State:
         )
 
     state = State(*packed.unpack(row)[2:])
-    state.format_version, state.sizes = format_version, row[1]
+    state.format_version = format_version
+    state.sizes = row[1]
     return state
 
 

@@ -153,7 +153,11 @@ def range_rows(
 
     total = (counter or RangeCounter()).count(txn, *bounds)
     added = 0 if revision is None else keys_added(txn, revision, *bounds, changes_max=total)
-    return page, more, len(page) + 1 + sum(1 for _row in rows) if added is None else total - added
+    if added is not None:
+        return page, more, total - added
+
+    unread = sum(1 for _row in rows)
+    return page, more, len(page) + 1 + unread  # one row was taken to find `more`
 
 
 def _decode_page(
@@ -222,7 +226,8 @@ def changes(
             return ChangesPage(found, covered)
         covered = revision
         if change.key >= start and (end is None or change.key < end):
-            found.append(whole := change_of(txn.get, revision, sub, change))
+            whole = change_of(txn.get, revision, sub, change)
+            found.append(whole)
             size += sum(len(record.value) for record in (whole.record, whole.previous) if record is not None)
 
     return ChangesPage(found, max(after, state.revision))
@@ -266,7 +271,8 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
     seen = 0
     sub = -1
     for ckey, row in txn.scan("changes", change_key(compacted, 0), change_key(compacted + 1, 0)):
-        (_revision, sub), change = CHANGE_KEY.unpack(ckey), decode_change(row)
+        _revision, sub = CHANGE_KEY.unpack(ckey)
+        change = decode_change(row)
         seen += 1
         if change.key < start or (end is not None and change.key >= end):
             continue
@@ -299,8 +305,11 @@ def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Rec
     if follower is not None:
         following = get_row("changes", change_key(*decode_pointer(follower)))
         row = None if following is None else decode_change(following).preimage
-    elif (row := get_row("kv", table_key(key))) is None or change_that_made(row) != (revision, sub):
-        row = _replaced_later(get_row, key, revision, sub)
+    else:
+        row = get_row("kv", table_key(key))
+        if row is None or change_that_made(row) != (revision, sub):
+            row = _replaced_later(get_row, key, revision, sub)
+
     if row is None or change_that_made(row) != (revision, sub):
         raise StorageDamaged(f"the store is inconsistent: the record of change {revision}.{sub} is missing")
     return decode_record(row)
@@ -382,7 +391,10 @@ def _rows_at(
     for tkey, newest in _merge(live, txn.scan("tombstones", *bounds, reverse=reverse), reverse):
         if newest is not None and newest[_MOD_REVISION] <= as_stored:
             yield tkey, newest
-        elif (row := _row_at(txn, tkey, newest, revision, compacted)) is not None:
+            continue
+
+        row = _row_at(txn, tkey, newest, revision, compacted)
+        if row is not None:
             yield tkey, row
 
 

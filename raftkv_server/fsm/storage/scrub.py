@@ -22,6 +22,7 @@ from raftkv_core.commands.row_encoding import (
     CHANGE_DELETE,
     CHANGE_KEY,
     CHANGE_PUT,
+    ChangeRow,
     change_bytes,
     change_key,
     decode_change,
@@ -120,8 +121,10 @@ class Scrub:
     def follow_commit(self, txn: ReadTransaction, written: Rows) -> None:
         """Adjust the running totals for a commit that is about to change rows already scanned."""
         for table in COUNTED_TABLES:
-            if self.is_done or (table_index := _ORDER.index(table)) > self._table_index:
+            table_index = _ORDER.index(table)
+            if self.is_done or table_index > self._table_index:
                 return
+
             passed = {
                 key: row
                 for key, row in written[table].items()
@@ -153,9 +156,19 @@ class Scrub:
         try:
             yield
         except StorageDamaged as error:
-            self.is_done, self.damage = True, str(error)
+            self.damage = str(error)
+            self.is_done = True
         except UNREADABLE as error:
-            self.is_done, self.damage = True, f"a row near table {table} cannot be decoded ({type(error).__name__})"
+            self.damage = f"a row near table {table} cannot be decoded ({type(error).__name__})"
+            self.is_done = True
+
+
+def _is_linked_to_previous(txn: ReadTransaction, state: State, at: tuple[int, ...], change: ChangeRow) -> bool:
+    """Return whether the change replaces its key's previous version, and that version points to the change."""
+    if change.preimage is not None and change_that_made(change.preimage) != change.prev:
+        return False
+    is_compacted = change.prev[0] <= state.compacted
+    return is_compacted or txn.get("next", change_key(*change.prev)) == encode_pointer(*at)
 
 
 def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
@@ -167,13 +180,11 @@ def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, key: 
 
     following = txn.get("changes", change_key(at[0], at[1] + 1)) or txn.get("changes", change_key(at[0] + 1, 0))
     total = state.history_total if following is None else decode_change(following).total_before
-    if (
-        change.total_before + change_bytes(row) != total
-        or change.op not in (CHANGE_PUT, CHANGE_DELETE)
-        or (change.preimage is not None and change_that_made(change.preimage) != change.prev)
-        or (change.prev[0] > state.compacted and txn.get("next", change_key(*change.prev)) != encode_pointer(*at))
-    ):
+    if change.total_before + change_bytes(row) != total or change.op not in (CHANGE_PUT, CHANGE_DELETE):
         return False
+    if not _is_linked_to_previous(txn, state, at, change):
+        return False
+
     if txn.get("next", key) is not None:
         return True
     if change.op == CHANGE_DELETE:

@@ -79,6 +79,7 @@ class Assembly:
         self._leader_timer = LeaderTimer(self._publish_leader_state)
         self._opened = opened = ExitStack()
         """Closes storage and the log, which an engine may also open later."""
+
         with ExitStack() as on_failure:
             on_failure.push(opened)
             judge = triage or Triage(env.config, env.registry, env.data, env.logger)
@@ -95,6 +96,7 @@ class Assembly:
             self.damage = damage = RepairParts(
                 state, consensus, node_machine, reads, writes, spawn=spawn, on_unreadable_tables=self._on_visible
             )
+
             self.status = make_status(
                 state,
                 consensus,
@@ -112,7 +114,8 @@ class Assembly:
             damage.member_service.health = lambda: report_health(self.status.health_report, env.logger)
             damage.member_service.health_of = consensus.query_health
             state.on_watches = self._on_watches
-            state.committer.on_visible, state.committer.on_durable = self._on_visible, consensus.on_durable
+            state.committer.on_visible = self._on_visible
+            state.committer.on_durable = consensus.on_durable
             node_machine.on_applied += (
                 *writes.on_applied,
                 reads.digest_check.poll,

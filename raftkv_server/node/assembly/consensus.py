@@ -147,7 +147,8 @@ async def inspecting_log(env: NodeEnvironment) -> AsyncIterator[SurvivingLog | N
         return task
 
     async with AsyncExitStack() as opened:
-        found, tasks = None, opened.enter_context(ExitStack())
+        found = None
+        tasks = opened.enter_context(ExitStack())
         with suppress(DirectoryFull, FileNotFoundError):
             if POINTER_NAME in env.log_disk.names(env.data.log):
                 log = _make_log(env, env.logger.error, env.config.log.segment_bytes, env.log_reserve_bytes)
@@ -284,6 +285,7 @@ class ConsensusParts:
         return self._log
 
     def _open_log(self) -> DurableLog:
+        """Open the node's log for the engine, and reset it if it does not continue the store."""
         assert self._log is None, "an engine may open the log only once"
         config = self._env.config
         data = self._env.data
@@ -350,9 +352,10 @@ class ConsensusParts:
 
     def on_durable(self, durable: Position) -> None:
         may_trim = self.started and not (self.stopping or self._state.triage.is_repairing)
-        if may_trim and (
-            index := self._trimmer.next_trim(durable.index, self._state.committer.logged_bytes, self._log)
-        ):
+        if not may_trim:
+            return
+        index = self._trimmer.next_trim(durable.index, self._state.committer.logged_bytes, self._log)
+        if index:
             self.engine.trim(index)
 
     def trim_after_start(self, store_bytes: int) -> None:

@@ -56,6 +56,7 @@ class ReadParts:
             on_faulty=self._on_faulty,
             logger=env.logger,
         )
+
         self.barrier = ReadBarrier(self._read_index, state.committer.visible)
         self._barriers = [self.barrier]
         self.hang_monitor = HangMonitor(config, lambda: state.committer.job, env.clock, env.logger)
@@ -67,6 +68,7 @@ class ReadParts:
             is_alone=lambda: node_machine.is_alone,
             is_stalled=self.hang_monitor.is_stalled,
         )
+
         has_read_index = {"replicated", "linearizable_reads"} <= consensus.capabilities
         self.lag_monitor = LagMonitor(
             machine, consensus.engine, env.clock, alone=not has_read_index, timeout_s=config.limits.request_timeout_s

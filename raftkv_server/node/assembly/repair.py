@@ -52,6 +52,7 @@ class RepairParts:
         self.reopenings = 0
         """Added to the storage generation sent to workers, to make them reopen the store."""
         self._write_gate: WriteGate | None = None
+
         self.scrubber = Scrubber(
             state.storage,
             state.snapshot_file,
@@ -63,6 +64,7 @@ class RepairParts:
         )
         self.scrubber.on_census = self._on_census
         reads.on_faulty = self.scrubber.suspect
+
         self.member_service = MemberService(
             self._begin_copy,
             self.scrubber.request,

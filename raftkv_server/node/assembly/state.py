@@ -72,6 +72,7 @@ class StateParts:
             on_exceeding=self._warn_of_excess if self.low_bytes else None,
             on_sync_time=partial(log_slow_sync, env.logger, "storage"),
         )
+
         self.on_watches: Callable[[bool], None] = lambda _is_watched: None
         """Called with whether any watch exists, whenever that may have changed."""
         self.notifier = RevisionNotifier(
@@ -79,6 +80,7 @@ class StateParts:
         )
         self.watched = WatchRegistry(machine.revision, lambda: machine.revision, self.committer.commit_soon)
         self.watched.on_ranges = self._report_watch_state
+
         self.reserves = Reserves(self.storage, self.snapshot_file, env.free_bytes)
         copies_go_to = data.storage if self.is_durable else data.streams
         self.incoming = SnapshotReceiver(
@@ -90,7 +92,8 @@ class StateParts:
             logger=env.logger,
         )
         self._sender_limits: list[SenderLimits] = []
-        self.begin_for_backup, self.begin_for_member = self._make_senders(), self._make_senders()
+        self.begin_for_backup = self._make_senders()
+        self.begin_for_member = self._make_senders()
         self.maintenance_due = False
         """A reader process exited, and may have left stale readers in storage."""
 

@@ -144,7 +144,10 @@ def _read_all(storage: Storage) -> int:
 
 async def _log_reach(env: NodeEnvironment, header: SnapshotHeader, stored: Meta | None) -> _Reach:
     async with inspecting_log(env) as log:
-        if log is None or (continues := await _continues(log, header, stored)) is None:
+        if log is None:
+            return "unknown"
+        continues = await _continues(log, header, stored)
+        if continues is None:
             return "unknown"
         if not continues:
             return "gap"
@@ -159,7 +162,9 @@ def _covers(header: SnapshotHeader, stored: Meta) -> bool:
     # Migration, recovery and restore keep the revision; the genesis after the latter two raises it.
     is_next_epoch = header.history_id == stored.next_history_id if header.history_id else header.revision > 0
     is_unused = not state.index and (state.base == NO_BASE or (header.length_bytes and not header.history_id))
-    return state.revision <= header.revision if is_next_epoch or is_unused else state.revision < header.revision
+    if is_next_epoch or is_unused:
+        return state.revision <= header.revision
+    return state.revision < header.revision
 
 
 async def _continues(log: SurvivingLog, header: SnapshotHeader, stored: Meta | None) -> bool | None:

@@ -79,6 +79,7 @@ class WriteParts:
             now_s=self._env.now_s,
             can_raise_format=partial(can_raise_format, machine, self._member_ids),
         )
+
         self.expirer = LeaseExpirer(machine, self._propose_expiry, self._can_raise_format)
         self.token_expirer = TokenExpirer(
             machine,
@@ -87,6 +88,7 @@ class WriteParts:
             monotonic=self._env.clock.monotonic,
             audit=self._audit.write,
         )
+
         self.quota_monitor = QuotaMonitor(machine, self._proposer.propose)
         self.genesis = Genesis(
             machine,
@@ -118,6 +120,7 @@ class WriteParts:
         self.removals = RemovalGate(
             machine, self.space, state.committer, reads.make_apply_barrier(), now=self._env.clock.boottime
         )
+
         self.admission = Admission(
             self._proposer,
             machine,
@@ -142,6 +145,7 @@ class WriteParts:
         self.genesis.on_leadership(term)
 
     def _propose_expiry(self, command: bytes, timeout_s: float, weight: int) -> asyncio.Future[Outcome]:
+        """Propose a lease's expiry, through the gates for corruption and low space if they are active."""
         gate = self.admission.write_gate
         if gate is None and self.space.removal_budget is None:
             return self._proposer.propose(command, timeout_s, weight)

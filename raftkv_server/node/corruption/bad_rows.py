@@ -39,9 +39,9 @@ class NamedRows(msgspec.Struct, array_like=True):
     def include(self, keys: Collection[bytes], leases: Leases) -> bool:
         """Return whether the command touches any of these storage keys. Call it only after `can_read` has passed."""
         leased = map(table_key, leases.keys(self.ended_lease)) if self.ended_lease else ()
-        return any(key in keys for key in (*self.keys, *leased)) or any(
-            start <= key < end for start, end in self.ranges for key in keys
-        )
+        if any(key in keys for key in (*self.keys, *leased)):
+            return True
+        return any(start <= key < end for start, end in self.ranges for key in keys)
 
 
 def rows_of(operation: TypedOperation) -> NamedRows:
@@ -62,8 +62,11 @@ def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan
 
     Without `may_scan`, key ranges count as unreadable.
     """
-    if (rows.ranges and not may_scan) or (rows.ended_lease and "lease_keys" in reader.unreadable_tables):
+    if rows.ranges and not may_scan:
         return False
+    if rows.ended_lease and "lease_keys" in reader.unreadable_tables:
+        return False
+
     left_bytes = READ_BYTES_MAX
     try:
         with reader.read() as txn:

@@ -52,7 +52,6 @@ def read_crashes(path: Path, package: str) -> list[set[str]]:
     with suppress(FileNotFoundError):
         tracebacks = path.read_text("utf-8", "replace").split("Fatal Python error")
         stacks = [[Path(file) for file in _FILE.findall(each)] for each in tracebacks]
-        return [
-            {file.name for file in stack} for stack in stacks if stack and package in (*stack[0].parts, stack[0].stem)
-        ]
+        in_package = [stack for stack in stacks if stack and package in (*stack[0].parts, stack[0].stem)]
+        return [{file.name for file in stack} for stack in in_package]
     return []

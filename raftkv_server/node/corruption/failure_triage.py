@@ -84,7 +84,8 @@ class Triage:
             self.scans_crash = False
             self._failures = 0
 
-        self.met, self.is_repairing = "", self.files.is_set_aside
+        self.met = ""
+        self.is_repairing = self.files.is_set_aside
         package = Blame.of(self._registry.storage(self._config.storage.name), self._registry, self._logger).package
         if self.is_repairing:
             self.files.clear_store()
@@ -131,9 +132,8 @@ class Triage:
         """
         data = self._data
         had_store = self.has_old_entries and bool(data.identity.cluster_id) and not data.unrestored_file.exists()
-        return (
-            isinstance(error, StoreLost) or (isinstance(error, StreamNeeded) and had_store)
-        ) and self._can_repair()
+        is_lost = isinstance(error, StoreLost) or (isinstance(error, StreamNeeded) and had_store)
+        return is_lost and self._can_repair()
 
     def refusal(self, damage: str) -> StorageDamaged:
         """Build the error, with a remedy, for a node that cannot repair the corruption described by `damage`."""

@@ -165,6 +165,7 @@ class Repair:
     # ---------------------------------------------------------------- with an empty store
 
     async def _refill(self) -> Callable[[], None]:
+        """Fetch another member's snapshot, retrying until that works or the old store must serve again."""
         pause_s = POLL_INTERVAL_S
         give_up_at = self.clock.monotonic() + PATIENCE_S
         while self._files.is_set_aside:
@@ -251,7 +252,8 @@ class Repair:
         return f"the store in {self._files.store} is damaged ({self.damage})"
 
     def _announce(self, state: str, plan: str, *, is_faulty: bool) -> None:
-        if state and (state != self._state or (state == "waiting" and plan != self._plan)):
+        is_news = state != self._state or (state == "waiting" and plan != self._plan)
+        if state and is_news:
             self.logger.warning("repair", state=state, damage=self.damage, plan=plan)
         self._state = state
         self._plan = plan
@@ -263,13 +265,13 @@ def _sources(others: Mapping[str, Status]) -> list[str]:
 
     A member qualifies even if it knows no leader.
     """
-    return [
-        name
-        for name, status in others.items()
-        if status.get("scrub", {}).get("passes")
-        and status["history_id"]
-        and not (status["scrub"]["damage"] or status["figures"]["digests"]["faulty"])
-    ]
+
+    def is_source(status: Status) -> bool:
+        if not status.get("scrub", {}).get("passes") or not status["history_id"]:
+            return False
+        return not (status["scrub"]["damage"] or status["figures"]["digests"]["faulty"])
+
+    return [name for name, status in others.items() if is_source(status)]
 
 
 def _older(others: Mapping[str, Status]) -> list[str]:

@@ -70,6 +70,7 @@ class Scrubber:
         """The inventory of unreadable rows in a corrupt store that stays in use; otherwise empty."""
         self.on_census: Callable[[], None] = lambda: None
         """Called when `census` was replaced. May raise OSError or RaftkvError."""
+
         self._is_kept = asyncio.Event()
         self._is_bug = False
         self._generation = storage.generation
@@ -152,6 +153,7 @@ class Scrubber:
             self._is_running = False
 
     async def _scrub(self) -> None:
+        """Check the whole store, twice if it seems corrupt, and schedule the next check."""
         began = self._clock.monotonic()
         is_urgent = self._is_suspected
         self._triage.met = ""
@@ -173,8 +175,13 @@ class Scrubber:
             await self._repair_snapshot_file(self._snapshot_file)
 
         now = self._ended_at = self._clock.monotonic()
-        self._passes, self._ended_s, self._failure = self._passes + 1, int(self._now_s()), ""
-        self._due_at, self._rested_at = began + DAY_S, now + REST_FACTOR * (now - began) * is_urgent
+        self._passes += 1
+        self._ended_s = int(self._now_s())
+        self._failure = ""
+
+        self._due_at = began + DAY_S
+        rest_s = REST_FACTOR * (now - began) if is_urgent else 0.0
+        self._rested_at = now + rest_s
 
     async def _take_census(self) -> None:
         census = Census()

@@ -90,6 +90,7 @@ class WriteGate:
             await self.clock.sleep(POLL_INTERVAL_S)
 
     async def _pass_round(self) -> None:
+        """Ask the other members about the oldest waiting writes, and forward those that all can apply."""
         asked: list[NamedRows] = []
         size = 0
         for batch, rows, _forward in self._waiting:

@@ -105,7 +105,8 @@ def _fsync_latency_s(before: ConsensusStatus, now: ConsensusStatus) -> float:
 
     If a slow fsync is still running and has already taken longer, its age is returned instead.
     """
-    (count_before, total_before_s), (count, total_s) = sync_totals(before.figures), sync_totals(now.figures)
+    count_before, total_before_s = sync_totals(before.figures)
+    count, total_s = sync_totals(now.figures)
     mean_s = (total_s - total_before_s) / (count - count_before) if count > count_before else 0.0
     running_s = now.figures.get("waiting_s", 0.0)
     if running_s > SLOW_FSYNC_S:

@@ -128,6 +128,7 @@ class ReadBarrier:
                 self._rounds += 1
                 self._running[task] = level, begun
                 began = self._loop.time()
+
                 try:
                     index = await self._read_index(level, max(0.001, begun.deadline - began))
                 except RequestError as error:

@@ -175,6 +175,7 @@ def _fill(
     min_revision: int,
     short: bool,
 ) -> Meta:
+    """Install the backup `source` into an empty store, as the start of a new epoch."""
     storage, snapshot_file = make_storage(config, registry, data)
     try:
         if snapshot_file is not None:

@@ -176,16 +176,19 @@ class DigestCheck:
         while True:
             await clock.sleep(ASK_INTERVAL_S)
             asked = others()
-            if not asked or (own := machine.digests_at(machine.history_id, machine.applied)) is None:
+            own = machine.digests_at(machine.history_id, machine.applied) if asked else None
+            if own is None:
                 continue
 
             agreeing = [each for each in reported if reported[each] == own and position == machine.applied]
-            position, reported = machine.applied, dict.fromkeys([self._node_id, *agreeing], own)
+            position = machine.applied
+            reported = dict.fromkeys([self._node_id, *agreeing], own)
             await asyncio.gather(*(collect_digests(each) for each in asked if each not in reported))
             members = self._members()
             heard = {each: reported[each] for each in members if each in reported}
+            largest_group = max(Counter(heard.values()).values(), default=0)
             # If two digests differ, wait for a third, so that the alarm can name the member that diverged.
-            if len(heard) == len(members) or max(Counter(heard.values()).values(), default=0) > len(members) // 2:
+            if len(heard) == len(members) or largest_group > len(members) // 2:
                 self._compare(position.index, heard, len(members))
                 self._compare_observer(position.index, own, heard, members)
 
@@ -201,6 +204,7 @@ class DigestCheck:
         self._propose(commands.check(self._node_id, index, digests), TIMEOUT_S).add_done_callback(ended)
 
     def _record_digests(self, check: Check) -> None:
+        """Store a member's report, and compare it with the other reports for the same index."""
         is_own = check.node_id == self._node_id
         if is_own and self.was_repaired and self._machine.digests().get(check.index) != check.digests:
             return
@@ -230,6 +234,7 @@ class DigestCheck:
                     self._become_faulty(index)
 
     def _compare(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
+        """Record agreement, or log the members that differ. A node that differs from a majority is faulty."""
         counted = Counter(reported.values())
         if len(counted) <= 1:
             if len(reported) > members // 2 and index >= self._found.index:

@@ -48,7 +48,9 @@ class HangMonitor:
         was_stuck = bool(self.reason())
         self._job_s = self._job_s + POLL_INTERVAL_S if job is not None and job is self._job else 0.0
         self._job = job
-        set_stuck(bool(reason := self.reason()))
+
+        reason = self.reason()
+        set_stuck(bool(reason))
         if reason and not was_stuck:
             self._logger.error(reason)
 

@@ -87,7 +87,8 @@ class SnapshotReceiver:
             if len(head) >= HEAD.size:
                 break
 
-        self._done_bytes, self._total_bytes = 0, read_header(head).length_bytes
+        self._total_bytes = read_header(head).length_bytes
+        self._done_bytes = 0
         floor_bytes = self._floor_bytes()
         began_bytes = self._used()
         lacking = self.lacking_bytes(self._total_bytes)
@@ -120,7 +121,8 @@ class SnapshotReceiver:
         else:
             self._failures += 1
             reason = "" if isinstance(error, (EOFError, ConnectionError)) else str(error)
-            self._failure, self._failed_at = reason or "the snapshot transfer was interrupted", self._now()
+            self._failure = reason or "the snapshot transfer was interrupted"
+            self._failed_at = self._now()
 
     @property
     def _is_failing(self) -> bool:
@@ -142,7 +144,8 @@ class SnapshotReceiver:
 
     def _refuse(self, lacking_bytes: int) -> StorageFull:
         is_news = not self._is_refusing
-        self._lacking_bytes, self._refused_at = lacking_bytes, self._now()
+        self._lacking_bytes = lacking_bytes
+        self._refused_at = self._now()
         if is_news:
             self._logger.warning(
                 "no disk space to receive a snapshot", copy_bytes=self._total_bytes, lacking_bytes=lacking_bytes
@@ -164,8 +167,11 @@ class SnapshotReceiver:
         if not self._samples and not self._is_refusing:
             return None
         rate = 0
-        if self._samples and (seconds := self._now() - self._samples[0][0]) > 0:
-            rate = int((self._done_bytes - self._samples[0][1]) / seconds)
+        if self._samples:
+            sampled_at, sampled_bytes = self._samples[0]
+            seconds = self._now() - sampled_at
+            if seconds > 0:
+                rate = int((self._done_bytes - sampled_bytes) / seconds)
 
         return CopyStatus(
             node_id=self._node_id,

@@ -141,9 +141,13 @@ class SnapshotSender:
         self._call_on_loop(self._finish)
 
     def _read(self, txn: ReadTransaction, spool: IO[bytes]) -> None:
-        pin = self._pin = _Pin(self._limits, source := SnapshotSource(txn))
-        self.label, self.length_bytes = source.label, source.length_bytes
+        """In a thread, send the snapshot's chunks. If a slow receiver pins storage for long, spool the rest."""
+        source = SnapshotSource(txn)
+        pin = self._pin = _Pin(self._limits, source)
+        self.label = source.label
+        self.length_bytes = source.length_bytes
         self._call_on_loop(self._begin)
+
         for chunk in source.chunks():
             wait_s = 0.0
             while not self.spooled and not self._take_slot(wait_s):
@@ -191,7 +195,8 @@ class SnapshotSender:
         if now < self._check_at:
             return
 
-        self._check_at, limits = now + CHECK_INTERVAL_S, self._limits
+        self._check_at = now + CHECK_INTERVAL_S
+        limits = self._limits
         since, sent_bytes = self._window
         if now - since >= RATE_WINDOW_S:
             if self._sent_bytes - sent_bytes < RATE_BYTES_MIN * RATE_WINDOW_S:
@@ -201,9 +206,8 @@ class SnapshotSender:
                 )
             self._window = now, self._sent_bytes
 
-        if (self.spooled and free_bytes(limits.spool_directory) < limits.keep_free_bytes) or (
-            self._pin is not None and self._pin.endangers_writes(is_spooled=self.spooled)
-        ):
+        is_spool_full = self.spooled and free_bytes(limits.spool_directory) < limits.keep_free_bytes
+        if is_spool_full or (self._pin is not None and self._pin.endangers_writes(is_spooled=self.spooled)):
             raise StorageFull(
                 "the snapshot would use disk space that writes need (twice limits.space_low_bytes); give this node "
                 f"space for {self.length_bytes - self._sent_bytes} more bytes, or use a faster destination"

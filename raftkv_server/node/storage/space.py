@@ -202,6 +202,7 @@ class SpaceMonitor:
         self._logger = logger
         self._free = free
         self._committer = committer
+
         self._measured_at_bytes = 0
         """`committer.logged_bytes` at the last measurement."""
         self._measured_history_total = 0
@@ -216,6 +217,7 @@ class SpaceMonitor:
 
         Polls and full compactions reset it.
         """
+
         self.low = False
         """This member is below its threshold."""
         self.may_refuse = False
@@ -375,7 +377,8 @@ class SpaceMonitor:
         if self._own_budget is not None:
             yield self._own_budget
         for node_id, report in self._machine.members.items():
-            if node_id != self._node_id and (budget := reported_budget(report.formats)) is not None:
+            budget = reported_budget(report.formats)
+            if node_id != self._node_id and budget is not None:
                 yield budget
 
     def check(self) -> None:

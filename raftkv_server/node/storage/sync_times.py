@@ -74,5 +74,6 @@ class RecentSyncs:
         self.durations.note(*self._totals[-1])
 
     def metrics(self) -> dict[str, float]:
-        (syncs_before, seconds_before), (syncs, seconds) = self._totals[0], self._totals[-1]
+        syncs_before, seconds_before = self._totals[0]
+        syncs, seconds = self._totals[-1]
         return {"syncs": syncs - syncs_before, "sync_s": seconds - seconds_before}

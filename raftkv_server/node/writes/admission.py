@@ -93,6 +93,7 @@ class Admission:
         """
         self.write_gate: WriteGate | None = None
         """Set while the store is corrupt."""
+
         self._proposer = proposer
         self._machine = machine
         self._cost_estimator = CostEstimator(machine, logger)
@@ -119,30 +120,26 @@ class Admission:
             return
 
         try:
-            operations = [command[1] for command in commands]
-            if _AS_USER in operations and self._machine.state.format_version < PERSONS_FORMAT:
+            opcodes = [command[1] for command in commands]  # a prefix may hide the real one
+            if _AS_USER in opcodes and self._machine.state.format_version < PERSONS_FORMAT:
                 commands = [*map(self._without_label, commands)]
-                operations = [command[1] for command in commands]
+                opcodes = [command[1] for command in commands]
 
-            if _AS_USER in operations and self._machine.state.format_version >= _USERS_FORMAT:
-                operations = [*map(operation_of, commands)]
-            elif _SEQUENCED in operations:
+            if _AS_USER in opcodes and self._machine.state.format_version >= _USERS_FORMAT:
+                opcodes = [*map(operation_of, commands)]
+            elif _SEQUENCED in opcodes:
                 if self._machine.state.format_version < _SEQUENCES_FORMAT and not self._supports_sequences():
                     commands = [
                         command[INNER_OFFSET:] if command[1] == _SEQUENCED else command for command in commands
                     ]
-                operations = [command[_INNER_OPERATION if command[1] == _SEQUENCED else 1] for command in commands]
+                opcodes = [command[_INNER_OPERATION if command[1] == _SEQUENCED else 1] for command in commands]
 
-            puts = operations.count(Op.PUT) == len(commands) and self._are_within_limits(commands)
+            are_valid_puts = opcodes.count(Op.PUT) == len(commands) and self._are_within_limits(commands)
         except IndexError:
-            puts = False
+            are_valid_puts = False
 
-        if (
-            puts
-            and self.write_gate is None
-            and not self._machine.is_sealed
-            and not (self._space.may_refuse and self._space.growth_refused())
-        ):
+        needs_no_checks = are_valid_puts and self.write_gate is None and not self._machine.is_sealed
+        if needs_no_checks and not (self._space.may_refuse and self._space.growth_refused()):
             self._proposer.add(Batch(sink, token, commands, deadline))
         else:
             self._admit_individually(sink, token, commands, deadline)
@@ -159,9 +156,11 @@ class Admission:
         """
         person = person_of(data)
         if person:
-            self.on_unlabelled(data := without_person(data), person)
+            data = without_person(data)
+            self.on_unlabelled(data, person)
         if self._machine.state.format_version >= LABELS_FORMAT:
             return data
+
         principal_id, command = split_principal(data)
         if not is_label(principal_id):
             return data
@@ -224,7 +223,8 @@ class Admission:
             self._checked_parts += self._cost_estimator.take_scanned_rows()
             is_revoke = isinstance(operation, LeaseRevoke)
             needs_space = self._removals.concerns(operation)
-            if not (cost or is_revoke or needs_space or lacking or self.write_gate):
+            needs_own_gate = is_revoke or needs_space or lacking
+            if not (cost or needs_own_gate or self.write_gate):
                 if renews != isinstance(operation, LeaseKeepalive):
                     end_run(number)
                     renews = not renews
@@ -259,7 +259,9 @@ class Admission:
         key = decoded.idempotency_key
         if key is None:
             return False
-        if principal_id and (principal := self._machine.users.principals.get(principal_id)):
+
+        principal = self._machine.users.principals.get(principal_id) if principal_id else None
+        if principal:
             key = principal.scope + key
         return self._machine.remembers(key, decoded.sequence)
 
@@ -324,24 +326,35 @@ class Admission:
         self._check_format(format_version, is_finishing=isinstance(operation, FinishUpgrade))
         if key is None:  # a command with an idempotency key may have been applied before the seal
             self.refuse_if_sealed()
-        if len(command) > self._value_bytes and (largest := largest_value(operation)) > self._value_bytes:
+
+        largest = largest_value(operation) if len(command) > self._value_bytes else 0
+        if largest > self._value_bytes:
             raise InvalidRequest(
                 f"the value has {largest} bytes; this node accepts at most {self._value_bytes} (limits.value_bytes)",
                 code="value_too_large",
             )
 
-        growth = operation.growth()
-        if (
-            growth
-            and (reason := self._space.growth_refused())
-            and (key is None or not self._was_applied(data))
-            and not (growth is Growth.CLAIM and self._space.accepts_claims())
-            and (self._machine.state.revision or not is_put_then_delete(operation))
-        ):
-            raise NoSpace(f"{reason}, then retry")
+        self._check_space(data, operation, may_be_retry=key is not None)
 
         lacking = required_sizes(decoded) & ~self._machine.state.sizes
         if lacking:
             self.refuse_if_sealed()
             self._size_gate.check(lacking)
         return principal_id, operation, lacking
+
+    def _check_space(self, data: bytes, operation: TypedOperation, *, may_be_retry: bool) -> None:
+        """Raise NoSpace if the command would add data while space is low."""
+        growth = operation.growth()
+        if not growth:
+            return
+        reason = self._space.growth_refused()
+        if not reason:
+            return
+
+        if may_be_retry and self._was_applied(data):
+            return
+        if growth is Growth.CLAIM and self._space.accepts_claims():
+            return
+        if not self._machine.state.revision and is_put_then_delete(operation):
+            return
+        raise NoSpace(f"{reason}, then retry")

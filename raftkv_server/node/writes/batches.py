@@ -104,7 +104,8 @@ class Batch(Struct, eq=False):
         first = Batch(self.sink, self.token, self.commands[:count], self.deadline)
         others = Batch(self.sink, self.token + count, self.commands[count:], self.deadline)
         if self.weights is not None:
-            first.weights, others.weights = self.weights[:count], self.weights[count:]
+            first.weights = self.weights[:count]
+            others.weights = self.weights[count:]
         first.renews = others.renews = self.renews
         first.queued_at = others.queued_at = self.queued_at
         return first, others

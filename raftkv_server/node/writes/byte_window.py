@@ -56,7 +56,8 @@ class ByteWindow:
             self._latencies_s = deque([0.0], maxlen=RECENT_ENTRIES)
         hopeless = []  # never the last batch, whose latency keeps the estimate current
         latency_s = median_low(self._latencies_s)
-        while len(queue) > 1 and not _may_pass(head := queue[0]):
+        while len(queue) > 1 and not _may_pass(queue[0]):
+            head = queue[0]
             newest = next(batch for batch in reversed(queue) if not _may_pass(batch))
             margin = LATENCY_MARGIN if newest.deadline - head.deadline >= BURST_S else 1
             if head.deadline >= now + margin * latency_s:

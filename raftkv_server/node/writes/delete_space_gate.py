@@ -171,6 +171,7 @@ class RemovalGate:
     async def _admit(
         self, batch: Batch, operation: TypedOperation, forward: Forward, was_applied: Callable[[], bool]
     ) -> None:
+        """Measure a delete and forward it. Small ones share an entry; large ones go one at a time, if they fit."""
         if not isinstance(operation, Expire) and not await catch_up(self._barrier, batch.deadline, self._now):
             raise _deadline_error()
         keys_max = max(SMALL_KEYS_MAX, self._budget // _BUDGET_BYTES_PER_SMALL_KEY)

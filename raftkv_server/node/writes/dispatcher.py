@@ -78,6 +78,7 @@ class Dispatcher:
         self._refuse = refuse
         self._window = window
         self._header_bytes = header_bytes
+
         self._cooldown_timer: asyncio.TimerHandle | None = None
         self._group_timer: asyncio.TimerHandle | None = None
         """Sends a group that is still too small."""
@@ -135,6 +136,7 @@ class Dispatcher:
                 timer.cancel()
 
     def _dispatch(self, *, is_overdue: bool = False) -> None:
+        """Send the queued commands, unless their group is still too small beside the entries in flight."""
         if self._backoff_until:
             if self._loop.time() < self._backoff_until:
                 self._loop.call_at(self._backoff_until, self._dispatch)
@@ -171,6 +173,7 @@ class Dispatcher:
             self._dispatch_costly(now)
 
     def _dispatch_by_bytes(self, now: float) -> None:
+        """Send as much as the link can carry in time, and let small writes overtake large ones."""
         window = self.byte_window
         backlog = self._backlog
         in_flight = self._in_flight
@@ -179,9 +182,10 @@ class Dispatcher:
             report("overload", "writes were refused, as they could not be replicated before their deadline")
             self._refuse(hopeless, Overloaded("this write cannot be replicated in time; retry later"))
 
-        while len(in_flight.proposals) - in_flight.entries_in_doubt < self._window + len(window.passing) and (
-            proposal := window.take_next(backlog.queue, now)
-        ):
+        while len(in_flight.proposals) - in_flight.entries_in_doubt < self._window + len(window.passing):
+            proposal = window.take_next(backlog.queue, now)
+            if not proposal:
+                break
             self._send(self.history_id, proposal)
 
         while proposal := window.take_priority_entry(backlog.queue, now):

@@ -98,7 +98,8 @@ class Genesis:
         The next poll proposes another. If both proposals are applied, the second is rejected.
         """
         self._in_flight = False
-        if not outcome.cancelled() and (error := outcome.exception()) is not None:
+        error = None if outcome.cancelled() else outcome.exception()
+        if error is not None:
             self._logger.warning("the bootstrap entry was not applied, retrying", error=str(error))
 
 
@@ -181,6 +182,7 @@ class Ticker:
         self._propose(command, TIMEOUT_S).add_done_callback(partial(self._ended, self._term))
 
     def _ended(self, term: int, outcome: asyncio.Future[Outcome]) -> None:
+        """Count the time that an applied tick has covered. After a lost tick, the next one covers it."""
         error = None if outcome.cancelled() else outcome.exception()
         assert error is None or isinstance(error, RequestError)
         if term != self._term:
@@ -247,7 +249,9 @@ class LeaseExpirer:
     def poll(self) -> None:
         machine = self._machine
         in_flight = self._in_flight
-        if not self._leads or not machine.accepts_commands or machine.is_moving or len(in_flight) > EXPIRIES_MAX // 2:
+        if not self._leads or not machine.accepts_commands or machine.is_moving:
+            return
+        if len(in_flight) > EXPIRIES_MAX // 2:
             return
 
         if not self._due and machine.state.clock_ms != self._searched_ms:

@@ -90,6 +90,7 @@ class Proposer:
         self._node_id = node_id
         self._incarnation = incarnation
         self._on_bug = on_bug
+
         self._backlog = Backlog(queue_commands, queue_bytes)
         self._in_flight = InFlight()
         self._deadlines = DeadlineTimer(now, self._expire)
@@ -233,6 +234,7 @@ class Proposer:
     # ---------------------------------------------------------------- calls to the engine
 
     def _send(self, history_id: bytes, proposal: Proposal) -> None:
+        """Encode a proposal as a log entry, and pass it to the engine: by `place` if possible, else in a task."""
         self._in_flight.add(proposal)
         proposal.sent_at = self._loop.time()
         slow_writes = self._stats.slow_writes
@@ -252,10 +254,10 @@ class Proposer:
                 task.add_done_callback(self._tasks.discard)
 
     async def _submit(self, proposal: Proposal, data: bytes) -> None:
-        deadlines = [batch.deadline for batch in proposal.batches]
-        deadline = min(max(deadlines), min(deadlines) + OVERDUE_S_MAX)
+        """Submit an entry, and record its position. Its outcome comes from apply."""
+        timeout_s = self._submit_timeout_s(proposal)
         try:
-            position = await self.engine.submit(data, max(0.001, deadline - RESPONSE_MARGIN_S - self._now()))
+            position = await self.engine.submit(data, timeout_s)
         except NotApplied as error:
             self._retry_or_fail(proposal, error)
         except OutcomeUnknown:
@@ -265,9 +267,18 @@ class Proposer:
         else:
             if position is not None and proposal.sequence in self._in_flight.proposals:
                 proposal.position = position
-                if not position.index:
+                if position.index == 0:  # the engine knows only the term in which it forwarded the entry
                     self._set_in_doubt(proposal)
                 self._detect_lost()
+
+    def _submit_timeout_s(self, proposal: Proposal) -> float:
+        """Wait for the most patient caller, unless that makes the least patient one too late."""
+        deadlines = [batch.deadline for batch in proposal.batches]
+        latest_allowed = min(deadlines) + OVERDUE_S_MAX
+        deadline = min(max(deadlines), latest_allowed)
+
+        remaining_s = deadline - RESPONSE_MARGIN_S - self._now()
+        return max(0.001, remaining_s)
 
     def _report_engine_bug(self, proposal: Proposal, call: str, error: Exception) -> None:
         self._set_in_doubt(proposal)
@@ -362,9 +373,11 @@ class Proposer:
         unknown = OutcomeUnknown(f"the deadline passed before the outcome was known; {UNKNOWN_REMEDY}")
         self._stats.log_if_slow([batch for batch in proposal.batches if batch.deadline <= now], "unknown", proposal)
         self._stats.count_failed(unknown, proposal.fail(unknown, now))
+
         deadlines = [batch.deadline for batch in proposal.batches if not batch.ended]
         if proposal in self._dispatcher.byte_window.in_flight or any(batch.cost for batch in proposal.batches):
-            deadlines += [end for batch in proposal.batches if (end := batch.deadline + LINGER_S) > now]
+            linger_ends = [batch.deadline + LINGER_S for batch in proposal.batches]
+            deadlines += [end for end in linger_ends if end > now]
         if not deadlines:
             self._remove(proposal)
         return deadlines

@@ -103,8 +103,10 @@ class Timekeeper:
 
         if machine.revision != self._seen:
             if not has_times and self._clock.boottime() >= self._due_s:  # a new cluster may wait long for a member
-                self._unseen, self._due_s = max(self._unseen, self._seen), self._clock.boottime() + INTERVAL_S
-            self._seen, self._seen_s = machine.revision, self._now_s()
+                self._unseen = max(self._unseen, self._seen)
+                self._due_s = self._clock.boottime() + INTERVAL_S
+            self._seen = machine.revision
+            self._seen_s = self._now_s()
 
         if not self.leads or self._commands.in_flight or not machine.accepts_commands:
             return

@@ -40,7 +40,8 @@ class SlowWrites:
     def sample(self, now: float) -> WaitTotals:
         """Return recently sampled cumulative wait times, to store with an entry when it is submitted."""
         if now >= self._sample_until:
-            self._sample, self._sample_until = self._read_totals(), now + self.threshold_s / SAMPLES_PER_THRESHOLD
+            self._sample = self._read_totals()
+            self._sample_until = now + self.threshold_s / SAMPLES_PER_THRESHOLD
         return self._sample
 
     def report(

@@ -57,7 +57,8 @@ class TokenExpirer:
         now_s = self._now_s()
         monotonic = self._monotonic()
         if abs(now_s - monotonic - self._offset_s) > JUMP_S:
-            self._steady_since_s, self._grace_ends = now_s, monotonic + GRACE_S
+            self._steady_since_s = now_s
+            self._grace_ends = monotonic + GRACE_S
 
         self._offset_s = now_s - monotonic
         if not self.leads or self._commands.in_flight or not self._machine.accepts_commands:

@@ -68,11 +68,13 @@ def cost_of(
         return COST_MAX
 
     ranges = _ranges_of(operation)
-    costs = dict.fromkeys(ranges, whole := _cost_of_store(state))
-    for bounds in costs if whole > COST_MIN and len(costs) <= SCANNED_RANGES_MAX else ():
-        keys = count_few(bounds)
-        if keys is not None:
-            costs[bounds] = min(whole, max(COST_MIN, keys * _KEY_COST))
+    whole = _cost_of_store(state)
+    costs = dict.fromkeys(ranges, whole)
+    if whole > COST_MIN and len(costs) <= SCANNED_RANGES_MAX:
+        for bounds in costs:
+            keys = count_few(bounds)
+            if keys is not None:
+                costs[bounds] = min(whole, max(COST_MIN, keys * _KEY_COST))
 
     cost = sum(map(costs.__getitem__, ranges)) + _cost_of_single_keys(operation, len(ranges))
     return cost if cost >= COST_MIN else 0
@@ -131,6 +133,7 @@ class CostEstimator:
         return measure_growth
 
     def _count_small_range(self, bounds: Bounds) -> int | None:
+        """Return the number of keys in a range; None if it is too large or cannot be read."""
         self._scanned_rows += _SCAN_ROWS_MIN
         keys = 0
         rows_max = self._scanned_rows + SCANNED_ROWS_MAX
@@ -187,10 +190,16 @@ class CostlyQueue:
             key, queue = next(iter(self.queues.items()))
             if _current_cost(queue[0]) > room:
                 break
-            while queue and (cost := _current_cost(queue[0])) <= room:
-                room -= cost
-                taken.append(batch := queue.popleft())
+
+            while queue:
+                cost = _current_cost(queue[0])
+                if cost > room:
+                    break
+                batch = queue.popleft()
                 batch.cost = cost
+                taken.append(batch)
+                room -= cost
+
             del self.queues[key]
             if queue:
                 self.queues[key] = queue

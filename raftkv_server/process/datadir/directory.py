@@ -75,7 +75,8 @@ class DataDirectory(Layout):
                 )
 
             layout.refuse_if_overtaken()
-            if not migrating and (begun := read_migration(layout)):
+            begun = None if migrating else read_migration(layout)
+            if begun:
                 raise DataDirectoryError(
                     f"the engine migration in data directory {layout.path} was interrupted; complete it with: raftkv "
                     f"migrate --config CONFIG --to {begun.to}"

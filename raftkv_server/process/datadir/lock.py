@@ -43,9 +43,11 @@ class DirectoryLock:
             try:
                 owner = other_owner(layout.path)
                 make_folder(layout.path)
-                undo.callback(os.close, file := system.open_file(layout.lock_file, os.O_RDWR | os.O_CREAT))
+                file = system.open_file(layout.lock_file, os.O_RDWR | os.O_CREAT)
+                undo.callback(os.close, file)
                 system.lock(file)
-                undo.callback(os.close, guard := system.guard_lock_file(layout.lock_file))
+                guard = system.guard_lock_file(layout.lock_file)
+                undo.callback(os.close, guard)
             except BlockingIOError:
                 raise DirectoryLocked(
                     f"data directory {layout.path} is in use by process {layout.lock_holder()}; "
