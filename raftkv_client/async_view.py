@@ -149,7 +149,8 @@ class AsyncView(BaseView[V]):
 
     async def _call(self, callback: Callable[[frozenset[str]], object], names: frozenset[str]) -> None:
         try:
-            if isawaitable(result := callback(names)):
+            result = callback(names)
+            if isawaitable(result):
                 await result
         except Exception as error:  # noqa: BLE001 - the caller's function may raise anything
             self._log_failure(callback, error)

@@ -125,8 +125,10 @@ class BaseView(Mapping[str, V]):
 
     def _notice_fork(self) -> None:
         """Reinitialize the view if this is the first use after a fork."""
-        if self._process == (process := os.getpid()) or is_uwsgi_master():
+        process = os.getpid()
+        if self._process == process or is_uwsgi_master():
             return
+
         with self._fork_locks.setdefault(process, threading.Lock()):
             if self._process != process:
                 state = self._follower.state

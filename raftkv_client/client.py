@@ -110,12 +110,15 @@ class Client:
         revision: read the key as of this revision. Raises Compacted if it is no longer kept.
         """
         nodes = self._operations.nodes
-        if nodes.local and not nodes.has_token and level is None and revision is None and min_revision is None:
+        is_plain_read = level is None and revision is None and min_revision is None
+        if nodes.local and not nodes.has_token and is_plain_read:
             namespace = self._operations.namespace
             full_key = namespace.expand_key(key) if namespace.prefix else octets(key)
             found = None if is_logging_requests() else nodes.local.get(bytes(full_key))
             if found is not None:
-                return namespace.strip_keys([found[0]])[0] if namespace.prefix and found[0] else found[0]
+                entry = found[0]
+                return namespace.strip_keys([entry])[0] if namespace.prefix and entry else entry
+
         return self._pool.run(
             self._operations.get(key, level=level, revision=revision, min_revision=min_revision, timeout=timeout)
         )

@@ -63,7 +63,8 @@ def lock_calls(
         def call(*arguments: Any, **options: Any) -> Any:
             with _skip_if_held(skip=skip) as skipping, lock(name.of_call(arguments, options)):
                 skipping.pop_all()
-                if inspect.iscoroutine(result := function(*arguments, **options)):
+                result = function(*arguments, **options)
+                if inspect.iscoroutine(result):
                     result.close()
                     raise TypeError(
                         "the decorated function returned a coroutine, which would run without the lock; "

@@ -41,6 +41,7 @@ def to_plain(value: Any) -> Any:
 
 
 def _from_object(value: Any) -> Any:
+    """Convert a model, dataclass, date, UUID or enum to plain JSON types. Raises TypeError or ValueError."""
     if hasattr(value, "model_dump_json") and not isinstance(value, type):
         text = value.model_dump_json(by_alias=True, round_trip=True)
         if '"**********"' in text and "Secret" in repr(value.model_dump()):
@@ -100,7 +101,10 @@ def _to_union_member(plain: Any, union: Any, place: str) -> Any:
         except ValueError:  # the error below names all of them
             continue
         with suppress(TypeError, ValueError):  # it cannot be stored
-            if {*kinds} <= {kind, NoneType} or (again := json.loads(json.dumps(to_plain(value)))) == plain:
+            if {*kinds} <= {kind, NoneType}:
+                return value
+            again = json.loads(json.dumps(to_plain(value)))
+            if again == plain:
                 return value
             kept = _count_kept(plain, again)
         fitting.append((kept, value))
@@ -157,6 +161,7 @@ def _refuse_skipped_fields(value: Any, plain: Any) -> None:
 
 
 def _to_container(plain: Any, origin: Any, arguments: Sequence[Any], place: str) -> Any:
+    """Convert decoded JSON to a dict, list or tuple, whose item types are `arguments`."""
     if origin in (dict, Mapping):
         keys, values = arguments or (str, Any)
         return {
@@ -166,7 +171,8 @@ def _to_container(plain: Any, origin: Any, arguments: Sequence[Any], place: str)
 
     items = _expect(plain, list, place)
     is_fixed = origin is tuple and arguments and ... not in arguments
-    kinds = arguments if is_fixed else [*(arguments or [Any])[:1]] * len(items)
+    first_kind = arguments[0] if arguments else Any
+    kinds = arguments if is_fixed else [first_kind] * len(items)
     if len(kinds) != len(items):
         raise ValueError(f"{place} has {len(items)} items, not {len(kinds)}")
 

@@ -102,6 +102,7 @@ def wait_for_releases(operations: Operations | None = None) -> None:
 
 
 def _run_worker(lane: _WorkerKey, queue: deque[_Release]) -> None:
+    """Release the queued locks in order, retrying each until it succeeds or its lease has expired."""
     leave_trace()
     with closing(BlockingPool()) as pool, background_work():
         while queue:

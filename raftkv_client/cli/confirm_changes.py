@@ -24,6 +24,7 @@ __all__ = ["Difference", "Yes", "confirm", "count_differences", "difference_row"
 Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 
 _VALUE_LETTERS_MAX: Final = 60
+_COLOURS: Final = {"+": "green", "-": "red", "~": "yellow"}
 _CONTEXT_LETTERS: Final = 20
 
 
@@ -55,10 +56,16 @@ def print_differences(differences: Iterable[Difference], *, err: bool = False) -
     """Print a line for each key: `+` added, `~` changed, `-` removed. `err`: to standard error."""
     for key, before, after in differences:
         values = [one_line(value, f"({len(value):,} bytes)") for value in (before, after) if value is not None]
-        sign, colour = ("+", "green") if before is None else ("-", "red") if after is None else ("~", "yellow")
+        if before is None:
+            sign = "+"
+        elif after is None:
+            sign = "-"
+        else:
+            sign = "~"
+
         name = printable(key.decode(errors="backslashreplace"))
         what = "only the content type or the lease changes" if before == after else " -> ".join(_excerpts(values))
-        typer.secho(f"{sign} {name}: {what}", fg=colour, err=err)
+        typer.secho(f"{sign} {name}: {what}", fg=_COLOURS[sign], err=err)
 
 
 def _excerpts(values: list[str]) -> list[str]:
@@ -67,8 +74,17 @@ def _excerpts(values: list[str]) -> list[str]:
     if len(values) == 2 and max(map(len, values)) > _VALUE_LETTERS_MAX:
         common_letters = sum(takewhile(bool, map(eq, *values)))
         start = max(0, common_letters - _CONTEXT_LETTERS)
+    return [_excerpt(value, start) for value in values]
+
+
+def _excerpt(value: str, start: int) -> str:
     end = start + _VALUE_LETTERS_MAX
-    return [f"{'...' * (start > 0)}{value[start:end]}{'...' * (len(value) > end)}" or '""' for value in values]
+    excerpt = value[start:end]
+    if start > 0:
+        excerpt = f"...{excerpt}"
+    if len(value) > end:
+        excerpt = f"{excerpt}..."
+    return excerpt or '""'
 
 
 def confirm(question: str, *, yes: bool) -> None:

@@ -168,7 +168,8 @@ class CliClient(Client):
 
         `example` is a command with --url to suggest if no node is reachable. Raises InvalidRequest.
         """
-        tokens, authorities = (str(file) if file else None for file in (token_file, ca_file))
+        tokens = str(token_file) if token_file else None
+        authorities = str(ca_file) if ca_file else None
         timeout = min(ATTEMPT_MAX_S, timeout)
         try:
             chosen = choose_store(url, if_missing)
@@ -184,14 +185,14 @@ class CliClient(Client):
         self._operations.nodes.outage_log.grace_s = math.inf  # a command reports its failures itself
         self._example = example
         self._token_file = tokens
-        given = {"url": url, "token_file": tokens, "ca_file": authorities}
-        self.options = [
-            word
-            for name, text in given.items()
-            if text and text != os.environ.get(f"RAFTKV_{name.upper()}", DEFAULT_URL)
-            for word in (f"--{name.replace('_', '-')}", mask_passwords(text) if name == "url" else text)
-        ]
+
+        self.options: list[str] = []
         """The options with which another command in this environment reaches the same cluster."""
+        given = {"url": url, "token_file": tokens, "ca_file": authorities}
+        for name, text in given.items():
+            if text and text != os.environ.get(f"RAFTKV_{name.upper()}", DEFAULT_URL):
+                flag = "--" + name.replace("_", "-")
+                self.options += [flag, mask_passwords(text) if name == "url" else text]
 
     @property
     def urls(self) -> list[str]:
@@ -235,11 +236,12 @@ class CliClient(Client):
             with suppress(client.RequestError):
                 self._pool.run(settle(nodes, SETTLE_S))
         self.close()
+
         error = raised[1]
-        if isinstance(error, client.RequestError) and (
-            better := _with_remedy(error, nodes.current.url, self._token_file)
-        ):
-            raise better from error
+        if isinstance(error, client.RequestError):
+            better = _with_remedy(error, nodes.current.url, self._token_file)
+            if better:
+                raise better from error
 
     def exchange_token(self) -> None:
         """Exchange a short-lived external token, such as a JWT, for a longer-lived RaftKV token, if the node

@@ -51,8 +51,10 @@ def report(error: ClientError | OSError) -> int:
     text = str(error)
     if isinstance(error, OSError) and error.strerror:
         text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-    if isinstance(error, Forbidden) and (line := _grant_command(error)):
-        text += f"; an admin can allow it: {line}"
+    if isinstance(error, Forbidden):
+        command = _grant_command(error)
+        if command:
+            text += f"; an admin can allow it: {command}"
 
     typer.echo(f"raftkv: {printable(text)}", err=True)  # it may quote other clients' keys and names
     return exit_code_of(error)

@@ -57,12 +57,16 @@ def progress(text: str, *, is_shown: bool = True) -> Iterator[Callable[[str], No
 def print_table(rows: Sequence[Sequence[str]], headings: Sequence[str] = ()) -> None:
     """Print a table. Without headings, the first column is bold."""
     cells = [[printable(cell) for cell in row] for row in rows]
-    widths = [max(map(len, column)) for column in zip(*[headings or [""] * len(rows[0]), *cells], strict=True)]
+    first_row = headings or [""] * len(rows[0])
+    widths = [max(map(len, column)) for column in zip(first_row, *cells, strict=True)]
+
     if headings:
         typer.secho(_line(headings, widths), bold=True)
     for first, *others in cells:
         padded = first.ljust(widths[0])
-        typer.echo(f"{padded if headings else typer.style(padded, bold=True)}  {_line(others, widths[1:])}".rstrip())
+        if not headings:
+            padded = typer.style(padded, bold=True)
+        typer.echo(f"{padded}  {_line(others, widths[1:])}".rstrip())
 
 
 def _line(cells: Sequence[str], widths: Sequence[int]) -> str:
@@ -76,12 +80,14 @@ def printable(text: str) -> str:
 
 def shell_line(words: Sequence[str]) -> str:
     """Return a command to paste into a shell. Words that a terminal cannot show are spelled out byte by byte."""
-    return " ".join(
-        shlex.quote(word)
-        if word.isprintable()
-        else "$'" + "".join(f"\\x{byte:02x}" for byte in os.fsencode(word)) + "'"
-        for word in words
-    )
+    return " ".join(map(_shell_word, words))
+
+
+def _shell_word(word: str) -> str:
+    if word.isprintable():
+        return shlex.quote(word)
+    escaped = "".join(f"\\x{byte:02x}" for byte in os.fsencode(word))
+    return f"$'{escaped}'"
 
 
 def shown(data: bytes, otherwise: str) -> str:

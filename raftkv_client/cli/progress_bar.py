@@ -49,7 +49,8 @@ def progress_bar(title: str, *, unit: str = "bytes", is_shown: bool = True) -> I
             [task] = bar.tasks
         bar.update(task.id, completed=done, total=total or None, description=printable(title))
         figures = f"{amount(done)} of {amount(total)}" if total else ""
-        if total and (rate := task.speed):
+        rate = task.speed
+        if total and rate:
             figures += f", {amount(rate)}/s, {duration(max(0, total - done) / rate)} left"
         bar.update(task.id, figures=figures)
 

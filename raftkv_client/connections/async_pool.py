@@ -292,8 +292,11 @@ def _start_thread(function: Callable[..., T], *arguments: object) -> Future[T]:
 
 
 def _close_unused_socket(done: Future[Any]) -> None:
-    if done.exception() is None and isinstance(sock := done.result(), socket.socket):
-        sock.close()
+    if done.exception() is not None:
+        return
+    result = done.result()
+    if isinstance(result, socket.socket):
+        result.close()
 
 
 def _take(node: Node, idle: list[AsyncConnection]) -> AsyncConnection | None:

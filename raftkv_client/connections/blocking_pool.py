@@ -226,7 +226,8 @@ class BlockingPool:
         """Send a request and return the response. Raises OSError."""
         until = time.monotonic() + timeout
         overdue = rivals.overdue
-        if overdue and (result := overdue.poll()):
+        result = overdue.poll() if overdue else None
+        if result:
             return result
 
         if rivals.resumed:
@@ -278,10 +279,8 @@ class BlockingPool:
 
         Raises OSError.
         """
-        wait_s = POLL_INTERVAL_S if rivals.overdue else rivals.silence_s
-        if wait_s > timeout:  # noqa: PLR1730 - `min` would slow down every request
-            wait_s = timeout
-
+        silence_s = POLL_INTERVAL_S if rivals.overdue else rivals.silence_s
+        wait_s = min(silence_s, timeout)
         send_s = timeout if rivals.overdue or len(data) > PART_BYTES else wait_s
         if connection.timeout != send_s:
             connection.limit(send_s)

@@ -164,7 +164,8 @@ class Nodes:
 
         Does nothing if the client has already left the node, or has switched too often.
         """
-        if node is self.current and not node.local and node.routes.is_current(route) and self._moves.take(now):
+        is_in_use = node is self.current and not node.local and node.routes.is_current(route)
+        if is_in_use and self._moves.take(now):
             node.routes.retire(route)
             self.leave(node, reason="impaired")
             if node is not self.all[-1]:
@@ -180,6 +181,7 @@ class Nodes:
         return node.head != refused_head
 
     def _read_token(self) -> None:
+        """Read the token file, if there is one, and use the token for further requests."""
         if self._token_file:
             from pathlib import Path  # noqa: PLC0415 - slow to import, and few clients have a token file
 
@@ -218,6 +220,7 @@ class Nodes:
             node.head = f"host: {host}\r\n{self._authorization}{refused}"
 
     def _node(self, given: str) -> Node:
+        """Parse one address: a URL, `host:port`, or a local store. Raises ValueError."""
         if is_local(given):
             local = LocalStore(given)
             return Node(given, local.address, 0, None, local)
@@ -225,7 +228,8 @@ class Nodes:
         url = given
         if "://" not in given and given.rpartition(":")[2].isdigit():
             # A client that is set up for TLS must not send its token in the clear.
-            url = f"{'https' if self._ca_file or os.environ.get(CERTIFICATE_FILE) else 'http'}://{given}"
+            scheme = "https" if self._ca_file or os.environ.get(CERTIFICATE_FILE) else "http"
+            url = f"{scheme}://{given}"
 
         parts = urlsplit(url)
         try:
@@ -238,8 +242,9 @@ class Nodes:
             local_hint = "" if "://" in given else "; for a store without a server, write file:FOLDER or memory:"
             raise ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {given!r}{local_hint}")
 
-        is_safe = parts.scheme == "https"
-        return Node(url, parts.hostname, port or (443 if is_safe else 80), self._tls_files() if is_safe else None)
+        if parts.scheme == "https":
+            return Node(url, parts.hostname, port or 443, self._tls_files())
+        return Node(url, parts.hostname, port or 80, None)
 
     def _tls_files(self) -> TlsFiles:
         if self._tls is None:

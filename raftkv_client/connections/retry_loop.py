@@ -50,8 +50,6 @@ from raftkv_client.values import Seconds, seconds
 __all__ = ["ATTEMPT_MAX_S", "Call", "Exchange", "Pause", "Steps", "attempts", "clock", "no_answer_error", "settle"]
 
 T = TypeVar("T")
-Exchange = tuple[Node, bytes, float, Rivals]
-"""A step that sends one request: the node, the encoded request, the timeout, and the fallback options."""
 Steps = Generator["Exchange | Pause", Any, T]
 
 ATTEMPT_S: Final = NODE_TIMEOUT_S
@@ -70,6 +68,10 @@ RATE_PAUSE_MAX_S: Final = 5.0
 SETTLE_ALONE_S: Final = 1.0
 """How long other callers leave an abandoned write to the caller that is settling it, whose loop may be blocked."""
 _SETTLE_POLL_S: Final = 0.02
+_WAIT_MIN_S: Final = 0.001
+"""The shortest timeout. With 0, a socket would not block at all."""
+_SHORT_TIMEOUT_S: Final = 1.0
+"""A timeout up to this is too short to divide between two attempts."""
 
 _NO_NODE_HINT: Final = (
     "no node has ever responded to this client, so it gave up before its timeout. To wait for a store that is "
@@ -77,6 +79,16 @@ _NO_NODE_HINT: Final = (
 )
 _NODE_FAILURES: Final = (502, 503, 504)
 _OVERLOAD_CODES: Final = ("overloaded", "dedupe_full", "too_many_leases", "too_many_watches")
+
+
+class Exchange(NamedTuple):
+    """A step that sends one request, and waits for its response."""
+
+    node: Node
+    data: bytes
+    """The encoded request; empty to keep waiting on the connection `rivals.resumed`."""
+    timeout_s: float
+    rivals: Rivals
 
 
 class Pause(NamedTuple):
@@ -148,15 +160,17 @@ class Call(Generic[T]):
         """When the last attempt began, or the one that succeeded, by the clock passed to `attempts`."""
 
 
-def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], float] = clock) -> Steps[T]:  # noqa: PLR0912 - helpers would slow down every request
+def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], float] = clock) -> Steps[T]:  # noqa: PLR0912 - one branch for each outcome of an attempt
     """Send a request with retries and failover.
 
     `timeout` applies unless the call has its own. Raises RequestError.
     """
     if nodes.local and sys.is_finalizing():
         raise Unavailable(f"{nodes} was closed at interpreter exit; make final calls in `atexit`", code="cannot_open")
+
     began = clock()
     until = began + (timeout if call.timeout is None else seconds(call.timeout))
+
     # Releasing a lock lets others write, so it counts as a write here.
     if nodes.sequence_numbers.abandoned and (call.is_sequenced or call.request.method == "DELETE"):
         yield from settle(nodes, until - began, clock)
@@ -180,7 +194,8 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
                 continue
             except OSError as raised:
                 progress.note_no_answer(raised)
-                refusal, progress.error = None, no_answer_error(node, raised, call)
+                refusal = None
+                progress.error = no_answer_error(node, raised, call)
             else:
                 progress.note_answer(answer)
                 if answer.status < 300:
@@ -188,7 +203,9 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
                         return call.read(answer)
                     except (KeyError, TypeError, ValueError) as foreign:
                         raise _foreign_answer_error(node) from foreign
-                refusal, progress.error = answer, error_of(answer.status, bytes(answer.body))
+
+                refusal = answer
+                progress.error = error_of(answer.status, bytes(answer.body))
                 if progress.error.code in call.absent:
                     return call.absent[progress.error.code]
 
@@ -238,19 +255,19 @@ class _RetryState:
         call = self._call
         call.tried += 1
         call.sent = self._clock()
-        left_s = self._until - call.sent
-        if not 0.001 <= left_s <= ATTEMPT_MAX_S:
-            left_s = min(ATTEMPT_MAX_S, max(left_s, 0.001))
+        left_s = max(self._until - call.sent, _WAIT_MIN_S)
+        timeout_s, rivals = self._allot_time(min(ATTEMPT_MAX_S, left_s))
 
-        timeout_s, rivals = self._allot_time(left_s)
         self._refused_epochs = self._nodes.refused_epochs
         self._is_in_flight = True
-        self._node, self._head, self.request = node, node.head, call.request
+        self._node = node
+        self._head = node.head
+        self.request = call.request
         if timeout_s < REFUSAL_S and call.needs_outcome:
             self.request = with_deadline(call.request, timeout_s)
 
         head = self._head + self.sequence.head if self.sequence else self._head
-        return node, self.request.encode(head), timeout_s, rivals
+        return Exchange(node, self.request.encode(head), timeout_s, rivals)
 
     def _allot_time(self, left_s: float) -> tuple[float, Rivals]:
         """Return the timeout and the fallback options for the next attempt, leaving time to try another node."""
@@ -262,12 +279,12 @@ class _RetryState:
         has_one_address = len(nodes.all) == 1
         share_s = ATTEMPT_S * (1 + self._timeouts) if has_one_address else ATTEMPT_S
         patience = PATIENCE if call.needs_outcome else 1.0
-        if left_s <= 1.0:
+        if left_s <= _SHORT_TIMEOUT_S:
             share_s = left_s
-        elif call.waits or self._response_s or left_s < 2 * share_s:
-            share_s = min(left_s, call.waits + max(self._response_s, min(share_s, left_s / 2) * patience))
-        else:  # the same result, but `min` and `max` would slow down every request
-            share_s *= patience
+        else:
+            usual_s = min(share_s, left_s / 2) * patience
+            needed_s = call.waits + max(self._response_s, usual_s)
+            share_s = min(left_s, needed_s)
 
         if not has_one_address:
             return share_s, self._rivals
@@ -286,12 +303,14 @@ class _RetryState:
         Raises ConnectionError if a recovered cluster has replaced its sender.
         """
         if self.overdue and answer is self.overdue.result:
-            self._call.sent, self._refused_epochs = self.overdue.sent, self.overdue.refused_epochs
+            self._call.sent = self.overdue.sent
+            self._refused_epochs = self.overdue.refused_epochs
             if self._call.only_reads:  # the later attempts had no effect, so a view need not list its keys again
                 self._call.tried = self.overdue.number
         elif self.overdue and answer.status < 429:
             latency_s = self._clock() - self._call.sent - self._call.waits
             self._nodes.repeats.note_win(latency_s, has_overtaken=self.overdue.is_open)
+
         if self._nodes.refused_epochs is not self._refused_epochs:
             _drop_superseded(self._nodes, answer, self._refused_epochs)
 
@@ -362,13 +381,13 @@ class _RetryState:
                 self._note_failure(is_answered=answer is not None)
                 if verdict is Verdict.GIVE_UP:
                     self._give_up()
-                yield from self._wait(
-                    self._rate_limit_backoff_s() if verdict is Verdict.SAME_NODE else self._leave_node()
-                )
+                backoff_s = self._rate_limit_backoff_s() if verdict is Verdict.SAME_NODE else self._leave_node()
+                yield from self._wait(backoff_s)
         finally:
             del self.error  # it would form a reference cycle with its traceback
 
     def _gather_facts(self, answer: Response | None) -> Failure:
+        """Describe the failed attempt for `decide_retry`."""
         code = self.error.code
         return Failure(
             code,
@@ -380,6 +399,7 @@ class _RetryState:
         )
 
     def _note_failure(self, *, is_answered: bool) -> None:
+        """Record what the failed attempt means for the later attempts, and for the outcome of the call."""
         call = self._call
         error = self.error
         if not is_answered:
@@ -411,7 +431,8 @@ class _RetryState:
         if self._call.tried >= len(self._nodes.all):
             self._nodes.outage_log.note_failure("requests to %s fail: %s", str(self._nodes), self.error.code)
         self._nodes.leave(self._node, reason=self.error.code)
-        return _backoff_s(*divmod(self._call.tried, len(self._nodes.all)), self.error)
+        rounds, others = divmod(self._call.tried, len(self._nodes.all))
+        return _backoff_s(rounds, others, self.error)
 
     def _wait(self, pause_s: float) -> Steps[None]:
         """Sleep before the next attempt, or raise the last error if too little time would remain."""
@@ -438,7 +459,8 @@ class _RetryState:
         if pause_s:
             yield Pause(pause_s)
         if call.with_wait is not None:
-            call.waits = max(0.001, call.waits - (self._clock() - call.sent))
+            waited_s = self._clock() - call.sent
+            call.waits = max(_WAIT_MIN_S, call.waits - waited_s)
             call.request = call.with_wait(call.waits)
 
     def _give_up(self) -> NoReturn:
@@ -453,6 +475,7 @@ def _foreign_answer_error(node: Node) -> InvalidRequest:
 
 
 def _observe_exchange(exchange: Exchange, call: Call[Any], progress: _RetryState) -> Steps[Response]:
+    """Run an exchange with probes, the request log or tracing, whichever are in use."""
     node, encoded, timeout_s, rivals = exchange
     request = progress.request
     attempt = call.tried + progress.refusals
@@ -460,7 +483,7 @@ def _observe_exchange(exchange: Exchange, call: Call[Any], progress: _RetryState
         rivals = rivals._replace(on_unsent=progress.note_unsent)
 
     def send(data: bytes) -> Steps[Response]:
-        steps = _exchange_and_probe((node, data, timeout_s, rivals), call)
+        steps = _exchange_and_probe(Exchange(node, data, timeout_s, rivals), call)
         return _log_exchange(steps, node, request, attempt) if is_logging_requests() else steps
 
     return trace_attempt(node, request, encoded, attempt, send) if is_tracing() else send(encoded)
@@ -476,9 +499,9 @@ def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
     until = clock() + timeout_s
     connection = None
     while True:
-        silence_s = PROBE_INTERVAL_S * (1 + os.urandom(1)[0] / 512)  # waiters that began together probe apart
+        silence_s = PROBE_INTERVAL_S * (1 + _jitter())  # waiters that began together probe apart
         try:
-            answer = yield node, data, timeout_s, rivals._replace(silence_s=silence_s, resumed=connection)
+            answer = yield Exchange(node, data, timeout_s, rivals._replace(silence_s=silence_s, resumed=connection))
         except Silent as silent:
             connection = silent.connection
         else:
@@ -495,8 +518,8 @@ def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
             node.routes.retire(connection.route)
             raise TimeoutError("timed out")
 
-        data = b""
-        timeout_s = max(until - clock(), 0.001)
+        data = b""  # the request is not sent again
+        timeout_s = max(until - clock(), _WAIT_MIN_S)
 
 
 def _log_exchange(steps: Steps[Response], node: Node, request: Request, attempt: int) -> Steps[Response]:
@@ -537,6 +560,7 @@ def settle(nodes: Nodes, timeout: float, clock: Callable[[], float] = clock) -> 
 
 
 def _settle_write(nodes: Nodes, sequence: SequenceNumber, timeout: float, clock: Callable[[], float]) -> Steps[None]:
+    """Use up the sequence number of one abandoned write with an empty transaction."""
     headers = {"content-type": "application/json", "idempotency-key": sequence.key}
     call = Call(
         Request("POST", "/v1/txn", headers, b"{}"),
@@ -614,7 +638,12 @@ def _backoff_s(rounds: int, others: int, error: RequestError) -> float:
     if others:
         return 0.0
     longest = PAUSE_MAX_S if error.code in _OVERLOAD_CODES else PAUSE_S * 2.0 ** min(rounds, 10)
-    return min(longest, PAUSE_MAX_S) * (0.5 + os.urandom(1)[0] / 512)
+    return min(longest, PAUSE_MAX_S) * (0.5 + _jitter())
+
+
+def _jitter() -> float:
+    """Return a random number from 0 to 0.5. It differs between forked processes, whatever seed the program set."""
+    return os.urandom(1)[0] / 512
 
 
 def _final_error(error: RequestError, *, is_unknown: bool) -> RequestError:

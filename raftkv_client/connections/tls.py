@@ -56,6 +56,7 @@ class TlsFiles:
 
 
 def _load(ca_file: str | Path | None, certificate_file: str | Path | None) -> ssl.SSLContext:
+    """Create a client's SSL context from the CA file and its own certificate. Raises OSError."""
     import ssl  # noqa: PLC0415 - takes a third as long as all other imports
 
     try:

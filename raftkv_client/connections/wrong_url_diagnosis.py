@@ -24,7 +24,8 @@ def speaks_tls(node: Node, timeout: float) -> bool:
     import ssl  # noqa: PLC0415 - takes a third as long as all other imports here
 
     context = ssl.create_default_context()
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # safe, as no data is sent
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # safe, as no data is sent
     try:
         at = (node.host, node.port)
         with socket.create_connection(at, min(_PROBE_S, timeout)) as plain, context.wrap_socket(plain):
@@ -60,6 +61,7 @@ def _explain_tls_error(node: Node, error: BaseException | None) -> str:
         )
     if not isinstance(error, ssl.SSLError) or isinstance(error, ssl.SSLEOFError) or "EOF" in reason:
         return ""
+
     if reason.endswith("_ALERT_CERTIFICATE_EXPIRED"):
         return f"{node.url} refused the client certificate in {CERTIFICATE_FILE}, because it has expired; renew it"
     if reason.endswith("_ALERT_UNKNOWN_CA"):

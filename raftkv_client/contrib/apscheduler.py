@@ -219,6 +219,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
             name = f"{function}@{job.trigger.run_date.timestamp()}" if is_dated else function
             self._declared[name] += 1
             job.id = f"{name}#{self._declared[name]}".removesuffix("#1")
+
             if self._client.get(self._prefix + job.id) is None:
                 ids = [each.id for each in self.get_all_jobs() if each.func_ref == function]
                 copies = [self._prefix + each for each in ids if _RANDOM_ID.fullmatch(each)]
@@ -307,7 +308,9 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         except (Exception, SystemExit) as error:  # noqa: BLE001 - importing the job's function may raise anything
             log.error("this process cannot load the job %r, and leaves it in the store: %r", key, error)
             return None
-        job._scheduler, job._jobstore_alias = self._scheduler, self._alias
+
+        job._scheduler = self._scheduler
+        job._jobstore_alias = self._alias
         return job
 
 

@@ -81,6 +81,7 @@ class Runs:
             yield job
 
     def _take_due(self, now: datetime) -> Iterator[DueJob]:
+        """Yield the jobs that this process shall run now: as the leader, or from those that the leader offers."""
         self._has_more = True
         try:
             last = self._leadership.term
@@ -124,6 +125,7 @@ class Runs:
             timetable.view.close()
 
     def _lead(self, now: datetime) -> Iterator[DueJob]:
+        """Claim and yield each job that is due, and offer to other processes those that cannot run here."""
         if self._timetable is None:
             self._timetable = Timetable(self._client.view(self._prefix, decode=self._read_next_run_s), self._wake)
             self._offered = None
@@ -132,8 +134,11 @@ class Runs:
         now_s = now.timestamp()
         self._future_runs.warn(time(), self._read_last_runs())
         self._offer(timetable, now_s)  # here too, as a busy leader may never finish the loop
-        while (first := timetable.first())[0] <= now_s:
-            name = first[1]
+        while True:
+            due_s, name = timetable.first()
+            if due_s > now_s:
+                break
+
             if name in self._unrunnable:  # no worker took the job; a revert or a delete may have removed the offer
                 self._offered = None
             job = self._record(name, now)
@@ -160,7 +165,8 @@ class Runs:
 
         The list is stored under the bare prefix, as no job has an empty id.
         """
-        due = {name: at for name in self._unrunnable if (at := timetable.view.get(name, math.inf)) <= now_s}
+        next_runs = {name: timetable.view.get(name, math.inf) for name in self._unrunnable}
+        due = {name: due_s for name, due_s in next_runs.items() if due_s <= now_s}
         self._unrunnable = {name: self._unrunnable[name] for name in due}
         names = sorted(due, key=lambda name: (due[name], name))[-_OFFERS_MAX:]
         if names != self._offered:
@@ -174,14 +180,19 @@ class Runs:
                 log.error("jobs of %r cannot be handed over to other processes: %s", self._prefix, error)
 
     def _take_offers(self, now: datetime) -> Iterator[DueJob]:
+        """Claim and yield the due jobs that the leader cannot run, and has listed for other processes."""
         listing = self._client.get(self._prefix)
         try:
             names = [*map(str, json.loads(listing.value.removeprefix(_NEVER)))] if listing else []
         except (TypeError, ValueError):
             raise ClientError(f"the key {self._prefix!r} is not a list of jobs; delete it") from None
+
         self._unrunnable = {name: until_s for name, until_s in self._unrunnable.items() if now.timestamp() < until_s}
         for name in names:
-            if name not in self._unrunnable and (job := self._record(name, now)):
+            if name in self._unrunnable:
+                continue
+            job = self._record(name, now)
+            if job:
                 yield job
 
     def _record(self, name: str, now: datetime) -> DueJob | None:
@@ -216,6 +227,7 @@ class Runs:
         return None
 
     def _advance(self, job: DueJob, entry: Entry, now: datetime) -> DueJob | None:
+        """Store the job's next run time. Returns the job with its due run times, unless another process was first."""
         following = copy(job)
         job.run_times = []
         while next_run_s(following) <= now.timestamp():
@@ -224,11 +236,14 @@ class Runs:
 
         if not job.run_times:
             return None
+
         change = put(entry.key, encode(following, now)) if following.next_run_time else delete(entry.key)
         term = self._leadership.term
         fences = [term.fence] if term else []
         done = self._client.txn([*fences, compare(entry.key, "mod_revision", "=", entry.revision)], [change])
-        job.replaced, job.revision = entry, done.revision if following.next_run_time else 0
+
+        job.replaced = entry
+        job.revision = done.revision if following.next_run_time else 0
         return job if done.succeeded else None
 
 

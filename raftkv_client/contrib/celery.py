@@ -123,6 +123,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 if term is not None and term is not self._loaded_in:
                     self._load()
                     self._loaded_in = term
+
                 last_runs = ((self._prefix + name, entry.last_run_at) for name, entry in self.schedule.items())
                 self._future_runs.warn(self.app.now().timestamp(), last_runs)
                 wait_s = POLL_INTERVAL_S if term is None else float(super().tick(*arguments, **options))

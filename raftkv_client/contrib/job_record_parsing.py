@@ -43,7 +43,11 @@ def read_summary(value: bytes) -> Summary | None:
             next_s = read_next_run_s(value)
             due = None if next_s == math.inf else datetime.fromtimestamp(next_s, timezone.utc)
             return Summary("apscheduler", record.get("schedule"), _time(record.get("last_run_at")), due, not due)
-        if value.startswith(b'{"last_run_at"') and "removed_s" not in (record := json.loads(value)):
+
+        if value.startswith(b'{"last_run_at"'):
+            record = json.loads(value)
+            if "removed_s" in record:
+                return None
             last = _time(record["last_run_at"]) if record["total_run_count"] else None
             return Summary("celery", record.get("schedule"), last, _time(record.get("next_run_at")))
     except (KeyError, TypeError, ValueError, OverflowError, OSError):

@@ -236,6 +236,7 @@ class LiveSettings(Generic[S]):
         return self._snapshot
 
     def _rebuild(self, _names: frozenset[str]) -> None:
+        """Build the settings again after a change, and notify the callbacks if they are valid and differ."""
         self._has_begun.wait()
         if self._built is None:
             return
@@ -249,7 +250,11 @@ class LiveSettings(Generic[S]):
             return
 
         self._built = _Built(settings, None)
-        for callback in self._callbacks if settings != last else ():
+        if settings != last:
+            self._notify(settings)
+
+    def _notify(self, settings: S) -> None:
+        for callback in self._callbacks:
             try:
                 callback(settings)
             except Exception:  # noqa: BLE001 - the other callbacks must still run
@@ -257,7 +262,8 @@ class LiveSettings(Generic[S]):
 
 
 def _call(callback: Callable[[S], object], loop: asyncio.AbstractEventLoop | None, settings: S) -> None:
-    if not isawaitable(result := callback(settings)):
+    result = callback(settings)
+    if not isawaitable(result):
         return
     if loop is None or loop.is_closed():
         asyncio.run(_finish(result))

@@ -40,6 +40,7 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
         findings = [each._replace(severity="warning") if each.check == "not_checked" else each for each in findings]
     checks = list(dict.fromkeys(finding.check for finding in findings))
     findings.sort(key=lambda finding: (SEVERITIES.index(finding.severity), checks.index(finding.check)))
+
     own = survey.own
     newest = max(survey.statuses.values(), key=lambda each: each.get("revision", 0), default={})
     return {

@@ -28,6 +28,7 @@ def findings(survey: Survey) -> Iterator[Finding]:
 
 
 def _quorum(survey: Survey) -> Iterator[Finding]:
+    """Report that the queried member reaches no majority, or knows no leader."""
     voters = survey.voters
     away = survey.away
     up = len(voters) - len(away)
@@ -89,6 +90,7 @@ def _clocks(survey: Survey) -> Iterator[Finding]:
 
 
 def _spare_members(survey: Survey) -> Iterator[Finding]:
+    """Report a cluster that survives no further failure, or has a useless even number of voters."""
     count = len(survey.voters)
     away = survey.away
     spare = (count - 1) // 2 - len(away)
@@ -122,6 +124,37 @@ def _has_other_directory(survey: Survey, node_id: str) -> bool:
     return any(refusal in reason for reason in survey.own.get("reasons", ()))
 
 
+def _absent_voter(survey: Survey, node_id: str, address: str) -> Finding:
+    """Return the warning about a voter that cannot be reached."""
+    other = _other_nodes(survey).get(node_id)
+    if survey.statuses.get(node_id):
+        summary = f"{node_id} runs, but {survey.leader or survey.asked} cannot reach it at {address}"
+        remedy = "Check the network between the members, and their secrets and certificates; its log says more"
+        if other is not None:
+            remedy = "Another finding names the cause"
+        return Finding("member_away", "warning", node_id, summary, remedy)
+
+    if other:
+        summary = f"{node_id} is unavailable: {other['summary']}"
+        return Finding("member_away", "warning", node_id, summary, other["remedy"], other["command"])
+
+    if _has_other_directory(survey, node_id):
+        summary = f"{node_id} is unavailable: it last answered {survey.asked} with another data directory"
+        remedy = (
+            "Keep all data, and start all members, each on its newest volume. "
+            f"If {node_id} has lost its disk and was not added again, replace it once there is a leader"
+        )
+        return Finding("member_away", "warning", node_id, summary, remedy)
+
+    summary = f"{node_id} is unavailable: it cannot be reached at {address}"
+    remedy = "Start it, or check its machine, the network and cluster.members"
+    command = ""
+    if survey.leader:
+        remedy += ". If its disk is lost, start a new node and replace it (node.auto_join does that itself)"
+        command = f"raftkv members replace {node_id} NEW_ID"
+    return Finding("member_away", "warning", node_id, summary, remedy, command)
+
+
 def _absent_observer(survey: Survey, node_id: str, address: str) -> Finding:
     other = _other_nodes(survey).get(node_id)
     if other:
@@ -137,7 +170,8 @@ def _own_link(survey: Survey) -> Iterator[Finding]:
 
     One fault at that node is likelier than the same fault at all others.
     """
-    if survey.has_asked_all and len(survey.voters) > 2 and len(survey.statuses) == 1 and not survey.away:
+    has_only_own_status = survey.has_asked_all and len(survey.statuses) == 1
+    if has_only_own_status and len(survey.voters) > 2 and not survey.away:
         summary = f"{survey.asked} gets no status from any connected member, so its own link is the likely fault"
         remedy = "Check its MTU and the firewall in front of its Raft port, and ask another member about the cluster"
         yield Finding("member_away", "warning", survey.asked, summary, remedy)
@@ -148,6 +182,7 @@ def _is_reported_impaired(survey: Survey, node_id: str) -> bool:
 
 
 def _absences(survey: Survey) -> Iterator[Finding]:
+    """Report each member that is joining, unreachable or silent, with the most specific known cause."""
     for member in survey.members:
         node_id = member["node_id"]
         address = member["address"]
@@ -159,30 +194,8 @@ def _absences(survey: Survey) -> Iterator[Finding]:
             yield Finding("joining", "warning", node_id, f"{node_id} is being added, and {state}", remedy)
         elif member["role"] == "observer" and node_id in survey.unreachable:
             yield _absent_observer(survey, node_id, address)
-        elif node_id in survey.away and survey.statuses.get(node_id):
-            summary = f"{node_id} runs, but {survey.leader or survey.asked} cannot reach it at {address}"
-            remedy = "Check the network between the members, and their secrets and certificates; its log says more"
-            if node_id in _other_nodes(survey):
-                remedy = "Another finding names the cause"
-            yield Finding("member_away", "warning", node_id, summary, remedy)
-        elif node_id in survey.away and (other := _other_nodes(survey).get(node_id)):
-            summary = f"{node_id} is unavailable: {other['summary']}"
-            yield Finding("member_away", "warning", node_id, summary, other["remedy"], other["command"])
-        elif node_id in survey.away and _has_other_directory(survey, node_id):
-            summary = f"{node_id} is unavailable: it last answered {survey.asked} with another data directory"
-            remedy = (
-                "Keep all data, and start all members, each on its newest volume. "
-                f"If {node_id} has lost its disk and was not added again, replace it once there is a leader"
-            )
-            yield Finding("member_away", "warning", node_id, summary, remedy)
         elif node_id in survey.away:
-            summary = f"{node_id} is unavailable: it cannot be reached at {address}"
-            remedy = "Start it, or check its machine, the network and cluster.members"
-            command = ""
-            if survey.leader:
-                remedy += ". If its disk is lost, start a new node and replace it (node.auto_join does that itself)"
-                command = f"raftkv members replace {node_id} NEW_ID"
-            yield Finding("member_away", "warning", node_id, summary, remedy, command)
+            yield _absent_voter(survey, node_id, address)
         elif node_id not in survey.statuses and _is_reported_impaired(survey, node_id):
             summary = f"{node_id} is connected, but {survey.asked} has only its health report, and no status"
             yield Finding("member_away", "warning", node_id, summary, "Another finding names the cause")
@@ -261,12 +274,13 @@ def without_settled_alarms(survey: Survey) -> Survey:
 
     The member's own finding has the remedy. A mismatch after a repair marks the member as diverged (`faulty`).
     """
-    settled = [
-        ("digests", node_id)
-        for node_id, status in survey.answers.items()
-        if (scrub := status.get("scrub", {})).get("damage")
-        or (scrub.get("repaired_s") and not figure(status, "digests", "faulty"))
-    ]
+    settled = []
+    for node_id, status in survey.answers.items():
+        scrub = status.get("scrub", {})
+        is_repaired = scrub.get("repaired_s") and not figure(status, "digests", "faulty")
+        if scrub.get("damage") or is_repaired:
+            settled.append(("digests", node_id))
+
     statuses = dict(survey.statuses)
     for node_id, status in survey.answers.items():
         kept = [each for each in status["findings"] if (each["check"], each.get("member")) not in settled]
@@ -275,6 +289,7 @@ def without_settled_alarms(survey: Survey) -> Survey:
 
 
 def _releases(survey: Survey) -> Iterator[Finding]:
+    """Report members that run different releases, or an upgrade that was not finished."""
     running: dict[str, list[str]] = defaultdict(list)
     older = survey.own.get("older_members", ())
     for member in survey.members:
@@ -298,7 +313,9 @@ def _releases(survey: Survey) -> Iterator[Finding]:
         and survey.own.get("format", NEWEST_FORMAT) < NEWEST_FORMAT
     ):
         form = survey.own["format"]
-        summary = f"the store still has format {form} of an older release" + ", so changes get no time" * (form < 5)
+        summary = f"the store still has format {form} of an older release"
+        if form < 5:
+            summary += ", so changes get no time"
         remedy = "Once you are sure that you will not go back, finish the upgrade"
         yield Finding("releases", "note", None, summary, remedy, "raftkv finish-upgrade")
 

@@ -34,13 +34,12 @@ def findings(survey: Survey) -> Iterator[Finding]:
     if not all(told.values()):
         compared = ("service.", "write_check.")
         yield from _compare({node_id: _checks(status) for node_id, status in survey.answers.items()})
-        yield from _compare(
-            {
-                node_id: services
-                for node_id, status in survey.answers.items()
-                if (services := _services(status)) or status.get("uptime_s", 0) > STARTING_S
-            }
-        )
+        started = {}
+        for node_id, status in survey.answers.items():
+            services = _services(status)
+            if services or status.get("uptime_s", 0) > STARTING_S:
+                started[node_id] = services
+        yield from _compare(started)
 
     yield from _compare({node_id: tables for node_id, tables in told.items() if tables}, compared)
 
@@ -58,6 +57,7 @@ def _services(status: Status) -> Tables:
 
 
 def _compare(members: Mapping[str, Tables], skipped: tuple[str, ...] = ()) -> Iterator[Finding]:
+    """Report each table that some members lack, or whose options differ. `skipped` are prefixes of names."""
     for table in sorted({name for tables in members.values() for name in tables if not name.startswith(skipped)}):
         kind, _, name = table.partition(".")
         check, noun, effect = _KINDS.get(kind, ("shared_options", kind, ""))
@@ -77,6 +77,8 @@ def _compare(members: Mapping[str, Tables], skipped: tuple[str, ...] = ()) -> It
             for node_id, options in having.items():
                 sides[tuple(options[key] for key in keys)].append(node_id)
             versus = " versus ".join(map(listed, sides.values()))
-            summary = f"{subject} has different settings or versions: {versus}" + f", in {listed(keys)}" * all(keys)
+            summary = f"{subject} has different settings or versions: {versus}"
+            if all(keys):
+                summary += f", in {listed(keys)}"
             remedy = f"Give all members the same plugins and the same [{table}], and restart them"
             yield Finding(check.format(name), severity, None, summary, remedy)

@@ -70,13 +70,14 @@ class Survey(NamedTuple):
     @property
     def unreachable(self) -> list[str]:
         """The members that the engine reports as unreachable, or if it cannot tell, that did not send a status."""
-        return [
-            member["node_id"]
-            for member in self.members
-            if member["role"] != "learner"
-            and not member["reachable"]
-            and (member["reachable"] is False or (self.has_asked_all and member["node_id"] not in self.statuses))
-        ]
+        unreachable = []
+        for member in self.members:
+            if member["role"] == "learner" or member["reachable"]:
+                continue
+            is_silent = self.has_asked_all and member["node_id"] not in self.statuses
+            if member["reachable"] is False or is_silent:
+                unreachable.append(member["node_id"])
+        return unreachable
 
     @property
     def is_outsider(self) -> bool:

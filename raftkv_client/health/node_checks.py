@@ -53,11 +53,13 @@ def _space(node_id: str, status: Status) -> Iterator[Finding]:
 
 
 def _sync_times(node_id: str, status: Status) -> Iterator[Finding]:
+    """Warn about a disk that hangs, or whose syncs are slow on average."""
     syncs = figure(status, "recent", "syncs")
     seconds = figure(status, "recent", "sync_s")
     when = "in the last five minutes"
     if syncs is None:  # release 0.1.2
-        (syncs, seconds), when = log_syncs(status), "since its start"
+        syncs, seconds = log_syncs(status)
+        when = "since its start"
 
     remedy = "Writes wait for these syncs. Find what else writes to that disk, or use a faster one"
     waiting_s = figure(status, "consensus", "waiting_s") or 0

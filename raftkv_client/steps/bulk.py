@@ -57,6 +57,7 @@ def delete_range(
 ) -> Steps[int]:
     if not prefix and start is None and end is None:
         raise ValueError("this would remove every key; pass start='' if you mean that")
+
     options = {**bounds(operations.namespace, prefix, start, end), "keys_only": "true"}
     removed = 0
     after = None
@@ -69,7 +70,8 @@ def delete_range(
             if not page:
                 return removed
             deletions = (transactions.delete(entry.key) for entry in page)
-            removed += sum((yield from batch(operations, deletions, timeout=timeout)))
+            counts = yield from batch(operations, deletions, timeout=timeout)
+            removed += sum(counts)
             after = operations.namespace.expand_key(page[-1].key)
     except RequestError as error:
         if removed:

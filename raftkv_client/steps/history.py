@@ -145,11 +145,12 @@ def plan_revert(
         if not target:
             break
 
-    missing = {  # `to` is no longer needed once the last transaction is built
-        f"history_{unit}": amount
-        for unit, room in part["history_room"].items()
-        if (amount := sum(need[unit] for need in needs[:-1]) - room) > 0
-    }
+    missing = {}
+    for unit, available in part["history_room"].items():
+        needed = sum(need[unit] for need in needs[:-1])  # `to` is no longer needed once the last transaction is built
+        if needed > available:
+            missing[f"history_{unit}"] = needed - available
+
     namespace = operations.namespace
     changes = _Relative(namespace.strip_keys(changes), namespace.prefix)
     leased = _Relative((key.removeprefix(namespace.prefix) for key in leased), namespace.prefix)

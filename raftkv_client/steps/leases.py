@@ -120,7 +120,8 @@ class Hold:
         """
         hold = object.__new__(type(self))
         vars(hold).update(vars(self))
-        hold._process, hold._until = os.getpid(), shared_float(-math.inf)
+        hold._process = os.getpid()
+        hold._until = shared_float(-math.inf)
         hold.block = block
         if wait is not None:
             hold.wait = wait
@@ -150,8 +151,13 @@ class Hold:
         was_removed = self.is_taken and self.until == -math.inf
         if self.lease and not was_removed:
             self.has_expired = self.is_taken and self.has_ended()
-            self._unreleased, self._unreleased_until = self.lease, self.until
-        self.lease, self.until, self.is_taken, self.block = "", -math.inf, False, None
+            self._unreleased = self.lease
+            self._unreleased_until = self.until
+
+        self.lease = ""
+        self.until = -math.inf
+        self.is_taken = False
+        self.block = None
         self.task = None
 
     def release(self, timeout: float | None = None) -> Steps[bool]:
@@ -318,7 +324,8 @@ class Claim(Hold):
         else:
             yield from self._acquire(wait)
 
-        self.task, self.block = task, block  # a retry has cleared them
+        self.task = task  # a retry has cleared both
+        self.block = block
         self._thread_claims = claims
         claims.add(self)
 
@@ -361,6 +368,7 @@ class Claim(Hold):
         logging.getLogger("raftkv_client").warning("%s; possible deadlock, as locks are not reentrant", message)
 
     def _acquire(self, wait: float) -> Steps[None]:
+        """Queue for the lock until it is granted or `wait` has passed, and queue again after a retryable error."""
         nodes = self.operations.nodes
         until = clock() + wait
         while True:
@@ -446,7 +454,9 @@ class Claim(Hold):
 
     def _read_grant(self, answer: Response) -> None:
         won: dict[str, Any] = document(answer)
-        self.lease, self.token, self._pending_key = won["lease"], won.get("token", 0), ""
+        self.lease = won["lease"]
+        self.token = won.get("token", 0)
+        self._pending_key = ""
 
     def _removal(self, lease: str) -> Request:
         return Request("DELETE", f"{self._path}{query(lease=lease)}")

@@ -149,7 +149,8 @@ class WatchBatches:
 
     def next_batch(self, wait: float = math.inf) -> Steps[list[Change] | None]:
         self.revision = self._next
-        until, left = clock() + wait, max(wait, 0.001)  # a wait of 0 still sends one request
+        until = clock() + wait
+        left = max(wait, 0.001)  # a wait of 0 still sends one request
         while left > 0:
             attempt_timeout = min(self._operations.timeout, left + ANSWER_S) if left < math.inf else None
             try:
@@ -194,6 +195,8 @@ class WatchBatches:
         return entries, pages.revision
 
     def _changes(self, left: float) -> Steps[list[Change]]:
+        """Long-poll for the next changes, for at most `left` seconds, and update the known keys."""
+
         def request(wait: float) -> Request:
             return Request("GET", f"/v1/changes{query(**self._bounds, after=self.revision, wait_s=wait, limit=PAGE)}")
 

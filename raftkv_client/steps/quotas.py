@@ -77,7 +77,8 @@ def usage(operations: Operations, prefix: Data, *, timeout: Seconds | None) -> S
         call = Call(Request("GET", target), document, timeout=timeout, is_patient=bool(folders))
         page = yield from attempts(operations.nodes, call, operations.timeout)
         for row in page["folders"]:  # a folder may span pages
-            _name, keys, size = folders.get(name := _prefix_of(row), (name, 0, 0))
+            name = _prefix_of(row)
+            _name, keys, size = folders.get(name, Usage(name, 0, 0))
             folders[name] = Usage(name, keys + row["keys"], size + row["bytes"])
         target = page.get("next")
     return sorted(folders.values())
@@ -98,7 +99,11 @@ def require_room(
         its: Counter[tuple[bytes, str]] = Counter()
         for name, before, after in part:
             key = octets(name)
-            keys = (after is not None) - (before is not None)
+            keys = 0
+            if before is None:
+                keys += 1
+            if after is None:
+                keys -= 1
             for prefix in by_prefix.keys() & {key[:length] for length in lengths}:
                 its[prefix, "keys"] += keys
                 its[prefix, "bytes"] += keys * len(key) + len(after or b"") - len(before or b"")
@@ -107,7 +112,8 @@ def require_room(
         for prefix, unit in +its:  # a write that does not increase usage always passes
             used = getattr(by_prefix[prefix], unit)
             most = getattr(by_prefix[prefix], f"{unit}_max")
-            if most is not None and (over := used + growth[prefix, unit] - most) > lacking[prefix, unit]:
+            over = 0 if most is None else used + growth[prefix, unit] - most
+            if over > lacking[prefix, unit]:  # noqa: PLR1730 - `max` would add an entry for each quota that has room
                 lacking[prefix, unit] = over
 
     for (prefix, unit), amount in lacking.items():

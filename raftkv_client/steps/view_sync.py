@@ -128,6 +128,7 @@ class Follower(Generic[V]):
             yield Pause(longest * (0.5 + os.urandom(1)[0] / 512))  # views that failed together do not list together
 
     def _list(self) -> Steps[None]:
+        """Read all keys again, and publish the difference as one change."""
         asked_at = clock()
         draft = Draft(self.state.snapshot, self._decode)
         gone = set(draft.stored)
@@ -142,12 +143,15 @@ class Follower(Generic[V]):
             draft.delete(name)
         self._checks.clear()
         self._publish(State(draft.finish(pages.revision), pages.epoch, asked_at, frozenset(draft.changed)))
-        self.must_list, self._check_at = False, asked_at + self.interval
+
+        self.must_list = False
+        self._check_at = asked_at + self.interval
         if self.error is not None:
             self.error = None
             log.warning("view of %r has reconnected, at revision %d", self.prefix, pages.revision)
 
     def _follow(self) -> Steps[None]:
+        """Wait for changes and publish them; or, when it is due, check that the view is current."""
         snapshot, epoch, fresh_at, _changed = self.state
         now = clock()
         if now < self._check_at:

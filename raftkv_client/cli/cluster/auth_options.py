@@ -74,7 +74,8 @@ class Request(NamedTuple):
 
 def collect_rules(team: list[str] | None, read: list[str] | None, write: list[str] | None) -> dict[str, Any]:
     """Convert the options `--team`, `--read` and `--write` to the `read` and `write` permissions of a request."""
-    return {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
+    writable = [*team_rules(team or []), *(write or [])]
+    return {"read": read or [], "write": writable}
 
 
 def ask_node(connect: Connect, context: typer.Context, config: Path | None, request: Request, call: Call) -> Any:

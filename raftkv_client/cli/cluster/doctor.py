@@ -59,8 +59,10 @@ def doctor(
 
     survey, more = _poll_until_checked(ask)
     key_file = os.environ.get("RAFTKV_BACKUP_KEY_FILE")
-    if key_file and (backups := find_backups()):
-        more += backups.findings(survey, Path(key_file))
+    if key_file:
+        backups = find_backups()
+        if backups:
+            more += backups.findings(survey, Path(key_file))
 
     found = report(survey, more, needs_all=True)
     use_folder(found)
@@ -98,9 +100,11 @@ def _wait_for_scrubs(ask: Callable[[], Survey]) -> None:
 def _poll_until_checked(ask: Callable[[], tuple[Survey, list[Finding]]]) -> tuple[Survey, list[Finding]]:
     """Poll the members until all have finished their self-checks. Each request waits up to two seconds for that."""
     deadline = time.monotonic() + _SELF_CHECK_TIMEOUT_S
-    while (found := ask())[0].checking and time.monotonic() < deadline:
+    survey, findings = ask()
+    while survey.checking and time.monotonic() < deadline:
         time.sleep(0.1)
-    return found
+        survey, findings = ask()
+    return survey, findings
 
 
 def _print_findings(findings: list[dict[str, Any]]) -> None:

@@ -76,6 +76,7 @@ class Newcomer:
             self._show(done, total, title)
 
     def _poll(self) -> None:
+        """Query how far the new member is, and report it."""
         node_id = self._node_id
         with self._connect() as db:
             members = db.ask("GET", "/v1/members", read=document)["members"]
@@ -120,4 +121,5 @@ class Newcomer:
     def _record_progress(self, done_bytes: int, lag: float) -> None:
         if done_bytes > self._done_bytes or lag < self._lag:
             self.advanced_at = time.monotonic()
-        self._done_bytes, self._lag = max(self._done_bytes, done_bytes), min(self._lag, lag)
+        self._done_bytes = max(self._done_bytes, done_bytes)
+        self._lag = min(self._lag, lag)

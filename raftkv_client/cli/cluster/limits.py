@@ -35,9 +35,12 @@ def _parse(kind: str, text: str) -> int | None:
 
 def describe_limits(limits: Mapping[str, int]) -> str:
     """Return `200 writes/s, 100 KiB/s written, 1,000 watches`; "" without limits."""
-    return ", ".join(
-        f"{size(most)}/s written"
-        if kind == "write_bytes"
-        else f"{most:,} {kind}{'/s' * (kind in ('writes', 'reads'))}"
-        for kind, most in limits.items()
-    )
+    return ", ".join(_describe_limit(kind, maximum) for kind, maximum in limits.items())
+
+
+def _describe_limit(kind: str, maximum: int) -> str:
+    if kind == "write_bytes":
+        return f"{size(maximum)}/s written"
+    if kind in ("writes", "reads"):
+        return f"{maximum:,} {kind}/s"
+    return f"{maximum:,} {kind}"

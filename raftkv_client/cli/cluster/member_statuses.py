@@ -174,13 +174,16 @@ def _why_not_ready(connect: Connect, url: str, error: ClientError) -> str:
 
 
 def _url_finding(url: str, error: ClientError, reason: str = "") -> Finding:
+    """Return the warning about a URL at which the status request failed."""
     remedy = (
         "Wait if that node is starting; otherwise start it, or repair its listener. If it is no longer a member, "
         "take its URL out of RAFTKV_URL; `raftkv init FOLDER --remove HOST` does that in admin.env"
     )
     summary = str(error) if url in str(error) else f"{url}: {error}"
     if _has_no_leader(error):
-        summary = f"the node at {url} has no contact with a leader, so it refuses tokens{reason and f' ({reason})'}"
+        summary = f"the node at {url} has no contact with a leader, so it refuses tokens"
+        if reason:
+            summary += f" ({reason})"
         remedy = "It serves again once it reaches a leader"
     elif isinstance(error, Unauthorized):
         remedy = (

@@ -49,6 +49,7 @@ def warning_for(rule: str) -> str:
 
 
 def _claims_warning(rule: str, kind: str, rest: str) -> str:
+    """Return a warning if a permission on locks or elections covers less than it seems to; or ""."""
     one = kind.removesuffix("s")
     name = rest.removesuffix("*").removesuffix("/")
     escaped = re.sub(r"%(?!25|2F)", "%25", name.replace("%2f", "%2F")).replace("/", "%2F")
@@ -56,6 +57,7 @@ def _claims_warning(rule: str, kind: str, rest: str) -> str:
     below = f"{kind}/{escaped}%2F*"
     name = name.replace("%2f", "/").replace("%2F", "/")
     folder = f"For the {kind} whose names begin with {name + '/'!r}, use {below!r}"
+
     if rule == exact:
         return "" if "/" in name else f"{rule!r} covers only the {one} {name!r}. {folder}"
     if rule == f"{kind}/{escaped}*":

@@ -100,7 +100,8 @@ def remove(connect: Connect, prefix: Prefix = None, *, team: Team = None, as_jso
         removed = sum(map(db.remove_quota, prefixes))
     if not removed:
         raise Conflict(f"there is no quota on {os.fsdecode(prefixes[0])!r}; `raftkv quota list` shows the quotas")
-    print_result({"removed": removed}, f"removed {removed} quota{'s' * (removed > 1)}", as_json=as_json)
+    noun = "quotas" if removed > 1 else "quota"
+    print_result({"removed": removed}, f"removed {removed} {noun}", as_json=as_json)
 
 
 def as_row(found: Quota | Usage) -> dict[str, Any]:
@@ -124,14 +125,24 @@ def _show(quotas: Sequence[Quota], *, as_json: bool) -> None:
 
 
 def _cells(quota: Quota) -> tuple[str, ...]:
+    keys = f"{quota.keys:,}"
+    if quota.keys_max is not None:
+        keys += f" of {quota.keys_max:,}"
+
+    used = size(quota.bytes)
+    if quota.bytes_max is not None:
+        used += f" of {size(quota.bytes_max)}"
+
+    return quota.prefix or "(whole store)", keys, used, _describe_share(quota)
+
+
+def _describe_share(quota: Quota) -> str:
+    """Return the share that is used of the limit that is closest to being reached."""
+    if quota.counting:
+        return "still counting; not enforced yet"
     pairs = (quota.keys, quota.keys_max), (quota.bytes, quota.bytes_max)
-    shares = [100 * used // most if most else 100 for used, most in pairs if most is not None]
-    return (
-        quota.prefix or "(whole store)",
-        f"{quota.keys:,}" + ("" if quota.keys_max is None else f" of {quota.keys_max:,}"),
-        size(quota.bytes) + ("" if quota.bytes_max is None else f" of {size(quota.bytes_max)}"),
-        "still counting; not enforced yet" if quota.counting else f"{max(shares)} %" if shares else "no limit",
-    )
+    shares = [100 * used // maximum if maximum else 100 for used, maximum in pairs if maximum is not None]
+    return f"{max(shares)} %" if shares else "no limit"
 
 
 def _prefixes(prefix: str | None, team: str | None) -> list[bytes]:
@@ -145,7 +156,12 @@ def _prefixes(prefix: str | None, team: str | None) -> list[bytes]:
 
 
 def _limit(text: str | None, parse: Callable[[str], int]) -> Limit:
-    return ... if text is None else None if text == "none" else parse(text)
+    """Parse the option of a limit. `...` keeps the present limit, and None removes it."""
+    if text is None:
+        return ...
+    if text == "none":
+        return None
+    return parse(text)
 
 
 def _parse_keys(text: str) -> int:

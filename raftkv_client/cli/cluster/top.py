@@ -70,6 +70,7 @@ def _show_live(db: CliClient, found: Any) -> None:
 
 
 def _show(found: Mapping[str, Any], rows_max: int) -> None:
+    """Print the tables of callers and prefixes, with about `rows_max` rows in all."""
     typer.echo(printable(f"the last {found['window_s']} s on {', '.join(found['members'])}"))
     for each in found["missing"]:
         typer.echo(printable(f"{each['node_id']} is missing: {each['reason']}"))

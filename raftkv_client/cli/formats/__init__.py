@@ -47,19 +47,29 @@ def read(data: bytes, name: str, given: Format | None, *, typed: bool = False) -
     found = contents.format
     if typed and contents.rows and not found.has_types:
         raise BadFile(f"the file was read as {found.value}, which has no types; --typed needs JSON, YAML or TOML")
-    if found is Format.ndjson and not given and (warning := warn_of_base64(text)):
-        contents.notes.append(warning)
 
-    is_handwritten = found.is_relative or found.is_line_based  # unlike an export
-    if is_handwritten and (padded := [row.key for row in contents.rows if _PADDED.search(row.key.decode())]):
-        contents.notes.append(f"spaces around a name are part of the key, as in {key_name(padded[0])}")
-    if is_handwritten and (marked := [row.key for row in contents.rows if BOM_UTF8 in row.key + row.value]):
-        contents.notes.append(
-            f"{key_name(marked[0])} or its value has a byte order mark; joined files need a line break between"
-        )
+    if found is Format.ndjson and not given:
+        warning = warn_of_base64(text)
+        if warning:
+            contents.notes.append(warning)
+
+    if found.is_relative or found.is_line_based:  # written by hand, unlike an export
+        _note_invisible_characters(contents)
     if found.is_line_based and not text.endswith(("\n", "\r")):
         contents.maybe_cut = "its last line has no line break. If the file is complete, add one"
     return contents
+
+
+def _note_invisible_characters(contents: Contents) -> None:
+    padded = [row.key for row in contents.rows if _PADDED.search(row.key.decode())]
+    if padded:
+        contents.notes.append(f"spaces around a name are part of the key, as in {key_name(padded[0])}")
+
+    marked = [row.key for row in contents.rows if BOM_UTF8 in row.key + row.value]
+    if marked:
+        contents.notes.append(
+            f"{key_name(marked[0])} or its value has a byte order mark; joined files need a line break between"
+        )
 
 
 def write(rows: Sequence[Row], chosen: Format, *, typed: bool = False) -> bytes:
@@ -115,7 +125,10 @@ def _write_exactly(rows: Sequence[Row], chosen: Format, *, typed: bool) -> str |
             return text if nest(again, typed=True) == nest(rows, typed=True) else None
     except (BadFile, RecursionError):
         return None
-    return text if {row.key: row.value for row in again} == {row.key: row.value for row in rows} else None
+
+    parsed = {row.key: row.value for row in again}
+    original = {row.key: row.value for row in rows}
+    return text if parsed == original else None
 
 
 def _parse(text: str, chosen: Format, *, typed: bool) -> Contents:

@@ -67,7 +67,8 @@ def read(text: str, delimiter: str) -> Contents:
         if row.key.lower() == b"key" and row.value.lower() == b"value":
             contents.notes.append(f"line {row.line} looks like a second header, but was read as a key")
 
-    if not layout.is_padded and (padded := [row for row in contents.rows if re.match(rb' +"', row.value)]):
+    padded = [row for row in contents.rows if re.match(rb' +"', row.value)]
+    if padded and not layout.is_padded:
         contents.notes.append(
             f"line {padded[0].line} has a space before its quotes, so both are part of the value; to drop them, "
             f"begin the file with the header `key{layout.delimiter} value`"

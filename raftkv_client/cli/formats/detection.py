@@ -121,10 +121,15 @@ def may_be_settings(text: str, name: str) -> bool:
     """Return whether a .json or .yaml file may be a configuration file, although it has a field such as `key`."""
     if _SUFFIXES.get(PurePath(name.lower()).suffix) not in (Format.json, Format.yaml):
         return False
-    match first := next(_first_objects(text), {}):
+
+    first = next(_first_objects(text), {})
+    match first:
         case {"error": {"code": _, "outcome": _}} | {"end": True, "rows": _} | {"key": _, "mod_revision": _}:
             return False
-    return not (first.keys() & {"value", "value_base64"} and first.keys() <= FIELDS | {"flags"})
+
+    has_value = "value" in first or "value_base64" in first
+    is_exported_row = has_value and first.keys() <= FIELDS | {"flags"}
+    return not is_exported_row
 
 
 def _first_objects(text: str) -> Iterator[dict[str, Any]]:
@@ -158,11 +163,11 @@ def warn_of_base64(text: str) -> str | None:
         return None
 
     keys = [_decoded(row.get("key")) or b"" for row in rows]
-    if (
-        all(re.fullmatch(rb"[ -~]+", key) for key in keys)
-        and max(map(len, keys)) > _CHANCE_BYTES_MAX
-        and all("value_base64" not in row and _decoded(row.get("value", "")) is not None for row in rows)
-    ):
+    are_printable = all(re.fullmatch(rb"[ -~]+", key) for key in keys)
+    if not are_printable or max(map(len, keys)) <= _CHANCE_BYTES_MAX:
+        return None
+
+    if all("value_base64" not in row and _decoded(row.get("value", "")) is not None for row in rows):
         return (
             f"the keys and values look like base64, as etcd writes them: {rows[0]['key']!r} is {keys[0].decode()!r}. "
             "They are taken as they are; pass --format etcd to decode them, or --format ndjson to hide this warning"

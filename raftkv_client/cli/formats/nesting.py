@@ -72,6 +72,7 @@ def _strict(value: Any, name: str) -> Any:
 
 
 def _strict_word(value: Bare, name: str) -> Any:
+    """Convert an unquoted YAML or TOML value to what JSON would store. Raises BadFile if it is ambiguous."""
     word = value.lower().replace("_", "").removeprefix("+")
     if word in ("", "~"):
         return None
@@ -144,9 +145,17 @@ def _guessed(text: str) -> Any:
         value = json.loads(text)
     except (ValueError, RecursionError):
         return text
-    is_plain = all(
-        (isinstance(each, str) and each.isprintable() and isinstance(value, list))
-        or (isinstance(each, int | float) and _PORTABLE_LITERAL.fullmatch(json.dumps(each)))
-        for each in (value if isinstance(value, list) else [value])
-    )
+
+    if isinstance(value, list):
+        is_plain = all(_is_printable_text(each) or _is_portable_literal(each) for each in value)
+    else:
+        is_plain = _is_portable_literal(value)
     return value if is_plain and _json(value) == text else text
+
+
+def _is_printable_text(value: object) -> bool:
+    return isinstance(value, str) and value.isprintable()
+
+
+def _is_portable_literal(value: object) -> bool:
+    return isinstance(value, int | float) and _PORTABLE_LITERAL.fullmatch(json.dumps(value)) is not None

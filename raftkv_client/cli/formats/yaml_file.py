@@ -82,6 +82,7 @@ class _Converter:
         return Bare(node.value) if tag in _BARE_TAGS else node.value
 
     def _mapping(self, node: yaml.MappingNode, *, in_list: bool) -> dict[str, Any]:
+        """Convert a mapping, with its merge keys (`<<`) resolved. Raises BadFile."""
         own: dict[str, Any] = {}
         merged: dict[str, Any] = {}
         for name, value in node.value:
@@ -106,7 +107,11 @@ class _Dumper(yaml.SafeDumper):
 
         Unprintable text is escaped in double quotes, because elsewhere a parser folds some kinds of line breaks.
         """
-        style = '"' if not data.isprintable() else "'" if _TYPED_ELSEWHERE.fullmatch(data) else None
+        style = None
+        if not data.isprintable():
+            style = '"'
+        elif _TYPED_ELSEWHERE.fullmatch(data):
+            style = "'"
         return self.represent_scalar(f"{_TAG}str", data, style)
 
     def represent_number(self, data: Number) -> yaml.ScalarNode:

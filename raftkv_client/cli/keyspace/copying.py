@@ -89,18 +89,26 @@ def _names(source: str, destination: str, *, prefix: bool) -> _Names:
         raise InvalidRequest(f"{key_name(old)} is a prefix, so the destination must be too: {key_name(new + b'/')}")
     if not is_prefix and new.endswith(b"/"):
         new += old.rpartition(b"/")[2]
-    if old == new or (is_prefix and (old.startswith(new) or new.startswith(old))):
+
+    is_nested = old.startswith(new) or new.startswith(old)
+    if old == new or (is_prefix and is_nested):
         raise InvalidRequest(f"{key_name(old)} and {key_name(new)} overlap; choose a destination outside the source")
     return _Names(old, new, is_prefix)
 
 
 def _execute(db: CliClient, names: _Names, *, moves: bool, overwrite: bool, dry_run: bool, as_json: bool) -> None:
+    """Copy or move the keys, or only show the differences, and print the result."""
     with progress("comparing"):
         plan = _plan(db, names, moves=moves, overwrite=overwrite)
+
     done = "moved" if moves else "copied"
     count = len(plan.writes)
-    summary = f"{count:,} key{'s' * (count != 1)} {'would be ' * dry_run}{done}"
-    summary += f", {plan.unchanged:,} already there" if plan.unchanged else ""
+    noun = "key" if count == 1 else "keys"
+    verb = f"would be {done}" if dry_run else done
+    summary = f"{count:,} {noun} {verb}"
+    if plan.unchanged:
+        summary += f", {plan.unchanged:,} already there"
+
     result: dict[str, Any] = {done: count, "unchanged": plan.unchanged, "revision": plan.revision}
     if not plan.fits_one_transaction:
         typer.echo("this takes several transactions, and readers see the states between them", err=True)
@@ -148,7 +156,8 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
         for key, entry in stored.items()
         if (entry.value, entry.content_type) == (sources[key].value, sources[key].content_type)
     }
-    if not overwrite and (others := [entry for key, entry in stored.items() if key not in same]):
+    others = [entry for key, entry in stored.items() if key not in same]
+    if others and not overwrite:
         raise ClientError(
             f"{_format_subject(others)} another value, so nothing was changed. Pass --overwrite to replace it"
         )

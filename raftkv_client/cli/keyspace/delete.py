@@ -55,7 +55,8 @@ def delete(
     after a failure or Ctrl-C, run the same command again to remove the rest.
     In a terminal, it prints the command that brings them back.
     """
-    if (key != "") + (prefix != "") + every != 1:
+    selections = [each for each in (key, prefix, every) if each]
+    if len(selections) != 1:
         raise InvalidRequest("give either a key, --prefix or --all")
     if not key and (if_revision is not None or idempotency_key):
         raise InvalidRequest("--if-revision and --idempotency-key only work with a single key")
@@ -72,7 +73,12 @@ def delete(
         else:
             deleted, revision = _delete_all(db, prefix)
 
-    what = f"{deleted:,} keys removed" if not key else "removed" if deleted else "nothing to remove"
+    if not key:
+        what = f"{deleted:,} keys removed"
+    elif deleted:
+        what = "removed"
+    else:
+        what = "nothing to remove"
     print_result({"deleted": deleted, "revision": revision}, f"{what}, revision {revision}", as_json=as_json)
 
 
@@ -81,13 +87,15 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
     entries: Iterable[Entry]
     if key:
         done = db.txn(then=[transactions.get(os.fsencode(key))])
-        (entries,), revision = done.results, done.revision
+        [entries] = done.results
+        revision = done.revision
         changed = next((entry.revision for entry in entries), 0)
         if if_revision not in (None, changed):
             raise PreconditionFailed(f"the key is at revision {changed}, not at the requested one")
     else:
         keys = db.range(os.fsencode(prefix), keys_only=True)
-        entries, revision = _iterate_across_compaction(db, os.fsencode(prefix), keys), keys.revision
+        entries = _iterate_across_compaction(db, os.fsencode(prefix), keys)
+        revision = keys.revision
 
     count = 0
     rows = []
@@ -109,7 +117,9 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
         )
     )
     ask_checks(db, map(transactions.delete, names))
-    summary = f"{count:,} key{'s' * (count != 1)} would be removed; dry run, nothing was changed"
+
+    noun = "key" if count == 1 else "keys"
+    summary = f"{count:,} {noun} would be removed; dry run, nothing was changed"
     print_result({"deleted": count, "revision": revision, "differences": rows}, summary, as_json=as_json)
 
 
@@ -126,7 +136,8 @@ def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
     def deletions() -> Iterator[Operation]:
         nonlocal leased, undo_bytes
         for count, entry in enumerate(_iterate_across_compaction(db, os.fsencode(prefix), keys)):
-            leased += entry.lease is not None
+            if entry.lease is not None:
+                leased += 1
             undo_bytes += _CHANGE_BYTES + len(octets(entry.key))
             if count % _REPORT_EVERY == 0:
                 show(count, total)

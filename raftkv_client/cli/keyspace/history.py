@@ -81,7 +81,8 @@ def _folder_changes(db: CliClient, prefix: bytes, limit: int | None) -> list[Cha
         return db.ask("GET", f"/v1/changes{query(prefix=prefix, after=after, limit=PAGE)}", read=document)
 
     changes: deque[Change] = deque(maxlen=limit)
-    after, newest = ask_compacted(), ask_changes(None)["revision"]
+    after = ask_compacted()
+    newest = ask_changes(None)["revision"]
     while after < newest:
         try:
             page = ask_changes(after)

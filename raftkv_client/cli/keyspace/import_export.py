@@ -166,13 +166,10 @@ def import_keys(
         head = _first_line(parts)
         start = head.decode("utf-8-sig", "replace")
         may_stream = prefix is None and not (dry_run or typed)
-        if (
-            may_stream
-            and given in (None, Format.ndjson)
-            and not continue_revisions
-            and _is_streamable(start, "" if given else file)
-        ):
-            if not given and (warning := warn_of_base64(start)):
+        may_stream_ndjson = may_stream and given in (None, Format.ndjson) and not continue_revisions
+        if may_stream_ndjson and _is_streamable(start, "" if given else file):
+            warning = None if given else warn_of_base64(start)
+            if warning:
                 _note(warning)
             stream_import(db, chain([head], parts), size, as_json=as_json)
             return
@@ -195,7 +192,8 @@ def import_keys(
 
         with progress("comparing"):
             plan = syncing.compare(db, rows, prune_prefix=under if prune else None)
-        if contents.format.is_relative and (broken := next(filter(_breaks_json, plan.writes), None)):
+        broken = next(filter(_breaks_json, plan.writes), None) if contents.format.is_relative else None
+        if broken:
             _note(
                 f"warning: {key_name(broken.difference.key)} is stored as JSON, and its new value is not JSON. If "
                 "programs read this folder as typed settings, import the file again with --typed"

@@ -43,7 +43,8 @@ def stream_export(db: CliClient, prefix: bytes, revision: int | None) -> int:
 
     Returns the number of keys; raises Unavailable if truncated.
     """
-    lines, last = 0, _LastLine()
+    lines = 0
+    last = _LastLine()
 
     def take(part: bytes) -> None:
         nonlocal lines

@@ -76,6 +76,7 @@ def revert(
     """
     if epoch and not from_backups:
         raise InvalidRequest("--epoch needs --from-backups")
+
     key = os.fsencode(prefix)
     is_revision = to.isascii() and to.isdigit()
     revision = None
@@ -98,7 +99,8 @@ def revert(
                 else:
                     preview = _plan_on_node(db, key, revision, err=as_json)
             except Compacted as error:
-                words = [prefix, *["--exact"] * exact, "--to", "TIME" if is_revision else to, *db.options]
+                words = [prefix, "--exact"] if exact else [prefix]
+                words += ["--to", "TIME" if is_revision else to, *db.options]
                 error.args = (
                     f"{error}; with automatic backups, run `raftkv revert {shlex.join(words)} --from-backups`",
                 )
@@ -111,7 +113,8 @@ def revert(
                 err=True,
             )
 
-        summary, newest = ", ".join(f"{count:,} {what}" for what, count in preview.counts.items()), preview.revision
+        summary = ", ".join(f"{count:,} {what}" for what, count in preview.counts.items())
+        newest = preview.revision
         if not any(preview.counts.values()):
             summary = "nothing to revert"
         elif dry_run:
@@ -144,10 +147,12 @@ def _plan_on_node(db: CliClient, prefix: bytes, to: int, *, err: bool) -> _Previ
 def _compare(
     db: CliClient, prefix: bytes, older: Iterable[Entry], stack: ExitStack, *, exact: bool, err: bool
 ) -> _Preview:
+    """Print how the `older` entries differ from the current keys, and prepare the writes that restore them."""
     writes = stack.enter_context(closing(LongPlan()))
     current = db.range(start=prefix, end=prefix + b"\0") if exact else db.range(prefix)
     leased = 0
-    for key, old, now in _pairs((each for each in older if not exact or octets(each.key) == prefix), current):
+    selected = (each for each in older if not exact or octets(each.key) == prefix)
+    for key, old, now in _pairs(selected, current):
         if old and now and (old.value, old.content_type) == (now.value, now.content_type):
             continue
         held = next((each for each in (old, now) if each and each.lease), None)

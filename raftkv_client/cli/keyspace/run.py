@@ -64,6 +64,7 @@ def run(
 def _to_variables(
     prefix: str, entries: Iterable[Entry], allowed: Collection[str], *, keep_case: bool
 ) -> dict[str, str]:
+    """Convert the keys below `prefix` to environment variables. Raises InvalidRequest."""
     by_name: dict[str, Entry] = {}
     for entry in entries:
         name = re.sub(r"[^A-Za-z0-9]", "_", entry.key.removeprefix(prefix))

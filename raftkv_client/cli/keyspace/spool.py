@@ -66,7 +66,13 @@ class LongPlan:
 
     def add(self, write: Write) -> None:
         removing, shrinking, others = self._spools
-        (removing if write.difference[2] is None else shrinking if write.growth_bytes < 0 else others).add(write)
+        _key, _before, after = write.difference
+        if after is None:
+            removing.add(write)
+        elif write.growth_bytes < 0:
+            shrinking.add(write)
+        else:
+            others.add(write)
 
     def __iter__(self) -> Iterator[Plan]:
         return (Plan(writes, 0, 0, 0) for writes in batches(*self._spools))

@@ -89,9 +89,10 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
     if prune and contents.maybe_cut:
         raise BadFile(f"--prune needs a whole file, and this one may be truncated: {contents.maybe_cut}")
     if not (contents.rows or allow_empty) and (prune or contents.format is not Format.ndjson):
+        effect = ", which lets --prune remove all keys" if prune else ""
         raise BadFile(
             "the file is empty: it has no keys. If an export wrote it, that export may have failed; otherwise pass "
-            f"--allow-empty{', which lets --prune remove all keys' * prune}"
+            f"--allow-empty{effect}"
         )
 
     if prefix and contents.rows and not contents.format.is_relative:
@@ -146,7 +147,9 @@ def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | N
         options = {"content_type": entry.content_type if entry else "", **row.options}
         expires = "ttl_s" in options
         wanted = (row.value, options["content_type"], None)
-        if row.is_leased or (prune_prefix is not None and entry and entry.lease and not expires):
+        has_lease = entry is not None and bool(entry.lease)
+        keeps_lease = has_lease and prune_prefix is not None and not expires
+        if row.is_leased or keeps_lease:
             leased += 1
         elif entry and not expires and (entry.value, entry.content_type, entry.lease) == wanted:
             unchanged += 1

@@ -86,10 +86,13 @@ def _follow_state(db: CliClient, prefix: bytes, command: list[str] | None, limit
             if document != delivered:
                 status = _deliver_state(command, document, snapshot.revision)
                 if status:
-                    delivered, backoff_s = b"", min(2 * backoff_s or _STATE_INTERVAL_S, _BACKOFF_MAX_S)
+                    delivered = b""
+                    backoff_s = min(2 * backoff_s or _STATE_INTERVAL_S, _BACKOFF_MAX_S)
                     typer.echo(f"raftkv watch: the command failed with {status}; retrying", err=True)
                 else:
-                    delivered, count, backoff_s = document, count + 1, 0.0
+                    delivered = document
+                    count += 1
+                    backoff_s = 0.0
 
             if count == limit:
                 return

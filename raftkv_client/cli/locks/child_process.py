@@ -65,6 +65,7 @@ def run(
     """
     if not system.IS_LINUX:
         return _run_without_reaper(command, environ, stdin_data, lost, ttl, on_stop=on_stop)
+
     has_terminal = _find_foreground_group() == os.getpgrp()  # so this process gets Ctrl-C
     ours, theirs = socket.socketpair()
     hangup = _Hangup(ours)
@@ -85,7 +86,8 @@ def run(
                 signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
         try:
-            terminate, kill = (partial(ours.send, bytes([number])) for number in (reaper.END_ALL, signal.SIGKILL))
+            terminate = partial(ours.send, bytes([reaper.END_ALL]))
+            kill = partial(ours.send, bytes([signal.SIGKILL]))
             was_lost = lost is not None and _terminate_when_lost(lost, ttl, partial(_can_read, ours), terminate, kill)
             complaint = _read_all(ours)
         finally:

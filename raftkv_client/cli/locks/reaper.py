@@ -143,7 +143,8 @@ class _ProcessTree:
         now = time.monotonic()
         self._runs = False
         self.status = status
-        self._is_stopping |= status < 0
+        if status < 0:
+            self._is_stopping = True
         self._notice_at = now + self._notice_s
         if self._is_stopping:
             return
