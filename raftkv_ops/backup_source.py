@@ -117,7 +117,8 @@ def _as_backup(file: Path, folder: Path) -> Path:
     from raftkv_transport_etcd.migration.convert import convert  # noqa: PLC0415 - it imports protobuf
 
     remedy = f"Convert it with `raftkv etcd convert {shlex.quote(str(file))} FILE --accept`, and restore that file"
-    convert(file, converted := folder / "converted.backup", remedy=remedy)
+    converted = folder / "converted.backup"
+    convert(file, converted, remedy=remedy)
     return converted
 
 

@@ -120,6 +120,7 @@ class MachineStore:
         """Called when the revision or the leader state may have changed."""
         self.audited: list[Mapping[str, Any]] = []
         """The events that were sent to the audit log."""
+
         self._leader_monitor = Monitor()
         self._is_cut_off = False
         self._users = UserPublisher(
@@ -128,12 +129,13 @@ class MachineStore:
             node_id="node1",
             members=lambda: ["node1"],
             now=boottime,
-            confirmed_at=lambda: boottime() - _CUT_OFF_S * self._is_cut_off,
+            confirmed_at=lambda: boottime() - _CUT_OFF_S if self._is_cut_off else boottime(),
             cut_off_s=_CUT_OFF_S,
         )
         self.names = self._users.names
         self.applied_user_changes = self._users.applied_changes
         self.names_unconfirmed = self._users.unconfirmed
+
         self._ledger = ledger = Ledger(self._machine, boottime)
         self.tell_use = ledger.tell_use
         self.draw = ledger.draw

@@ -154,7 +154,8 @@ class RealLife:
 
         def ended(task: asyncio.Task[None]) -> None:
             self.tasks.discard(task)
-            if not task.cancelled() and (error := task.exception()) is not None:
+            error = None if task.cancelled() else task.exception()
+            if error is not None:
                 self._on_fatal(f"{name} failed: {error!r}")
 
         task.add_done_callback(ended)

@@ -81,7 +81,8 @@ class Redirection:
     def to(self, url: str) -> Iterator[None]:
         """Send the clients of RAFTKV_URL to another store, with the credentials that the environment has now."""
         with self.guarding():
-            self._targets.append(target := Nodes(url, None, None, None))
+            target = Nodes(url, None, None, None)
+            self._targets.append(target)
             try:
                 for view in list(VIEWS.values()):
                     if isinstance(view, View) and not view._is_closed and view._follower._operations.nodes is target:

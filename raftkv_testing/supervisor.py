@@ -95,7 +95,8 @@ class ClusterSupervisor:
                     _reply(None)
                 self._begin(*command.split())
 
-        if self._pending is not None and (answer := self._outcome(*self._pending)) is not None:
+        answer = None if self._pending is None else self._outcome(*self._pending)
+        if answer is not None:
             self._pending = None
             _reply(answer or None)
         return True

@@ -59,7 +59,9 @@ def begin(
             f"a member of a cluster answers at {address}; nothing was changed. This node joins it once a majority "
             "runs. If the majority is lost, run `raftkv recover` on a survivor"
         )
-    if not anew and (backups := describe_backups(resolved)):
+
+    backups = "" if anew else describe_backups(resolved)
+    if backups:
         raise ConfigError(
             f"{backups}; nothing was changed. Restore it with `raftkv backups fetch` and `raftkv restore`, or pass "
             "--anew to start without its data"

@@ -38,7 +38,8 @@ def _roll_out(given: argparse.Namespace) -> None:
 
     The Job's pod has the same image and files as the new pods, so a mistake in them is caught before any node stops.
     """
-    check(path := Path(ETC, CONFIGURATION))
+    path = Path(ETC, CONFIGURATION)
+    check(path)
     config = load_config(path, registry=Registry.discover()).config
 
     def find_objection() -> str:

@@ -79,7 +79,8 @@ class OwnNamespace(Namespace):
             try:
                 status, body = self._send(method, path, document, media_type)
             except (OSError, HTTPException) as error:
-                status, body = HTTPStatus.SERVICE_UNAVAILABLE, repr(error).encode()
+                status = HTTPStatus.SERVICE_UNAVAILABLE
+                body = repr(error).encode()
 
             if status < HTTPStatus.MULTIPLE_CHOICES:
                 return body

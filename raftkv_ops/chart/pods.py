@@ -45,7 +45,8 @@ class StatefulSet:
 
     def check_turn(self) -> dict[str, Any]:
         """Fetch the StatefulSet. Raises RaftkvError if it is gone, or a newer Job has taken it over."""
-        if not self._is_ours(found := self.namespace.get(self._object)):
+        found = self.namespace.get(self._object)
+        if not self._is_ours(found):
             raise RaftkvError("the Helm release has changed or is gone, so this Job stops")
         return found
 

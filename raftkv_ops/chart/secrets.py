@@ -74,7 +74,8 @@ class Secrets:
 
     def _make_authority(self) -> Authority:
         self._refuse_if_in_use("tls")
-        authority = Authority.create(self._name, key := new_key())
+        key = new_key()
+        authority = Authority.create(self._name, key)
         self._create("authority", {ROOT: authority.root, ROOT_KEY: key})
         return authority
 

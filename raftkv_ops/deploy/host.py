@@ -70,10 +70,12 @@ class Host(Node):
         self.secret_history = found.get(self._history_file, b"")
         self.recorded = {path.removeprefix(_RECORD): each for path, each in found.items() if path.startswith(_RECORD)}
         self.deployment = self.recorded.pop("deployment", b"").strip()
+
         options = parse(found.get(ETC + CONFIGURATION, b""), f"{self.place}:{ETC}{CONFIGURATION}")
         places = {name: ETC + name for name in (CONFIGURATION, *named_files(options), *self.recorded)} | PLACES
         found = self.ssh.download([*places.values()])
         self.files = {name: found[path] for name, path in places.items() if path in found}
+
         own = f"/var/lib/raftkv/{self.id}"
         for files in (self.files, self.recorded):
             if CONFIGURATION in files:
@@ -88,7 +90,8 @@ class Host(Node):
 
         facts = self.ssh.run(_FACTS.format(data=shlex.quote(own if data_dir == "data" else data_dir)))
         self.processor, state, is_switching, has_data, python, *wheels = facts.decode().splitlines()
-        self.is_switching, self.has_data = is_switching == "yes", has_data == "yes"
+        self.is_switching = is_switching == "yes"
+        self.has_data = has_data == "yes"
         self.is_broken = python == "broken"
         self.wheels = {name: checksum for checksum, name in (line.split(maxsplit=1) for line in wheels)}
         self.is_stopped = state.startswith(("stop", "final")) or state in ("dead", "failed")

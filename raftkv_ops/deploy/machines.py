@@ -48,6 +48,7 @@ def deploy_machines(
     dry_run: bool,
     yes: bool,
 ) -> None:
+    """Compare each host with the cluster's folder over SSH, show the plan, and carry it out once confirmed."""
     draft = Draft(cluster)
     machines = Machines(cluster)
     for node_id in cluster.current:
@@ -231,7 +232,9 @@ def _obstacle(  # noqa: PLR0911 - one for each reason
         return "an observer needs the newest format; upgrade the others, run `raftkv finish-upgrade`, and repeat this"
     if has_leader and host.id not in members and not host.may_join:
         return f"it is not a member; forget it with `{init} --remove {host.id}`, or add it with `raftkv members add`"
-    if host.installed == host.id and host.is_stopped and not host.is_switching and host.id not in start:
+
+    was_stopped = host.installed == host.id and host.is_stopped and not host.is_switching
+    if was_stopped and host.id not in start:
         return f"it was stopped, or stopped itself; read its log, and pass --start {host.id} to start it"
     return ""
 
@@ -278,6 +281,7 @@ def _compare(draft: Draft, host: Host, hosts: Sequence[Host], files: Files) -> N
 
 
 def _compare_release(draft: Draft, host: Host, wheels: Sequence[Path]) -> None:
+    """Record on `host` which wheels it must install or remove, and the files to upload for that."""
     endings = (f"_{host.processor}.whl", "-any.whl")
     fitting = [path for path in wheels if path.name.endswith(endings)]
     own = {path.name: path.read_bytes() for path in fitting if path.name.startswith("raftkv-")}
@@ -288,20 +292,24 @@ def _compare_release(draft: Draft, host: Host, wheels: Sequence[Path]) -> None:
     wanted = {Path(name).name: sha256(content).hexdigest() for name, content in (own | plugins).items()}
     changes = [name for name, checksum in wanted.items() if host.wheels.get(name) != checksum]
     changes += [f"no {name}" for name in host.wheels if name not in wanted and not name.startswith("raftkv-")]
-    changes += ["a new environment, as its Python has changed"] * host.is_broken
+    if host.is_broken:
+        changes.append("a new environment, as its Python has changed")
+
     host.changes += changes
     host.needs_release = bool(changes)
-    host.needs_start |= host.needs_release
     if host.needs_release:
+        host.needs_start = True
         host.uploads |= {f"dependencies/{path.name}": path for path in fitting if path.name not in own}
     host.uploads |= own | {f"{host.id}/{name}": content for name, content in plugins.items()}
 
 
 def _read(draft: Draft, host: Host, names: Sequence[str]) -> Files:
-    return {name: content for name in names if (content := draft.get(f"{host.id}/{name}")) is not None}
+    contents = {name: draft.get(f"{host.id}/{name}") for name in names}
+    return {name: content for name, content in contents.items() if content is not None}
 
 
 def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str, history: SecretHistory) -> None:
+    """Check the new files on every changing host, then roll them out, and retire the removed nodes' hosts."""
     deployment = f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())}-{secrets.token_hex(4)}\n".encode()
     changing = [host for host in hosts if host in rollout.changing]
     for host in changing:

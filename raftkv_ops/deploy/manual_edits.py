@@ -30,7 +30,8 @@ def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
         ours = draft.get(path)
         if name == CONFIGURATION or content in (recorded, ours) or is_released(content):
             continue
-        if recorded is None and ours and name in (CHAIN, ROOT) and _is_renewal(content, ours):
+        is_unrecorded_certificate = recorded is None and name in (CHAIN, ROOT)
+        if is_unrecorded_certificate and ours and _is_renewal(content, ours):
             continue
         if name == KEY and ours is None:
             continue
@@ -68,6 +69,7 @@ def choose_key(draft: Draft, host: Host) -> bytes:
 
 
 def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:
+    """Copy the options and comments that were edited on `host` into its raftkv.toml in `draft`."""
     path = f"{host.id}/{CONFIGURATION}"
     recorded = host.recorded.get(CONFIGURATION, b"")
     ours = draft.options(path)
@@ -85,7 +87,9 @@ def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:
 
     lines = [line for line in host.files[CONFIGURATION].splitlines() if line.lstrip().startswith(b"#")]
     comments = b"".join(b"\n" + line for line in lines if line not in text and line not in recorded)
-    draft.changes[path] = edit(text, edits) + (comments and comments + b"\n")
+    if comments:
+        comments += b"\n"
+    draft.changes[path] = edit(text, edits) + comments
 
 
 def _is_renewal(old: bytes, new: bytes) -> bool:

@@ -52,14 +52,17 @@ class Namespace(ABC):
 
     def wait(self, name: str, is_done: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         deadline = time.monotonic() + _WAIT_S
-        while not ((found := self.get(name)) and is_done(found)):
+        while True:
+            found = self.get(name)
+            if found and is_done(found):
+                return found
+
             state = json.dumps(found.get("status")) if found else _MISSING
             is_ending = "deletionTimestamp" in found.get("metadata", {})  # its successor may have another image
             lacks_image = not is_ending and re.search("ImagePullBackOff|InvalidImageName", state)
             if lacks_image or time.monotonic() > deadline:
                 raise CommandFailed(f"gave up waiting for {name}: {state}")
             time.sleep(POLL_INTERVAL_S)
-        return found
 
     def wait_observed(self, name: str) -> dict[str, Any]:
         """Wait until an object's controller has seen its last change."""

@@ -74,11 +74,13 @@ class FolderPod(Pod):
 
 
 def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, yes: bool) -> None:
+    """Compare the cluster on Kubernetes with its folder, show the plan, and carry it out once confirmed."""
     draft = Draft(cluster)
     target = Kubernetes(cluster)
     kubectl = Kubectl(cluster.choices.namespace)
     target.update(draft)
     refuse_retired_keys(draft)
+
     objects, workload = _read_manifests(draft)
     name = f"statefulset/{cluster.choices.name}"
     template = workload["spec"]["template"]
@@ -87,15 +89,19 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
     restarting = sorted((file, _BOOTSTRAP.sub(b"", each)) for file, each in new.items() if file not in CERTIFICATES)
     stamp = sha256(repr((template, restarting)).encode()).hexdigest()[:16]
     template["metadata"].setdefault("annotations", {})[_STAMP] = stamp
-    _refuse_chart(live := kubectl.get(name))
+
+    live = kubectl.get(name)
+    _refuse_chart(live)
     old = certificates | _live_files(kubectl, objects)
     _refuse_stale_folder(cluster, old)
+
     record = f"{cluster.choices.name}-fingerprints"
     recorded = _files([kubectl.get(f"secret/{record}")])
     retired = _merge_retired_keys(draft, recorded.get(_RETIRED, b""))
     history = SecretHistory(draft, [recorded.get(cluster.choices.id, b"")])
     history.admit({"pods": _secrets(old)}, {"pods": _secrets(new)}, reinstated)
     kept = _secret(record, {cluster.choices.id: history.save()} | ({_RETIRED: retired} if retired else {}))
+
     pods = [FolderPod(each, pod, target.raft_address(each), kubectl) for each, pod in cluster.current.items()]
     on_all(Node.ask, pods)
     for pod in pods:
@@ -234,27 +240,32 @@ def _compare(pod: Pod, old: Files, new: Files, newest: tuple[str, str | None]) -
 
     `newest` holds the template checksum and controller revision of an up-to-date pod.
     """
-    before, after = (
-        {name: each for name, each in files.items() if not name.endswith(".toml")}
-        | {CONFIGURATION: files.get(f"{pod.place}.toml", b"")}
-        for files in (old, new)
-    )
-    former = parse(before[CONFIGURATION], pod.place).get(("node", "id"))
+    before = _files_of(pod, old)
+    after = _files_of(pod, new)
+    deployed_id = parse(before[CONFIGURATION], pod.place).get(("node", "id"))
     pod.may_join = ("cluster", "members", pod.id) not in parse(after[CONFIGURATION], pod.place)
     if pod.status or is_ready(pod.found):
-        pod.running = str(former)
+        pod.running = str(deployed_id)
 
-    if former == pod.id:
+    if deployed_id == pod.id:
         check_rolling(pod.id, before, after)
         check_peers(pod.id, after, before)
         pod.changes = [*describe_changes(before, after)]
-    elif former and not pod.may_join:
+    elif deployed_id and not pod.may_join:
         raise ConfigError("the volumes must be restored first; follow the steps of `raftkv init --restore`")
 
-    about = pod.found.get("metadata", {})
-    marks = about.get("annotations", {}).get(_STAMP), about.get("labels", {}).get(REVISION)
-    pod.needs_start = marks != newest
-    pod.changes += ["a new pod"] * pod.needs_start
+    metadata = pod.found.get("metadata", {})
+    checksum = metadata.get("annotations", {}).get(_STAMP)
+    revision = metadata.get("labels", {}).get(REVISION)
+    pod.needs_start = (checksum, revision) != newest
+    if pod.needs_start:
+        pod.changes.append("a new pod")
+
+
+def _files_of(pod: Pod, files: Files) -> Files:
+    """Return the files that all pods share, and this pod's own configuration as raftkv.toml."""
+    shared = {name: content for name, content in files.items() if not name.endswith(".toml")}
+    return shared | {CONFIGURATION: files.get(f"{pod.place}.toml", b"")}
 
 
 def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -> None:
@@ -267,11 +278,13 @@ def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -
     script = "\n".join(f"raftkv config check {ETC}{pod.place}.toml" for pod in pods)
     spec |= {"restartPolicy": "Never", "containers": [container | {"command": ["sh", "-ec"], "args": [script]}]}
     spec.get("affinity", {}).pop("podAntiAffinity", None)
+
     (volume,) = (each["projected"] for each in spec["volumes"] if each["name"] == "files")
     ours = [f"{workload['metadata']['name']}-{suffix}" for suffix in ("nodes", "credentials", "tls")]
     others = [each for each in volume["sources"] if all(source.get("name") not in ours for source in each.values())]
     volume["sources"] = [*others, {"secret": {"name": name}}]
     spec["volumes"] += [{"name": each["metadata"]["name"]} for each in workload["spec"]["volumeClaimTemplates"]]
+
     secret = _secret(name, files)
     trial = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
     try:
@@ -294,7 +307,9 @@ def _create_small_pod(kubectl: Kubectl, pod: dict[str, Any]) -> None:
     """
     small = deepcopy(pod)
     (container,) = small["spec"]["containers"]
-    limits, requests = ((container.get("resources") or {}).get(kind) or {} for kind in ("limits", "requests"))
+    resources = container.get("resources") or {}
+    limits = resources.get("limits") or {}
+    requests = resources.get("requests") or {}
     requests = {name: _CHECK_REQUESTS.get(name, amount) for name, amount in (limits | requests).items()}
     container["resources"] = {"requests": requests, "limits": limits}
     try:

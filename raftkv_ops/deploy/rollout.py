@@ -194,22 +194,21 @@ class Rollout:
             say(f"{', '.join(unknown)}: in the cluster but not in the folder; left unchanged")
 
         for node in self._nodes:
-            verb = ("restart" if node.running else "start") if node.needs_start else "update"
+            verb = "update"
+            if node.needs_start:
+                verb = "restart" if node.running else "start"
             say(f"{node.id} on {node.place}: {node.obstacle or (verb if node.changes else 'up to date')}")
             say("" if node.obstacle else "\n".join(node.changes), "  ")
 
         steps = [
-            *(f"admit {node.id}{' as an observer' * bool(node.observes)}" for node in self._joining),
+            *(f"admit {node.id} as an observer" if node.observes else f"admit {node.id}" for node in self._joining),
             *map(" ".join, self._role_changes),
             *(f"remove {each}" for each in self._removable),
         ]
         kept = [each for each in self.leaving if each not in self._removable]
         say("\n".join([*steps, *(f"keep {each} until a new node takes its place" for each in kept)]))
-        voting = {*self.voters, *(node.id for node in self._joining)} - {*self._removable}
-        voting |= {node.id for node in self._nodes if node.observes is False and node.id in self.observers}
-        voting -= {node.id for node in self._nodes if node.observes}
-        stopped = [node for node in self.changing if node.running and node.needs_start]
-        is_outage = len(voting) < 3 and any(n.id in voting or n.running not in self.observers for n in stopped)
+
+        is_outage = self._causes_outage()
         if is_outage:
             say("OUTAGE: too few members are left to serve while a node restarts.")
         if dry_run or not (self.changing or steps):
@@ -220,6 +219,17 @@ class Rollout:
         elif not typer.confirm("Go ahead?", err=True):
             raise ConfigError("the deployment was not confirmed; nothing was changed")
         return True
+
+    def _causes_outage(self) -> bool:
+        """Return whether the plan restarts a voter of a cluster that has no voter to spare."""
+        voting = {*self.voters, *(node.id for node in self._joining)} - {*self._removable}
+        voting |= {node.id for node in self._nodes if node.observes is False and node.id in self.observers}
+        voting -= {node.id for node in self._nodes if node.observes}
+        if len(voting) >= 3:
+            return False
+
+        stopped = [node for node in self.changing if node.running and node.needs_start]
+        return any(node.id in voting or node.running not in self.observers for node in stopped)
 
     def carry_out(self) -> None:
         """Apply the membership changes, and restart the changed nodes, the leader last.
@@ -304,6 +314,7 @@ class Rollout:
         say(f"{self._name} is up to date{f', except for {behind}' if behind else ''}")
 
     def _admit(self, node: Node) -> None:
+        """Add a new node to the cluster, in place of a leaving member if there is one."""
         if not self._await_leader():
             raise RaftkvError(f"{node.id} cannot be added, as the cluster has no leader; see `raftkv doctor`")
         if node.id in self.admitted:  # the member list was unavailable until now
@@ -318,8 +329,10 @@ class Rollout:
         old += [each for each in self.leaving if (each in self.observers) == bool(node.observes)]
         if old:
             self._remove_member("replace", old[0], node.id, node.address)
+        elif node.observes:
+            self._members("add", "--observer", node.id, node.address)
         else:
-            self._members("add", *["--observer"] * bool(node.observes), node.id, node.address)
+            self._members("add", node.id, node.address)
 
         self._await_leader()
         self._verify_started(node)

@@ -86,7 +86,9 @@ class SecretHistory:
         newest = defaultdict[str, set[str]](set)
         for node_id, files in wanted.items():
             for name, content in files.items():
-                scopes = [f"{node_id}/{name}", *[name] * (name != KEY)]
+                scopes = [f"{node_id}/{name}"]
+                if name != KEY:
+                    scopes.append(name)
                 if name in reinstated or not any(self._is_older(each, content) for each in scopes):
                     for each in scopes:
                         newest[each] |= self._checksums(name, content)
@@ -94,16 +96,23 @@ class SecretHistory:
                     stale.add(name)
 
         if stale:
-            renew = f" For {KEY}, delete it and run `raftkv init --renew`." * (KEY in stale)
-            renew += " To keep the pods' certificates, delete kubernetes/tls.yaml." * (CHAIN in stale)
-            raise ConfigError(
-                f"{self._draft.cluster.folder} lacks the newest {', '.join(sorted(stale))}: yours is empty, or has "
-                "a secret that was replaced; nothing was changed. Secrets are not in git, so get the newest from the "
-                f"admin who deployed it.{renew} To go back on purpose, pass --reinstate {min(stale)}"
-            )
+            raise self._stale_error(stale)
 
         for name, checksums in newest.items():
             self._add(name, checksums)
+
+    def _stale_error(self, stale: set[str]) -> ConfigError:
+        renew = ""
+        if KEY in stale:
+            renew += f" For {KEY}, delete it and run `raftkv init --renew`."
+        if CHAIN in stale:
+            renew += " To keep the pods' certificates, delete kubernetes/tls.yaml."
+
+        return ConfigError(
+            f"{self._draft.cluster.folder} lacks the newest {', '.join(sorted(stale))}: yours is empty, or has "
+            "a secret that was replaced; nothing was changed. Secrets are not in git, so get the newest from the "
+            f"admin who deployed it.{renew} To go back on purpose, pass --reinstate {min(stale)}"
+        )
 
     def save(self) -> bytes:
         """Stage the history of the secrets for writing to the cluster's folder, and return the copy for the hosts.

@@ -30,11 +30,10 @@ def rotate_key(cluster: Cluster) -> None:
     """
     if not cluster.choices.backup:
         raise ConfigError(f"the cluster in {cluster.folder} makes no backups; set them up with --backup ADDRESS")
-    target, key_file, (private_key, recipient) = (
-        target_of(cluster),
-        cluster.folder / BACKUP_KEY,
-        cli_operations.make_key(),
-    )
+
+    target = target_of(cluster)
+    key_file = cluster.folder / BACKUP_KEY
+    private_key, recipient = cli_operations.make_key()
     retired = cli_operations.public_keys(key_file) if key_file.exists() else []
     if cluster.choices.backup_recipient not in retired:
         raise ConfigError(
@@ -53,6 +52,7 @@ def rotate_key(cluster: Cluster) -> None:
     draft.changes.update(cluster.record_choices("BACKUP"))
     target.update(draft)
     check_recipients(draft)
+
     ages_s = []
     for name, options in {str(cluster.folder / CONFIGURATION): draft.options(CONFIGURATION), **draft.nodes}.items():
         try:

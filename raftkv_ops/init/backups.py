@@ -66,7 +66,11 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     if not recipient and own_key.is_symlink() and not own_key.exists():
         raise ConfigError(f"{own_key} links to a missing file; nothing was changed. Provide it, or remove the link")
 
-    if not recipient and (file := own_key if own_key.exists() else key_file):
+    file = None
+    if not recipient:
+        file = own_key if own_key.exists() else key_file
+
+    if file:
         held = cli_operations.public_keys(file)
         written[BACKUP_KEY] = cli_operations.read_secret(file)
         recipient = _choose_key(held, _retired_keys(draft))

@@ -67,12 +67,7 @@ class Authority:
 
         Go supports fewer key types than OpenSSL.
         """
-        return all(
-            isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
-            if isinstance(key := certificate.public_key(), ec.EllipticCurvePublicKey)
-            else isinstance(key, rsa.RSAPublicKey | ed25519.Ed25519PublicKey)
-            for certificate in self.chain
-        )
+        return all(_is_known_to_go(certificate.public_key()) for certificate in self.chain)
 
     def extended(self) -> Authority:
         """Return the root CA with a later expiry.
@@ -165,6 +160,7 @@ class Authority:
         certificates. Raises ConfigError if a strict peer would refuse it."""
         if self.expires <= _now():
             raise ConfigError(f"the CA certificate expired on {self.expires:%Y-%m-%d}; renew it first")
+
         key = _parse_key(key_pem, f"the key of {common_name}", None)
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -176,7 +172,9 @@ class Authority:
             .add_extension(_alternative_names(hosts), critical=False)
             .add_extension(self._key_identifier(), critical=False)
         )
-        chain = b"".join(each.public_bytes(_PEM) for each in (_sign(builder, self.key), *self.chain[:-1]))
+        certificate = _sign(builder, self.key)
+        chain = b"".join(each.public_bytes(_PEM) for each in (certificate, *self.chain[:-1]))
+
         try:
             _shake_hands(chain + key_pem, self.root)
         except ssl.SSLError as error:
@@ -206,9 +204,17 @@ class Authority:
 
 
 def _alternative_names(hosts: Sequence[str]) -> x509.SubjectAlternativeName:
-    return x509.SubjectAlternativeName(
-        [x509.IPAddress(ip) if (ip := ip_of(host)) else x509.DNSName(host) for host in hosts]
-    )
+    names: list[x509.GeneralName] = []
+    for host in hosts:
+        ip = ip_of(host)
+        names.append(x509.IPAddress(ip) if ip else x509.DNSName(host))
+    return x509.SubjectAlternativeName(names)
+
+
+def _is_known_to_go(key: object) -> bool:
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
+    return isinstance(key, rsa.RSAPublicKey | ed25519.Ed25519PublicKey)
 
 
 def _now() -> datetime:

@@ -291,6 +291,7 @@ class Cluster:
         first = {"members": {name: address(where, ports.raft) for name, where in members.items()}} if members else {}
         begins = {"bootstrap": True} if node_id == next(iter(members), None) else {}
         management = {"management_bind": address(bind, ports.management)}
+
         tables: dict[str, Mapping[str, Any]] = {
             "cluster": {"name": self.choices.name, "id": self.choices.id, **first, "secret_file": at + SECRET_FILE},
             "node": {"id": node_id, "data_dir": data_dir, **begins, **listens("raft_", ports.raft)},
@@ -334,7 +335,8 @@ class Cluster:
 
         Other lines are preserved.
         """
-        values, path = self._variables(), self.folder / _ENVIRONMENT
+        values = self._variables()
+        path = self.folder / _ENVIRONMENT
         if path.exists():
             text = path.read_text("utf-8", "surrogateescape").removesuffix("\n") + "\n"
             values = {name: value for name, value in values.items() if re.search(variables, name)}

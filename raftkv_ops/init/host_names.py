@@ -47,7 +47,8 @@ def parse_host(text: str) -> str:
 def check_together(hosts: Sequence[str]) -> None:
     """Raise ConfigError if some of the hosts could not reach the others."""
     local = [host for host in hosts if is_loopback(host)]
-    if local and (remote := [host for host in hosts if host not in local]):
+    remote = [host for host in hosts if host not in local]
+    if local and remote:
         raise ConfigError(
             f"{remote[0]} could not reach {local[0]}, which is a loopback address; use loopback for all hosts or none"
         )
@@ -82,6 +83,7 @@ def _fault_of_ip(ip: IpAddress) -> str:
 
 
 def _fault_of_name(name: str) -> str:
+    """Return what is wrong with a host name, as the end of a sentence; "" if it is valid."""
     labels = name.split(".")
     faults = (
         (not name, "is empty; separate the hosts by single commas"),

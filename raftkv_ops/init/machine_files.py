@@ -103,7 +103,8 @@ class Machines:
         The `new` nodes have not run yet. Raises ConfigError.
         """
         cluster = self._cluster
-        texts = {each: text for each in cluster.current if (text := draft.get(f"{each}/{CONFIGURATION}"))}
+        found = {node_id: draft.get(f"{node_id}/{CONFIGURATION}") for node_id in cluster.current}
+        texts = {node_id: text for node_id, text in found.items() if text}
         for node_id in texts:
             if node_id not in new and draft.get(record_of(node_id)) is None:  # an earlier release wrote it
                 draft.changes[f"{node_id}/{BEGUN}"] = b""

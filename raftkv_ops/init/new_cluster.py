@@ -132,7 +132,8 @@ def begin_cluster(
         _check_drill(cluster, options)
 
     check_authority(cluster, authority)
-    cluster.remove(former := list(cluster.hosts))
+    former = list(cluster.hosts)
+    cluster.remove(former)
     for host in hosts:
         cluster.add(host)
 
@@ -144,7 +145,8 @@ def begin_cluster(
         credentials_file = _or_own(options.credentials_file, cluster.folder / CREDENTIALS)
         source = BackupSource.parse(options.restore, options.at, options.epoch, key_file, credentials_file)
         retired = recover_retired_keys(Draft(cluster, written), source)  # a drill must make the same reads
-        written |= {} if options.is_drill else retired
+        if not options.is_drill:
+            written |= retired
 
     if options.backup is not None:
         written |= set_target(Draft(cluster, written), options.backup, options.key_file, options.credentials_file)
@@ -192,14 +194,17 @@ def _write(
     former_key: str,
     key_file: Path | None,
 ) -> None:
+    """Save the files of a new cluster, and print warnings and the next steps."""
     target = target_of(cluster, image)
     count = len(cluster.hosts)
     draft = save(cluster, written | target.create(authority, restore) | cluster.own_files(), [*cluster.hosts], image)
     cluster.folder.chmod(0o700)
     if restore is not None and isinstance(target, Machines):
         target.fill(restore)
-    if restore is not None and (fewer := fewer_members(count, restore.members())):
-        warn(fewer)
+    if restore is not None:
+        warning = fewer_members(count, restore.members())
+        if warning:
+            warn(warning)
 
     if count < 3 or count % 2 == 0:
         spare = (count - 1) // 2
@@ -218,6 +223,7 @@ def _write(
 
 
 def _check_plugins(choices: Choices) -> None:
+    """Raise ConfigError unless the chosen transports are installed, and the engine replicates over TLS."""
     registry = installed_plugins()
     for transport in ("http", "etcd") if choices.etcd else ("http",):
         registry.transport(transport)

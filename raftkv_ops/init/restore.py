@@ -62,8 +62,12 @@ class Restore:
     @property
     def options(self) -> list[str]:
         """The command-line options to pass to `raftkv restore`."""
-        above = [] if self.min_revision is None else [f"--min-revision={self.min_revision}"]
-        return [*above, *["--short-revisions"] * self.short]
+        options = []
+        if self.min_revision is not None:
+            options.append(f"--min-revision={self.min_revision}")
+        if self.short:
+            options.append("--short-revisions")
+        return options
 
     def cluster_id(self) -> str:
         return read_backup(self.file).header.cluster_id.hex()

@@ -135,6 +135,7 @@ def merge_files(draft: Draft, node_id: str, wanted: Files) -> None:
 
 
 def _shared_options(draft: Draft, plugins_at: str) -> Options:
+    """Return the options that all nodes share, with the folder's plugins and the backup service added."""
     shared = draft.options(CONFIGURATION)
     file = draft.cluster.folder / CONFIGURATION
     for key, value in shared.items():
@@ -161,7 +162,9 @@ def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
     common = {}
     for key, value in next(iter(edits.values()), {}).items():
         is_own = is_local(key) or key == ZONE  # a later node may be in another zone
-        if value is None or key in shared or is_own or any(own.get(key) != value for own in edits.values()):
+        if value is None or key in shared or is_own:
+            continue
+        if any(own.get(key) != value for own in edits.values()):
             continue
 
         names = [name for name in named_files({key: value}) if name not in CERTIFICATES]

@@ -165,6 +165,7 @@ def _text(value: Any) -> str:
 
 
 def _edit_in_place(content: bytes, key: Key, value: Any) -> bytes:
+    """Set one option of a TOML file, or remove it if `value` is None. Comments and layout are kept."""
     tables: list[Any] = [tomlkit.parse(content)]
     while len(tables) < len(key) and key[len(tables) - 1] in tables[-1]:
         tables.append(tables[-1][key[len(tables) - 1]])
@@ -183,16 +184,20 @@ def _edit_in_place(content: bytes, key: Key, value: Any) -> bytes:
 
 
 def _leaves(table: Mapping[str, Any], path: Key) -> Iterator[tuple[Key, Any]]:
+    """Yield each option of a parsed TOML table by its full key, with file names made relative to /etc/raftkv."""
     for name, value in table.items():
+        key = (*path, name)
+        names_plugins = key in (PLUGIN_FILES, ("plugins",))  # `plugins = […]` is short for `plugins.files`
         if isinstance(value, dict):
-            yield from _leaves(value, (*path, name))
-        elif (*path, name) in (PLUGIN_FILES, PLUGIN_FILES[:1]) and isinstance(value, list):
+            yield from _leaves(value, key)
+        elif names_plugins and isinstance(value, list):
             yield PLUGIN_FILES, [str(each).removeprefix(ETC).removeprefix("./") for each in value]
         else:
-            yield (*path, name), _relative(name, value)
+            yield key, _relative(name, value)
 
 
 def _relative(name: str, value: Any) -> Any:
+    """Strip the configuration directory from the file names in an option's value."""
     if isinstance(value, list):
         return [_relative("", each) for each in value]
     if isinstance(value, dict):

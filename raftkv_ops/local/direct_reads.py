@@ -139,6 +139,7 @@ class DirectReads(InProcessTransport):
                 self._open_view()
 
     def _open_view(self) -> None:
+        """Open a snapshot of the storage, overlaid with the changes that are applied but not yet committed to it."""
         txn = self._storage.read()
         try:
             stored = read_state(txn)

@@ -127,8 +127,12 @@ def _read_failure(process: subprocess.Popen[bytes]) -> str:
 
 def _account(folder: StoreFolder) -> dict[str, Any]:
     """Return the Popen arguments that drop privileges from root to the store's owner."""
-    if sys.platform == "win32" or (owner := folder.other_owner()) is None:
+    if sys.platform == "win32":
         return {}
+    owner = folder.other_owner()
+    if owner is None:
+        return {}
+
     import pwd  # noqa: PLC0415 - Windows has none
 
     try:

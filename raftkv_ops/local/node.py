@@ -155,6 +155,7 @@ class NodeThread:
         return True
 
     def _run(self, config: Config, registry: Registry, listens: bool) -> None:
+        """Run the node on this thread until it stops, and pass its result to `ended`."""
         self._has_thread = True
         if self._stopping.cancelled():
             self.has_ended.set()

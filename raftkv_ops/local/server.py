@@ -113,6 +113,7 @@ class _Server:
                 pass
 
     def _serve(self) -> None:
+        """Open the store once it is free, and serve it for as long as a program needs it."""
         while not self._host.done():
             if not self._is_needed(_RETRY_INTERVAL_S):
                 return
@@ -145,6 +146,7 @@ class _Server:
                 time.sleep(_POLL_INTERVAL_S)
 
     def _greet(self, sock: socket.socket) -> None:
+        """Read what a new connection is for, and hand it to the part that serves that purpose."""
         try:
             sock.settimeout(_GREETING_TIMEOUT_S)
             purpose = self._listener.greet(sock)
@@ -173,6 +175,8 @@ class _Server:
             self._retired.wait()  # the end of the connection tells the successor that the folder is free
 
     def _keep_session(self, sock: socket.socket) -> None:
+        """Tell a program whether the store has opened, and wait until it leaves. The last one ends the server."""
+
         def tell(host: Future[Host]) -> None:
             error = host.exception()
             reason = "" if error is None else str(error) or repr(error)

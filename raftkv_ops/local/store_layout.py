@@ -91,7 +91,9 @@ class StoreFolder:
         """
         owner = self._find_data_owner()
         maker = self._find_link_maker()
-        return maker if maker and not (owner and owner.uid == maker.uid) else owner
+        if maker is None or (owner and owner.uid == maker.uid):
+            return owner
+        return maker
 
     def _find_data_owner(self) -> Owner | None:
         owner = (other_owner(self.node) if os.path.lexists(self.node) else None) or other_owner(self.path)
@@ -105,7 +107,8 @@ class StoreFolder:
         """When running as root, return the non-root owner of the `node1` symlink; otherwise None."""
         if system.IS_LINUX and not os.geteuid():
             with suppress(FileNotFoundError, NotADirectoryError):
-                if stat.S_ISLNK((entry := self.node.lstat()).st_mode) and entry.st_uid:
+                entry = self.node.lstat()
+                if stat.S_ISLNK(entry.st_mode) and entry.st_uid:
                     return Owner(entry.st_uid, entry.st_gid, self.node)
         return None
 

@@ -127,7 +127,10 @@ class FileStore:
 
         Nothing needs closing: the log has every acknowledged write, and the server notices the end of a session.
         """
-        if self._host is not None and (owner := self._folder.other_owner()):
+        if self._host is None:
+            return
+        owner = self._folder.other_owner()
+        if owner:
             owner.restore_ownership()
 
     def _try_to_connect(self, until: float) -> socket.socket | None:

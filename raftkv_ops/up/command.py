@@ -164,15 +164,13 @@ def up(
     single_process = single_process or not IS_LINUX
     if single_process:
         wanted = one_node(wanted, restart=restart)
-    if restore is None and (at, epoch, key_file, credentials_file) != (None,) * 4:
+    has_restore_options = any(each is not None for each in (at, epoch, key_file, credentials_file))
+    if restore is None and has_restore_options:
         raise ConfigError("--at, --epoch, --key-file and --credentials-file require --restore")
 
     source = None if restore is None else BackupSource.parse(restore, at, epoch, key_file, credentials_file)
-    if (
-        source
-        and source.address
-        and (names := sorted(name for name in os.environ if name.startswith("RAFTKV_SERVICE__BACKUP")))
-    ):
+    names = sorted(name for name in os.environ if name.startswith("RAFTKV_SERVICE__BACKUP"))
+    if source and source.address and names:
         raise ConfigError(f"a cluster from `up --restore` must not upload backups; unset {', '.join(names)}")
     if not any(data_dir.glob("node*")):
         _dry_run(wanted, registry, data_dir)
@@ -301,8 +299,10 @@ def introduction(
     ]
     if wanted.nodes is None and wanted.consensus is None and len(members) == 1:
         lines.append(_why_one(members[0], registry))
-    if wanted.http_port is None and (summary := ports.moved(members[0].node, registry)):
-        lines.append(summary)
+    if wanted.http_port is None:
+        summary = ports.moved(members[0].node, registry)
+        if summary:
+            lines.append(summary)
     if not config.transports:
         lines.append(
             "No transport is usable, so only the node socket is served; `raftkv plugins` shows why http is missing."
@@ -345,6 +345,7 @@ def _run(members: Sequence[LocalMember], introduction: Sequence[str], *, has_con
 
 
 def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals, *, has_console: bool) -> int:
+    """Supervise the nodes and show their status until all have exited. Returns the exit code."""
     hints: list[str] = []
     while True:
         now = time.monotonic()
@@ -382,7 +383,8 @@ def example_commands(rows: Sequence[Row], *, has_console: bool = False) -> list[
     one. If the nodes use other URLs than the defaults, `export` lines come first. The console's URL is above them."""
     if any(row.state in {"starting", "waiting", "catching up"} for row in rows):
         return []
-    nodes = [urls for row in rows if row.state == "ready" and "http" in (urls := dict(row.urls))]
+    ready = [dict(row.urls) for row in rows if row.state == "ready"]
+    nodes = [urls for urls in ready if "http" in urls]
     if not nodes:
         return []
 

@@ -167,7 +167,8 @@ def _check_ours(path: Path) -> None:
 
     data = Layout(path / _DATA)
     known = {each.name for each in vars(data).values() if each.parent == data.path}
-    if data.path.exists() and (foreign := sorted(_names(data.path) - known)):
+    foreign = sorted(_names(data.path) - known) if data.path.exists() else []
+    if foreign:
         raise DataDirectoryError(f"{data.path} holds {foreign[0]!r}, which raftkv did not create, {remedy}")
 
 
@@ -179,8 +180,11 @@ def _names(folder: Path) -> set[str]:
 def _node_directories(root: Path) -> list[Path]:
     """Return the node folders in order, or [] for a new cluster. Raise DataDirectoryError for an incomplete one."""
     directories: list[Path] = []
-    while (path := root / f"node{len(directories) + 1}").joinpath(_CONFIG).exists():
+    path = root / "node1"
+    while (path / _CONFIG).exists():
         directories.append(path)
+        path = root / f"node{len(directories) + 1}"
+
     if not directories and path.exists() and _names(path) - {SECRET_FILE}:  # a crash may leave only the secret
         raise DataDirectoryError(
             f"{path} is not empty and holds no {_CONFIG}; move it away, or choose another --data-dir"
@@ -192,6 +196,7 @@ def _node_directories(root: Path) -> list[Path]:
 
 
 def _create_cluster(root: Path, wanted: ClusterOptions, registry: Registry) -> list[Path]:
+    """Write a folder with a configuration for each node of a new cluster, and return the folders."""
     count, consensus = _size(wanted, registry)
     names = [f"node{number}" for number in range(1, count + (wanted.observers or 0) + 1)]
     shared: dict[str, Any] = {
@@ -397,12 +402,14 @@ def _added_addresses(directories: list[Path], registry: Registry, environ: Mappi
     """
     if len(directories) == 1 or variable(("transport", "use")) not in environ:
         return {}
+
     first = _load(directories[0], registry, environ).config
     files = [*map(_values, directories)]
     binds = [(key, value) for values in files for key, value in values.items() if _is_bind(key) and value]
     names = [each.name for each in first.transports if each.name not in files[0].get("transport.use", ())]
     taken = {str(address).rpartition(":")[2] for _key, address in binds}
     offset = Address.parse(first.node.raft_bind).port - Address.parse(_RAFT).port
+
     found = {}
     for name in names:
         for key, default in _binds(registry.transport(name).settings, ("transport", name)):

@@ -61,6 +61,7 @@ class LocalMember:
         self._supervisor = NodeSupervisor(
             self._launch, LineLogger(node.config.logging, self._log, node=node.name), restart=restart
         )
+
         self._probe: StatusProbe | None = None
         """Set while the node runs."""
         self._status: dict[str, Any] | None = None
@@ -154,6 +155,7 @@ class LocalMember:
                 self.failures += _last_lines(self.node)
 
     def _poll(self, now: float) -> None:
+        """Request the node's status when that is due, and record a response that has arrived."""
         if self._probe is None:
             from raftkv_ops.up.status_polling import StatusProbe  # noqa: PLC0415  (slow, and by now the nodes run)
 

@@ -30,6 +30,7 @@ def with_one_worker(node: Node, registry: Registry) -> Node:
 
 
 def _merge_workers(transport: Selected, registry: Registry) -> Selected:
+    """Return the transport with one worker that has the limits of all its workers, if that is possible."""
     plugin = registry.transport(transport.name)
     settings = registry.settings(plugin, transport.settings)
     if not isinstance(settings, ListenerSettings) or settings.workers:

@@ -45,6 +45,7 @@ class FaultsContract(ConsensusKit):
 
 
 async def _inject_faults(kit: ConsensusKit, cluster: ClusterUnderTest, seconds: float) -> None:
+    """Run four clients while random faults strike; then heal the cluster, and check what was applied."""
     loop = asyncio.get_running_loop()
     end = loop.time() + seconds
     choice = cluster.simulation.random

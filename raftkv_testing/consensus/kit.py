@@ -73,7 +73,9 @@ def on_cluster(
                 self.run(partial(work, self), started=started, seed=seed, base=base)
 
         # Not functools.wraps: pytest would then look for a fixture named `cluster`.
-        test.__name__, test.__qualname__, test.__doc__ = work.__name__, work.__qualname__, work.__doc__
+        test.__name__ = work.__name__
+        test.__qualname__ = work.__qualname__
+        test.__doc__ = work.__doc__
         test.__module__ = work.__module__
         return test
 

@@ -130,6 +130,7 @@ class Referee:
         )
 
     def _check_submission(self, submission: Submission) -> None:
+        """Compare what `submit` reported with where, and whether, its entry was applied."""
         at = self._positions.get(submission.data, [])
         if len(at) > 1:
             self.complain(f"one entry was applied at {at}: `submit` must propose an entry at most once")
@@ -280,6 +281,7 @@ class RecordingMachine:
             asyncio.get_running_loop().call_later(0.001, self.limit_to_one_batch)
 
     def _may_apply(self, prev_index: int, entries: Sequence[Entry]) -> bool:
+        """Report each rule that this call of `apply` breaks. Returns False if the entries leave a gap."""
         name = self.name
         complain = self.referee.complain
         if not self._room:

@@ -246,7 +246,8 @@ class Life:
 
         def ended(task: asyncio.Task[None]) -> None:
             self.tasks.discard(task)
-            if not task.cancelled() and (error := task.exception()) is not None:
+            error = None if task.cancelled() else task.exception()
+            if error is not None:
                 self._fail(f"{name} failed: {error!r}")
 
         task.add_done_callback(ended)

@@ -356,6 +356,7 @@ class _Transport(asyncio.Transport):
     # ---------------------------------------------------------------- delivery
 
     def _send(self, what: bytes | str) -> None:
+        """Queue data or a control event for the peer, to arrive after the link's delay and transfer time."""
         if self._dropping:
             return
         arrives = self._loop.time() + self._network.delay(self.source.name, self.peer.source.name)

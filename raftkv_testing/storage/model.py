@@ -103,7 +103,8 @@ class StorageMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.writing is None)
     @rule()
     def begin_write(self) -> None:
-        self.writing, self.pending = self.storage.write(), _copy(self.committed)
+        self.writing = self.storage.write()
+        self.pending = _copy(self.committed)
 
     @precondition(lambda self: self.writing is not None)
     @rule(table=tables, key=keys, value=values)
@@ -139,7 +140,8 @@ class StorageMachine(RuleBasedStateMachine):
     def commit(self) -> None:
         assert self.writing is not None
         self.writing.commit()
-        self.writing, self.committed = None, self.pending
+        self.writing = None
+        self.committed = self.pending
         self.possible.append(_copy(self.committed))
 
     @precondition(lambda self: self.writing is not None)
@@ -176,7 +178,8 @@ class StorageMachine(RuleBasedStateMachine):
 
     @rule(rows=rows)
     def begin_restore(self, rows: list[tuple[bytes, bytes]]) -> None:
-        self.restore, self.restored = self.storage.begin_restore(), {"kv": dict(rows)}
+        self.restore = self.storage.begin_restore()
+        self.restored = {"kv": dict(rows)}
         with self.restore.write() as txn:
             txn.put_many("kv", rows)
             txn.commit()
@@ -186,7 +189,8 @@ class StorageMachine(RuleBasedStateMachine):
     def activate(self) -> None:
         assert self.restore is not None
         self.restore.activate()
-        self.restore, self.committed = None, self.restored
+        self.restore = None
+        self.committed = self.restored
         self.possible = [_copy(self.committed)]
         self.generation += 1
 
@@ -213,7 +217,8 @@ class StorageMachine(RuleBasedStateMachine):
         self._close()
         self.storage = self.make(self.root / "storage")
         if not self.durable:
-            self.committed, self.generation = {}, self.storage.generation
+            self.committed = {}
+            self.generation = self.storage.generation
         self.possible = [_copy(self.committed)]
 
     @precondition(lambda self: self.durable)
@@ -235,7 +240,8 @@ class StorageMachine(RuleBasedStateMachine):
             "a crash must leave the rows of the last sync and of a prefix of the commits since, each whole"
             f" (commits_at_risk is {at_risk})"
         )
-        self.committed, self.possible = found, [_copy(found)]
+        self.committed = found
+        self.possible = [_copy(found)]
 
     def _close(self) -> None:
         if self.writing is not None:

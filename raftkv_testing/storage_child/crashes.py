@@ -110,6 +110,7 @@ def corruption(spec: Spec) -> None:
 def _at_each_step(
     spec: Spec, prepare: _Prepare, inspect: _Inspect, *, witness: bool = False, cut: bool = False
 ) -> None:
+    """Kill a writer at each of its steps in turn, and report what `inspect` finds after each kill."""
     spec.engine()  # import it once, not in each fork; only forks use the engine
     for step in itertools.count(-1):
         directory = Path(spec.directory) / str(step)
@@ -249,6 +250,7 @@ def _find_missing_sync(spec: Spec, directory: Path, with_sync: bool, _parent: Pa
 
 
 def _read_corrupt_store(spec: Spec, directory: Path, intact: float, _parent: Parent) -> dict[str, Any]:
+    """Overwrite a store's files after the share `intact`, and read it. Only StorageError may be raised."""
     storage = spec.storage(directory)
     fill(storage, {"kv": {b"%04d" % number: b"%d " % number * 40 for number in range(1_000)}})
     storage.close()

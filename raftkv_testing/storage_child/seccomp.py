@@ -62,6 +62,7 @@ def no_room(run: Callable[[], None], taken_bytes: int) -> None:
 
 
 def _refuse_writes(taken_bytes: int) -> None:
+    """Install a seccomp filter that makes writes of more than `taken_bytes` fail, as on a full disk."""
     machine = platform.machine()
     sized = _SIZED.get(machine, ())
     others = _OTHERS.get(machine, ())

@@ -50,7 +50,8 @@ class KeyCache:
             return found
 
         if self._wake and not self._wake.done() and monotonic() >= self._early_fetch_at + UNKNOWN_KID_INTERVAL_S:
-            self._is_early_fetch, self._early_fetch_at = True, monotonic()
+            self._is_early_fetch = True
+            self._early_fetch_at = monotonic()
             self._wake.set_result(None)
 
         if self._is_early_fetch:

@@ -90,7 +90,9 @@ def check_url(text: str, what: str) -> None:
     url = urlsplit(text)
     if "@" in url.netloc:
         raise ValueError(f"{what} must not contain a password; use jwks_token_file")
-    if not ((url.scheme == "https" or (url.scheme == "http" and is_local(text))) and url.hostname and url.port != 0):
+
+    is_safe = url.scheme == "https" or (url.scheme == "http" and is_local(text))
+    if not is_safe or not url.hostname or url.port == 0:
         raise ValueError(f"{what} must be https://HOST/PATH; http is allowed only on loopback")
 
 

@@ -105,6 +105,7 @@ class _Issuer:
         raise InvalidRequest(f"the token's {shown} maps to no user; an admin lists it in sign_in.jwt.{where}")
 
     def _verify(self, token: bytes, header: dict[str, Any]) -> dict[str, Any]:
+        """Check a token's signature, issuer and audience, and return its claims. Raises InvalidRequest."""
         settings = self._settings
         algorithm = header.get("alg")
         if algorithm not in settings.algorithms:

@@ -61,6 +61,7 @@ class Leader:
         self._connection = connection
         self._cluster = cluster
         self._epoch = epoch
+
         self._recipients = parse_recipients(settings.recipients)
         self._fingerprints = frozenset(map(fingerprint, settings.recipients))
         self._chain = epoch
@@ -84,6 +85,7 @@ class Leader:
         self._seen_revision = self._requested_revision = 0
         self._began_s = self._full_began_s = time.time()
         self._unsaved_since_s = unsaved_since_s
+
         self.retention = Retention(connection, settings.keep)
         self.divergence = ""
         """Why this leader started a new backup chain; "" if it continued the old one."""
@@ -131,7 +133,9 @@ class Leader:
             self._start_next_chain(f"revision {last.position.revision}")
             return
 
-        self.full, self.saved, self._inspect_at = full.position, last.position, 0.0
+        self.full = full.position
+        self.saved = last.position
+        self._inspect_at = 0.0
         self._has_new_key = any(each.recipients != self._fingerprints for each in found)
         self._follower = Follower(self._store, self.saved)
         self._needs_full = False
@@ -213,6 +217,7 @@ class Leader:
         self.gaps_total += 1
 
     async def _queue_increment(self, interval_s: float) -> None:
+        """Encrypt the changes since the last increment, and queue their parts and manifest for upload."""
         after = self._follower.position
         upload = new_upload()
 
@@ -286,8 +291,11 @@ class Leader:
     def _is_full_due(self) -> bool:
         full = self.full
         now = self._follower.position
-        if self._needs_full or self._has_new_key or full is None or now is None:
+        if self._needs_full or self._has_new_key:
             return True
+        if full is None or now is None:
+            return True
+
         has_changed = now.revision > full.revision or full.rows_digest not in ("", now.rows_digest)
         is_old = abs(time.time() - full.complete_s) >= self._settings.full_interval_s  # a clock may be set back
         return self._requested_revision > full.revision or (has_changed and is_old)
@@ -306,7 +314,8 @@ class Leader:
             names.append(part_name(self._chain, upload, number))
             await self._connection.call(methodcaller("put", names[-1], data))
 
-        self.is_making_full, self._full_began_s = True, time.time()
+        self.is_making_full = True
+        self._full_began_s = time.time()
         try:
             async with self._follower.open_backup() as backup:
                 self._has_begun.set()
@@ -393,8 +402,12 @@ class Leader:
 
     async def _replace_if_archived(self, catalog: Catalog) -> None:
         """Start a full backup if a lifecycle rule has archived the newest one, as happens in an idle cluster."""
-        if self._needs_full or not (links := catalog.links()):
+        if self._needs_full:
             return
+        links = catalog.links()
+        if not links:
+            return
+
         path = path_to(max(links), links)
         for cut in {path[0], path[-1]} - self._archived:
             if await self._connection.call(partial(is_archived, cut=cut)):

@@ -116,9 +116,11 @@ def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:
     numbered = {str(number): epoch for number, epoch in enumerate(epochs, 1)}
     for number, epoch in numbered.items():
         typer.echo(f"{number}) {epoch}", err=True)
-    while (answer := typer.prompt(f"Which one (1 to {len(epochs)})", err=True).strip()) not in numbered:
-        pass
-    return numbered[answer]
+
+    while True:
+        answer = typer.prompt(f"Which one (1 to {len(epochs)})", err=True).strip()
+        if answer in numbered:
+            return numbered[answer]
 
 
 def fetch(

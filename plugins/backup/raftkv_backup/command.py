@@ -135,18 +135,22 @@ def verify(
     own_epoch = "" if file or epoch else _ask_epoch_of_cluster(connect, context)
     choose = partial(verify_and_revert.choose_own, own_epoch, at) if own_epoch else cli_operations.ask_epoch
     with scratch_folder() as folder:
-        (restored := Path(folder, "restored")).mkdir()
+        restored = Path(folder, "restored")
+        restored.mkdir()
         if file:
             found = verify_backup(file, restored)
-            facts, about = {}, f"{printable(str(file))}: revision {found.revision}, {found.keys:,} keys"
+            facts = {}
+            about = f"{printable(str(file))}: revision {found.revision}, {found.keys:,} keys"
         else:
             fetched = _fetch(
                 Path(folder, "backup"), target, key_file, credentials_file, at=at, epoch=epoch, choose=choose
             )
             from raftkv_backup.restore import check_position
 
-            check_position(found := verify_backup(Path(folder, "backup"), restored), fetched.position)
-            facts, about = _facts(fetched), str(fetched)
+            found = verify_backup(Path(folder, "backup"), restored)
+            check_position(found, fetched.position)
+            facts = _facts(fetched)
+            about = str(fetched)
 
     if own_epoch and not at:
         with connect() as db:
@@ -246,11 +250,18 @@ def now(connect: Connect, as_json: Json = False) -> None:
         failures = figures.get("failures_total", 0)
         revision = db.put(REQUEST_KEY, b"")
         db.delete(REQUEST_KEY)
+
         deadline = time.monotonic() + PATIENCE_S
-        while (figures := _leader_metrics(survey := ask_node(db))).get("full_revision", 0) <= revision:
+        while True:
+            survey = ask_node(db)
+            figures = _leader_metrics(survey)
+            if figures.get("full_revision", 0) > revision:
+                break
+
+            is_late = time.monotonic() > deadline
             if figures.get("full_running"):
                 deadline = time.monotonic() + PATIENCE_S
-            elif (is_late := time.monotonic() > deadline) or figures.get("failures_total", 0) > failures:
+            elif is_late or figures.get("failures_total", 0) > failures:
                 findings = survey.statuses.get(survey.leader or "", {}).get("findings", ())
                 why = next((each["summary"] for each in findings if each["check"] == "backup_failed"), "")
                 if why or is_late:

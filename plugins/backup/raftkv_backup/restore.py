@@ -124,7 +124,8 @@ def _find_identical_backups(target: Target, cuts: Sequence[Cut], faults: Collect
         earlier = (cut for cut in reversed(cuts) if cut.log_index <= full.log_index and cut not in faults)
         before = next(earlier, None)
         if before:
-            found = [each.position for cut in (before, full) if (each := find_manifest(target, cut))]
+            manifests = [find_manifest(target, cut) for cut in (before, full)]
+            found = [manifest.position for manifest in manifests if manifest]
             if len(found) == 2 and len({(each.revision, each.rows_digest) for each in found}) == 1:
                 twins[full.log_index] = before.log_index
     return twins

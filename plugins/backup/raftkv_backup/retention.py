@@ -72,7 +72,8 @@ class Retention:
                 return limit_s
 
         now_s = min(limit_s, clock_s)
-        self._trusted_s, self._monotonic_s = max(self._trusted_s, now_s), time.monotonic()
+        self._trusted_s = max(self._trusted_s, now_s)
+        self._monotonic_s = time.monotonic()
         return now_s
 
     async def delete_expired(self, catalog: Catalog, dissenters: Sequence[str], abandoned_s: float) -> None:
@@ -142,6 +143,7 @@ def _is_plausible(cut: Cut, now_s: float) -> bool:
 
 
 def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
+    """Return the backups that the retention rules keep, and all those that they are built on."""
     links = catalog.links()
     fulls = [cut for cut in links if cut.is_full]
     if not fulls:
@@ -170,6 +172,8 @@ def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
         cut = wanted.pop()
         if cut not in kept:
             kept.add(cut)
-            wanted += filter(None, [links.get(cut)])
+            before = links.get(cut)
+            if before:
+                wanted.append(before)
 
     return kept

@@ -74,11 +74,13 @@ def open_bucket(address: str, variables: Mapping[str, str]) -> ObjectStore:
 
 
 def _open(address: str, variables: Mapping[str, str], prefix: str) -> ObjectStore:
+    """Create the client of a bucket from the provider's variables, whose names begin with `prefix`."""
     client: Any = dict(_CLIENT_DEFAULTS)
     config: Any = {"aws_disable_bulk_delete": "true"} if prefix == "AWS_" else {}  # not in every S3 clone
     client["allow_http"] = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("true", "1")
     for name, value in variables.items():  # the environment's timeouts and proxies are for other programs
-        if _CLIENT_OPTION.fullmatch(option := name[len(prefix) :].lower()):
+        option = name[len(prefix) :].lower()
+        if _CLIENT_OPTION.fullmatch(option):
             client[option] = value
         else:
             config[name.lower()] = value

@@ -1,4 +1,7 @@
-"""The clusters and their backup series (epochs) in a target, as `raftkv backups list` shows them."""
+"""Lists the backups in a bucket or directory, for `raftkv backups list`, and chooses which series to restore.
+
+A cluster starts a new series of backups, called an epoch, when it is bootstrapped, restored or recovered.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,10 @@ def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
     """
     found = []
     for epoch in epoch_ids(target):
-        if epoch.startswith(prefix) and (catalog := Catalog.read(target, epoch)).cuts:
+        if not epoch.startswith(prefix):
+            continue
+        catalog = Catalog.read(target, epoch)
+        if catalog.cuts:
             cuts = list(catalog.links()) or catalog.cuts
             last = next(filter(None, (find_manifest(target, cut) for cut in cuts[:-READERS:-1])), None)
             cluster, revision = (last.cluster, last.position.revision) if last else ("?", 0)
@@ -118,8 +124,14 @@ def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], 
 
     if catalog.cuts[-1].log_index > max((cut.log_index for cut in links), default=-1):
         faults.append("the newest changes cannot be restored: an earlier backup is missing, or still uploading")
-    rows = [
-        {
+
+    rows = []
+    for full, end in ends.items():
+        first = manifests[full]
+        if not first:
+            continue
+        last = manifests[end] or first
+        row = {
             "time": time_of(full),
             "revision": first.position.revision,
             "keys": first.position.keys,
@@ -128,7 +140,6 @@ def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], 
             "until_revision": last.position.revision,
             "gap": first.gap,
         }
-        for full, end in ends.items()
-        if (first := manifests[full]) and (last := manifests[end] or first)
-    ]
+        rows.append(row)
+
     return rows, faults

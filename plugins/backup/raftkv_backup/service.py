@@ -59,6 +59,7 @@ class _Member:
         await race(self._report(), self._lead(), self._compare_markers())
 
     async def _report(self) -> None:
+        """Periodically read the node's status, and send it this service's metrics and findings."""
         while True:
             with suppress(RequestError):  # the uploads of a leader outlast a pause of its node
                 self._status = status = await self._store.status()
@@ -79,14 +80,19 @@ class _Member:
         return str(self._status["history_id"]) if self._status.get("role") == "leader" else ""
 
     async def _lead(self) -> None:
+        """Make backups whenever this member is the leader."""
+
         async def watch(epoch: str) -> None:
             while self._led_epoch() == epoch:  # noqa: ASYNC110 - polls another process
                 await asyncio.sleep(self._poll_s / 5)
 
         while True:
             await watch("")
-            epoch, cluster = self._led_epoch(), self._status["cluster_name"]
-            self._leads_since, since_s = time.monotonic(), self._outage.since_s or time.time()
+            epoch = self._led_epoch()
+            cluster = self._status["cluster_name"]
+            self._leads_since = time.monotonic()
+            since_s = self._outage.since_s or time.time()
+
             self._leader = Leader(
                 self._store, self._settings, self._connection, cluster=cluster, epoch=epoch, unsaved_since_s=since_s
             )
@@ -99,13 +105,14 @@ class _Member:
         interval_s = self._settings.interval_s
         missing_since = None
         while True:
-            if not (self._status.get("history_id") and (leader := self._status["leader"])):
+            epoch = self._status.get("history_id")
+            leader = self._status["leader"] if epoch else None
+            if not leader:
                 await asyncio.sleep(self._poll_s)
                 continue
 
-            own, leaders = (
-                f"{self._status['history_id']}/members/{each}" for each in (self._status["node_id"], leader)
-            )
+            own = f"{epoch}/members/{self._status['node_id']}"
+            leaders = f"{epoch}/members/{leader}"
             exchange = partial(_exchange_markers, own, marker_of(self._settings.keep), leaders)
             if await self._connection.insist("checking the target", exchange):
                 self._leader_with_other_target = ""
@@ -145,8 +152,10 @@ class _Member:
 
         if self._leader_with_other_target:
             summary = f"{target} is not where the leader {self._leader_with_other_target} writes backups"
-            remedy = "Mount one shared folder there on every member, or use a bucket" if is_folder(target) else ""
-            remedy = remedy or "Give every member the same [service.backup] and endpoint"
+            if is_folder(target):
+                remedy = "Mount one shared folder there on every member, or use a bucket"
+            else:
+                remedy = "Give every member the same [service.backup] and endpoint"
             yield Finding("backup_target", "warning", summary, remedy, member=self._leader_with_other_target)
 
         leader = self._leader

@@ -68,11 +68,13 @@ class Target:
     def put(self, name: str, data: bytes) -> None:
         """Store an object durably, and check it by reading it back."""
         with self._translate_errors("write to"):
-            if self._folder and (free := shutil.disk_usage(self._folder).free) < len(data) + self.reserve_bytes:
-                raise TargetError(
-                    f"{self.address} has only {size(free)} left, too little for backups, which must leave "
-                    f"{size(self.reserve_bytes)} free; free some space"
-                )
+            if self._folder:
+                free = shutil.disk_usage(self._folder).free
+                if free < len(data) + self.reserve_bytes:
+                    raise TargetError(
+                        f"{self.address} has only {size(free)} left, too little for backups, which must leave "
+                        f"{size(self.reserve_bytes)} free; free some space"
+                    )
 
             try:
                 self._store.put(name, data, use_multipart=False)
@@ -165,6 +167,7 @@ def _sync(path: Path) -> None:
 
 
 def _reason(error: BaseException) -> str:
+    """Describe an error of the object store without quoting it, as its text may contain credentials."""
     text = str(error)
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno)

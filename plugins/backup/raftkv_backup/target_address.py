@@ -36,7 +36,9 @@ def check_address(address: str) -> str:
     """
     if address and address.isprintable() and not re.match(r"[\w+.-]+:", address):
         return os.path.abspath(Path(address).expanduser())  # noqa: PTH100 - symlinks may differ between hosts
-    if _BUCKET.fullmatch(address := address.rstrip("/")):
+
+    address = address.rstrip("/")
+    if _BUCKET.fullmatch(address):
         return address
     raise ConfigError(
         "the target must be a folder, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH, with only letters, "
@@ -92,7 +94,8 @@ def read_credentials(address: str, file: Path | None) -> dict[str, str]:
     values = {}
     for name, value, (source, line), is_bad in parse_stream(StringIO(text, newline=None)):
         swallows_next = re.search(rf"\n\s*(export +)?{prefix}\w+ *=", value or "")  # two quotes are missing
-        if is_bad or swallows_next or (name and (value is None or not re.fullmatch(f"{prefix}[A-Z0-9_]+", name))):
+        is_invalid_pair = name and (value is None or not re.fullmatch(f"{prefix}[A-Z0-9_]+", name))
+        if is_bad or swallows_next or is_invalid_pair:
             number = line + source.removesuffix(source.lstrip()).count("\n")
             raise ConfigError(
                 f"line {number} of {file} must be a comment or {prefix}NAME=VALUE with any quotes closed, such as "

@@ -86,7 +86,8 @@ def _lacks_key(target: Target, cluster: str, identities: Sequence[Any], cut: Cut
 
     try:
         with suppress(Damaged, Archived):  # neither is a key problem
-            decrypt(name := cut.part_names[-1], target.get(name) or b"", identities)
+            name = cut.part_names[-1]
+            decrypt(name, target.get(name) or b"", identities)
     except ConfigError:
         return True
 

@@ -27,10 +27,12 @@ async def write_parts(
     Returns the descriptions of the parts; none if the input is empty.
     """
     parts: list[Part] = []
-    pending, part_bytes = bytearray(), encryption.PART_BYTES
+    pending = bytearray()
+    part_bytes = encryption.PART_BYTES
 
     def pack(plain: bytearray) -> tuple[bytes, Part]:
-        return (data := encryption.encrypt(plain, recipients)), Part.of(data)
+        data = encryption.encrypt(plain, recipients)
+        return data, Part.of(data)
 
     async def flush() -> None:
         data, part = await asyncio.to_thread(pack, pending[:part_bytes])

@@ -66,11 +66,12 @@ def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
 
 def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
     """Yield `raftkv doctor` findings if the key file cannot decrypt new or retained backups."""
-    recipients = {
-        node_id: {value for name, value in figures.items() if name.startswith("recipient_")}
-        for node_id, status in survey.answers.items()
-        if "recipient_1" in (figures := status.get("figures", {}).get("services", {}).get("backup", {}))
-    }
+    recipients = {}
+    for node_id, status in survey.answers.items():
+        metrics = status.get("figures", {}).get("services", {}).get("backup", {})
+        if "recipient_1" in metrics:
+            recipients[node_id] = {value for name, value in metrics.items() if name.startswith("recipient_")}
+
     try:
         held = {*map(fingerprint, cli_operations.public_keys(key_file))} if recipients else set()
     except ConfigError as error:  # the decryption key may be kept offline on purpose
@@ -83,6 +84,7 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
         )
         return
 
+    address = os.environ.get("RAFTKV_BACKUP_TARGET")
     others = ", ".join(node_id for node_id, each in recipients.items() if not each & held)
     if others:
         summary = f"{key_file} cannot read the backups of {others}: they are encrypted for other keys"
@@ -91,7 +93,7 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
             "that to the members"
         )
         yield Finding("backup_key", "critical", None, summary, remedy, "raftkv init FOLDER --backup ADDRESS")
-    elif recipients and (address := os.environ.get("RAFTKV_BACKUP_TARGET")):
+    elif recipients and address:
         yield from _kept_findings(survey, address, key_file)
 
 
@@ -122,7 +124,8 @@ def _credentials_file() -> Path | None:
 
 def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> Iterator[Entry]:
     """Yield the keys under `prefix` in order, from the backup for time `at`. Raises RaftkvError."""
-    address, key_file = (os.environ.get(f"RAFTKV_BACKUP_{name}") for name in ("TARGET", "KEY_FILE"))
+    address = os.environ.get("RAFTKV_BACKUP_TARGET")
+    key_file = os.environ.get("RAFTKV_BACKUP_KEY_FILE")
     if not (address and key_file):
         raise ConfigError("RAFTKV_BACKUP_TARGET or RAFTKV_BACKUP_KEY_FILE is not set; set both, or source admin.env")
 
@@ -147,8 +150,6 @@ def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> It
         file.seek(0)
         typer.echo(f"Fetched {fetched}", err=True)
         for key, record in read_records(iter(partial(file.read, 1 << 20), b""), prefix):
-            name, content_type = (
-                key.decode(errors="surrogateescape"),
-                (record.attributes or {}).get("content_type", ""),
-            )
+            name = key.decode(errors="surrogateescape")
+            content_type = (record.attributes or {}).get("content_type", "")
             yield Entry(name, record.value, record.mod_revision, content_type, lease=str(record.lease or "") or None)

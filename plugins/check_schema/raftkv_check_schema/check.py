@@ -25,15 +25,18 @@ class SchemaCheck(WriteCheck):
         self._validator = Validator()
 
     def use_rules(self, rules: Mapping[bytes, bytes]) -> None:
-        self._schemas, self.prefixes = rules, tuple(rules)
+        self._schemas = rules
+        self.prefixes = tuple(rules)
 
     async def check(self, caller: str, key: bytes, value: bytes, /) -> str:
         if key.startswith(_SCHEMAS):
             return await self._validator.fault(value, caller=caller)
+
         for prefix, schema in self._schemas.items():
-            if key.startswith(prefix) and (
-                fault := await self._validator.fault(schema, value, key[len(prefix) :], caller)
-            ):
+            if not key.startswith(prefix):
+                continue
+            fault = await self._validator.fault(schema, value, key[len(prefix) :], caller)
+            if fault:
                 return f"{fault} (schema for {prefix.decode(errors='backslashreplace')!r})"
         return ""
 

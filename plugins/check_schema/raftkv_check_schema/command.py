@@ -61,6 +61,7 @@ def set_from_model(
 
 
 def _set(connect: Connect, prefix: str, schema: bytes, *, dry_run: bool, as_json: bool) -> None:
+    """Store a schema for a prefix, unless this is a dry run, and list the existing keys that violate it."""
     why = SCHEMA.why_incomplete()
     if why:
         raise InvalidRequest(why)

@@ -63,6 +63,7 @@ class Validator:
             await self._process.wait()
 
     async def _send_all(self) -> None:
+        """Validate the waiting values, one batch of each caller in turn, so that no caller delays the others."""
         while self._waiting:
             caller, line = next(iter(self._waiting.items()))
             batch = self._next_batch(line)

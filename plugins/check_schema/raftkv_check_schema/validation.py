@@ -85,10 +85,13 @@ def _compile(text: bytes) -> Any:
 
 
 def _fault(schema: bytes, rest: bytes, text: bytes | None) -> str:
+    """Return why the schema is unusable, or why the value `text` violates it; "" if neither is the case."""
     signal.setitimer(signal.ITIMER_PROF, LIMIT_S)
     compiled = _compile(schema)
-    if isinstance(compiled, str) or text is None:
-        return compiled if isinstance(compiled, str) else ""
+    if isinstance(compiled, str):
+        return compiled
+    if text is None:
+        return ""
 
     validator, folder = compiled
     signal.setitimer(signal.ITIMER_PROF, LIMIT_S)

@@ -188,10 +188,10 @@ class LmdbRead(_BaseTransaction):
 
             key, value = row
             if len(value) > _UNREAD_BYTES_MIN:
-                start, end = _range_after(key, start, end, reverse)
+                start, rest_end = _range_after(key, start, end, reverse)
                 # so that no truncated value looks like a chunk pointer
                 btree = self._owner.btree(self, table, max(head_bytes, POINTER_BYTES + 1))
-                yield from self._scan(db, start, end, reverse, btree)
+                yield from self._scan(db, start, rest_end, reverse, btree)
                 return
 
     def scan_sizes(self, table: str, start: bytes, end: bytes, head: int, /) -> Iterator[tuple[bytes, bytes, int]]:

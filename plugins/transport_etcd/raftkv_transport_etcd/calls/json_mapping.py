@@ -99,6 +99,7 @@ def message_of(kind: type[RequestT], document: Any) -> RequestT:
 
 
 def _arguments(descriptor: Any, document: Any, depth: int) -> dict[str, Any]:
+    """Convert a JSON object to the constructor arguments of a protobuf message. Unknown fields are ignored."""
     if not isinstance(document, dict):
         raise InvalidRequest(f"a {descriptor.name} must be a JSON object", code="malformed")
     if depth > DEPTH_MAX:
@@ -126,6 +127,7 @@ def _fields(descriptor: Any) -> dict[str, Any]:
 
 
 def _value(field: Any, value: Any, depth: int) -> Any:
+    """Convert one JSON value to the type of its protobuf field. Raises InvalidRequest."""
     kind = field.type
     is_text = isinstance(value, str)
     if kind == FieldDescriptor.TYPE_MESSAGE:

@@ -153,6 +153,7 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
 
 
 def _calls(metrics: SharedMetrics) -> Iterator[Any]:
+    """Yield the metrics of gRPC calls and traffic, under the names that etcd uses."""
     from prometheus_client.metrics_core import CounterMetricFamily  # noqa: PLC0415 - most workers never show metrics
 
     totals = [metrics.total(name) for name in GRPC_COUNTS]

@@ -32,13 +32,9 @@ async def delay(exchange: Exchange, name: str, refusal: RateLimited) -> None:
     if exchange.delayed_until is None:
         exchange.delayed_until = now + (WRITE_S_MAX if exchange.route.is_write else READ_S_MAX)
 
-    if (
-        exchange.head.is_grpc
-        and not (exchange.has_begun or worker.is_stopping)
-        and len(exchange.body) <= BODY_BYTES_MAX
-        and now + refusal.retry_after_s < exchange.delayed_until
-        and worker.delayed[name] < DELAYED_MAX
-    ):
+    is_delayable = exchange.head.is_grpc and not exchange.has_begun and len(exchange.body) <= BODY_BYTES_MAX
+    has_time = now + refusal.retry_after_s < exchange.delayed_until and not worker.is_stopping
+    if is_delayable and has_time and worker.delayed[name] < DELAYED_MAX:
         worker.delayed[name] += 1
         try:
             await asyncio.sleep(min(max(PAUSE_S_MIN, refusal.retry_after_s), PAUSE_S_MAX))

@@ -130,13 +130,16 @@ class UnaryRoute(BaseRoute):
         store = None
         began = perf_counter()
         outcome = "cancelled"
+
         try:
             needs_leader = exchange.head.needs_leader
             if needs_leader:
                 self._leader.require_leader()
 
             if method.answer is not None and (method.answer_anonymous is None or self._is_authenticated(exchange)):
-                store, request = self.admit(exchange), codec.request(exchange, method.request)
+                admitted = self.admit(exchange)
+                request = codec.request(exchange, method.request)
+                store = admitted  # only now, as the handlers below tell by it whether the method has started
                 store.begin_request()
                 if needs_leader and self.waits:
                     with self._leader.guard():
@@ -276,11 +279,12 @@ class _Call(Generic[RequestT]):
         exchange = self._exchange
         if exchange.body:
             await asyncio.sleep(0)
-        while not (found := self._codec.requests(exchange, self._method.request, RECEIVED_MAX)):
-            if exchange.is_complete:
-                break
+
+        while True:
+            found = self._codec.requests(exchange, self._method.request, RECEIVED_MAX)
+            if found or exchange.is_complete:
+                return found
             await exchange.arrival()
-        return found
 
     def send(self, response: bytes) -> None:
         self._codec.send(self._exchange, response, self._method.response)

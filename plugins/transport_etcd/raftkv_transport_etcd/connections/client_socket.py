@@ -248,6 +248,7 @@ class ClientSocket(asyncio.Protocol):
     # ---------------------------------------------------------------- steps
 
     def _choose_version(self, data: bytes) -> None:
+        """Buffer a connection's first bytes until they show whether it speaks HTTP/2 or HTTP/1.1."""
         data = self._first = self._first + data
         if len(data) < len(PREFACE) and PREFACE.startswith(data):
             return
@@ -259,7 +260,8 @@ class ClientSocket(asyncio.Protocol):
         if data.startswith(PREFACE):
             self._version = self._http2(self)
         else:
-            self._version, self.write = self._http1(self), self.output.write
+            self._version = self._http1(self)
+            self.write = self.output.write
 
         self._feed = self._version.feed
         self._feed(data.removeprefix(PREFACE))

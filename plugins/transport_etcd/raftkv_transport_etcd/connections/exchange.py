@@ -273,6 +273,7 @@ class Exchange(ABC):
                 self.fail(error)
 
     def _append(self, data: bytes) -> None:
+        """Add received bytes to the body, within the limits of the request and of the worker."""
         length = len(self.body) + len(data)
         if length > BODY_BYTES_MAX:
             raise InvalidRequest(f"the request has more than {BODY_BYTES_MAX} bytes", code="command_too_large")
@@ -310,6 +311,7 @@ class Exchange(ABC):
         self.worker.running[self] = self.worker.loop.create_task(self._run())
 
     async def _run(self) -> None:
+        """Run the request's handler, and run it again after each pause that it asks for."""
         self._is_running = True
         try:
             while True:

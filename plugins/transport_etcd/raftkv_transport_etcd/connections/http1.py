@@ -218,6 +218,7 @@ class Http1:
     # ---------------------------------------------------------------- steps
 
     def _parse(self, data: bytes) -> None:
+        """Feed received bytes to the parser. An offer to upgrade the protocol is ignored."""
         while data:
             parser = self._parser
             try:
@@ -268,9 +269,8 @@ class Http1:
         if self.connection.is_closing:
             return
         request = self._request
-        if not self._pipelined and not (
-            request and (request.is_complete or request.has_begun or request.is_answered)
-        ):
+        has_own_response = request and (request.is_complete or request.has_begun or request.is_answered)
+        if not self._pipelined and not has_own_response:
             fields = Fields(status, (b"content-type", b"text/plain"), (b"connection", b"close"))
             self.connection.write(
                 b"%bcontent-length: %d\r\n\r\n%b\n" % (fields.lines, len(reason) + 1, reason.encode())

@@ -152,6 +152,7 @@ class Http2(Sender):
     # ---------------------------------------------------------------- requests
 
     def _headers(self, flags: int, stream_id: int, block: bytes) -> None:
+        """Handle a HEADERS frame, which opens a stream or carries its trailers."""
         if flags & (PADDED | PRIORITIZED):
             block = unpadded(flags, block, 5 if flags & PRIORITIZED else 0)
         if not flags & END_HEADERS:
@@ -181,7 +182,8 @@ class Http2(Sender):
 
     def _continue(self, kind: int, flags: int, stream_id: int, more: bytes) -> None:
         assert self._partial_headers is not None
-        (expected_id, first_flags, block), self._partial_headers = self._partial_headers, None
+        expected_id, first_flags, block = self._partial_headers
+        self._partial_headers = None
         if kind != CONTINUATION or stream_id != expected_id:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "another frame interrupts an HTTP/2 header block")
         if len(block) + len(more) > HEAD_BYTES_MAX:
@@ -202,6 +204,7 @@ class Http2(Sender):
             stream.reset(Code.PROTOCOL_ERROR)
 
     def _data(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handle a DATA frame."""
         length = len(payload)
         self._received_bytes += length
         if self._received_bytes > CONNECTION_WINDOW >> 2:  # the limits on bodies protect memory, not this window
@@ -210,9 +213,8 @@ class Http2(Sender):
 
         stream = self._streams.get(stream_id)
         if stream is None or stream.is_complete:
-            self._spend_credit(
-                length < REWARDED_BYTES
-            )  # the rest of a large request that was refused early is no flood
+            # The rest of a large request that was refused early is no flood.
+            self._spend_credit(1 if length < REWARDED_BYTES else 0)
             stream = self._stream(stream_id)
             if stream is not None:
                 stream.reset(Code.STREAM_CLOSED)
@@ -233,6 +235,7 @@ class Http2(Sender):
     # ---------------------------------------------------------------- other frames
 
     def _control(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handle any frame that is neither HEADERS nor DATA."""
         self._spend_credit(1)
         if len(payload) != _LENGTHS.get(kind, len(payload)):
             raise ProtocolViolation(Code.FRAME_SIZE_ERROR, f"an HTTP/2 frame of type {kind} has the wrong length")
@@ -247,8 +250,10 @@ class Http2(Sender):
             self._ping_acks += frame(frames.PING, ACK, 0, payload)
             if self._ping_timer is None:
                 self._send_ping_acks()
-        elif kind == frames.RST_STREAM and (stream := self._stream(stream_id)) is not None:
-            stream.close()
+        elif kind == frames.RST_STREAM:
+            stream = self._stream(stream_id)
+            if stream is not None:
+                stream.close()
         elif kind == frames.SETTINGS and not flags & ACK:
             self._settings(payload)
 
@@ -267,11 +272,15 @@ class Http2(Sender):
             self.window = _checked(self.window + more)
             self.has_moved = True
             self.resume()
-        elif (stream := self._stream(stream_id)) is not None:
+            return
+
+        stream = self._stream(stream_id)
+        if stream is not None:
             stream.window = _checked(stream.window + more)
             stream.flush()
 
     def _settings(self, payload: bytes) -> None:
+        """Apply and acknowledge the client's SETTINGS frame."""
         self._spend_credit(SETTINGS_COST)
         if len(payload) % SETTING.size:
             raise ProtocolViolation(Code.FRAME_SIZE_ERROR, "SETTINGS has the wrong length")

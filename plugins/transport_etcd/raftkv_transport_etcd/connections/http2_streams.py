@@ -106,6 +106,7 @@ class Stream(Exchange):
     def answer(self, fields: Fields, body: bytes, trailers: Fields | None = None) -> None:
         if self.is_answered:
             return
+
         sender = self._sender
         length = len(body)
         stream_id = self.id
@@ -118,6 +119,7 @@ class Stream(Exchange):
             self.is_answered = True
             sender.window -= length
             sender.credit += REWARD * (1 + length // FRAME_BYTES_MAX)
+
             first = fields.block
             last = trailers.block
             parts = (

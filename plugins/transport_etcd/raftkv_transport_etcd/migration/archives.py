@@ -38,8 +38,9 @@ def unpacked(path: Path) -> Iterator[Path]:
         yield path
         return
     with scratch_folder() as folder:
+        plain = folder / "snapshot"
         try:
-            _unpack(path, plain := folder / "snapshot")
+            _unpack(path, plain)
         except _UNREADABLE as error:
             raise StreamInvalid(f"{path} cannot be unpacked: {error}. Copy it again, or {_REMEDY}") from None
         yield plain

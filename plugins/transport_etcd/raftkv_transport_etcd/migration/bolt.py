@@ -134,9 +134,12 @@ class Bolt:
             yield row
 
     def _descend(self, page: bytes, offset: int, depth: int) -> Iterator[Row]:
+        """Yield the rows of the B-tree below `page` in key order, validating each page."""
         _number, kind, count, _further = _PAGE.unpack_from(page.ljust(_PAGE.size, b"\0"))
         end = _PAGE.size + count * _LEAF.size
-        if kind not in (_IS_BRANCH, _IS_LEAF) or end > len(page) or depth > _DEPTH_MAX or (depth and not count):
+        is_tree_page = kind in (_IS_BRANCH, _IS_LEAF) and end <= len(page)
+        is_empty_child = depth > 0 and count == 0
+        if not is_tree_page or is_empty_child or depth > _DEPTH_MAX:
             raise self.damaged(f"the page at byte {offset} is not a B-tree page")
 
         for at in range(_PAGE.size, end, _LEAF.size):
@@ -146,6 +149,8 @@ class Bolt:
             _flags, distance, key_bytes, value_bytes = _LEAF.unpack_from(page, at)
             start = at + distance
             middle = at + distance + key_bytes
-            if start < end or (end := middle + value_bytes) > len(page):
+            overlaps_previous = start < end
+            end = middle + value_bytes
+            if overlaps_previous or end > len(page):
                 raise self.damaged(f"a row of the page at byte {offset} is out of bounds")
             yield Row(page[start:middle], page[middle:end], offset + middle)

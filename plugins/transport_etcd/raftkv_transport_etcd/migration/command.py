@@ -44,7 +44,8 @@ def convert_command(
 
     snapshot = find_database(snapshot)
     if file.exists() and (not force or file.samefile(snapshot)):
-        raise ConfigError(f"{file} exists; choose another file" + ", or pass --force" * (not force))
+        hint = "" if force else ", or pass --force"
+        raise ConfigError(f"{file} exists; choose another file{hint}")
     if not file.parent.is_dir():
         raise ConfigError(f"the folder {file.parent} does not exist")
     convert(snapshot, file, remedy="Pass --accept to continue anyway", accept=accept, with_subjects=certificates)

@@ -81,7 +81,8 @@ def cut_over(
     sync_users()
     at = {**ALL_KEYS, "count_only": True, "revision": follower.revision}
     there = etcd.range(**at).count
-    if there != (here := raftkv.range(**at).count):
+    here = raftkv.range(**at).count
+    if there != here:
         raise RaftkvError(f"etcd has {there:,} keys at revision {follower.revision}, and RaftKV {here:,}. {_REMEDY}")
     follower.propose([commands.move_end(follower.source, follower.revision)])
 
@@ -169,6 +170,7 @@ def _observe(etcd: Server, copied_revision: int, streams: Streams | None, quiet_
 
 
 def _refuse_cut(verdict: Verdict, activity: Activity) -> RaftkvError:
+    """Return the error for a cutover that cannot finish, because clients still use etcd."""
     override = ""
     if verdict is Verdict.STILL_WRITTEN:
         sign = "write to"

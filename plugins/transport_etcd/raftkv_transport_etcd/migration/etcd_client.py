@@ -144,7 +144,8 @@ class Server:
                     continue
 
                 if self.credentials.login and logins < 3 and any(each in str(error.details()) for each in _OLD_TOKEN):
-                    self._token, logins = "", logins + 1
+                    self._token = ""
+                    logins += 1
                     continue
 
                 failures += 1
@@ -181,12 +182,18 @@ class Server:
         return self._channels[self._current].unary_unary(_full_method_path(path), _serialize, kind.FromString)
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
-        if not self._token and (login := self.credentials.login):
+        login = self.credentials.login
+        if login and not self._token:
             request = pb.AuthenticateRequest(name=login[0], password=login[1])
             self._token = self._unary("Auth/Authenticate", pb.AuthenticateResponse)(request, ANSWER_S).token
-        return (("hasleader", "true"), *([("token", self._token)] if self._token else []))
+
+        metadata = [("hasleader", "true")]
+        if self._token:
+            metadata.append(("token", self._token))
+        return tuple(metadata)
 
     def _failure(self, error: Any) -> CallFailed:
+        """Convert a gRPC error to a CallFailed that names the remedy."""
         trailers = dict(error.trailing_metadata() or ())
         why = unquote(trailers.get("raftkv-detail", "")) or str(error.details())
         if why == error.details() and why.endswith(_NEEDS_ROOT):

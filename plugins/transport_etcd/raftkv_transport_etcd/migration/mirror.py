@@ -103,9 +103,10 @@ class Follower:
                 self.propose(self._replay_command(number, [*keys]) for number, keys in snapshot.changes(start))
             except RaftkvError as error:  # the check has only seen the newest keys
                 self._raise_if_ended()
-                why = f" ({error})" * isinstance(error, CallFailed)
+                why = f" ({error})" if isinstance(error, CallFailed) else ""
                 say(f"the history since revision {start} cannot be migrated{why}; copying the newest keys")
-                snapshot.show_revision(start := newest)
+                start = newest
+                snapshot.show_revision(start)
                 self._delete_outdated_keys(snapshot)
         if start == newest:
             self._copy_keys(snapshot)
@@ -233,10 +234,12 @@ class Follower:
             start = page[-1].key + b"\0"
 
     def _take(self, wait_s: float) -> list[Revision]:
+        """Return etcd's next revisions, waiting up to `wait_s`. A closed or silent watch is opened again."""
         if self._watch is None or not self._watch.is_open:
             self.close()
             try:
-                self._watch, self._heard_at = Revisions(self._etcd, self.revision), time.monotonic()
+                self._watch = Revisions(self._etcd, self.revision)
+                self._heard_at = time.monotonic()
             except CallFailed as error:
                 if not error.is_compacted:
                     raise
@@ -252,10 +255,12 @@ class Follower:
             time.sleep(wait_s)
         elif time.monotonic() - self._heard_at > self._silence_s:
             self._heard_at = time.monotonic()
-            if self._etcd.header().revision > self.revision and not (revisions := self._watch.take(SILENCE_S)):
-                self._silence_s *= 2
-                self._etcd.turn()
-                self.close()
+            if self._etcd.header().revision > self.revision:
+                revisions = self._watch.take(SILENCE_S)
+                if not revisions:
+                    self._silence_s *= 2
+                    self._etcd.turn()
+                    self.close()
 
         return revisions
 

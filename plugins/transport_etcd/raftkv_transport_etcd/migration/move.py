@@ -79,7 +79,8 @@ class Move:
 
         if state.header.revision > self.etcd.header().revision or (not state.source and self._has_keys(state)):
             raise ConfigError("RaftKV already has keys, or a higher revision than etcd; migrate to a new cluster")
-        revision = state.header.revision * (state.phase == "following")
+
+        revision = state.header.revision if state.phase == "following" else 0
         follower = Follower(self.etcd, self.raftkv, source, revision, self.history)
         with closing(follower):
             with download(self.etcd) as snapshot:
@@ -133,6 +134,7 @@ class Move:
         return bool(state.header.revision and self.raftkv.range(**ALL_KEYS, limit=1, keys_only=True).kvs)
 
     def _check(self, snapshot: Snapshot, state: pb.MoveResponse) -> Findings:
+        """Check and print whether the snapshot can be migrated. Raises ConfigError if a part cannot."""
         findings = check_snapshot(
             snapshot,
             with_subjects=self.with_subjects,
@@ -141,7 +143,8 @@ class Move:
         )
         if state.phase != "following":
             findings.obstacles += check_quotas(snapshot, state.quotas)
-            findings.obstacles += ask_write_checks(snapshot, self.raftkv) if state.has_write_checks else ()
+            if state.has_write_checks:
+                findings.obstacles += ask_write_checks(snapshot, self.raftkv)
 
         findings.differences += check_logins(self.raftkv, has_auth=snapshot.has_auth)
         findings.differences += check_tls(
@@ -150,6 +153,7 @@ class Move:
         findings.differences += check_v2_keys(self.etcd.urls, self.etcd.credentials)
         operations_max = state.txn_operations_max or EtcdSettings().txn_operations_max
         findings.differences += check_transactions(snapshot, operations_max)
+
         taken = sorted({*state.own_names} & {each.name for each in findings.users.names})
         findings.obstacles += [f"the user {name}: RaftKV has a conflicting user; remove it there" for name in taken]
         taken = sorted({*state.own_roles} & {each.name for each in findings.users.roles})
@@ -248,7 +252,8 @@ def _ask_for_cut() -> None:
 
 
 def _run(option: str, command: str) -> None:
-    if status := subprocess.run(command, shell=True, check=False).returncode:  # noqa: S602 - operator's command
+    status = subprocess.run(command, shell=True, check=False).returncode  # noqa: S602 - operator's command
+    if status:
         state = "RaftKV stays read-only" if option == "--cut" else "RaftKV takes writes, so send the clients there"
         raise RaftkvError(f"the command given as {option} exited with status {status}; {state}")
 

@@ -53,7 +53,7 @@ def find_obstacle(key: MovedKey, value_bytes_max: int = LARGE_VALUE_BYTES_MAX) -
     if len(key.key) > LONG_KEY_BYTES_MAX:
         return f"it has {len(key.key):,} bytes, and the limit is {LONG_KEY_BYTES_MAX:,}"
     if len(key.value or b"") > value_bytes_max:
-        option = " (limits.value_bytes)" * (value_bytes_max < LARGE_VALUE_BYTES_MAX)
+        option = " (limits.value_bytes)" if value_bytes_max < LARGE_VALUE_BYTES_MAX else ""
         return f"its value has {len(key.value or b''):,} bytes, and the limit is {value_bytes_max:,}{option}"
     return "its lease has a negative id" if key.lease < 0 else ""
 
@@ -92,18 +92,21 @@ def check_snapshot(
     size_bytes = 0
 
     def note(difference: str) -> bool:
-        findings.differences += [difference] * (difference not in findings.differences)
+        if difference not in findings.differences:
+            findings.differences.append(difference)
         return True
 
     def obstacles() -> Iterator[str]:
         nonlocal count, size_bytes
         for key in snapshot.keys():  # noqa: SIM118 - not a dict
-            count, size_bytes = count + 1, size_bytes + len(key.key) + len(key.value or b"")
+            count += 1
+            size_bytes += len(key.key) + len(key.value or b"")
             why = find_obstacle(key, value_bytes_max)
             if why:
                 yield f"the key {quoted(key.key)}: {why}"
 
-    findings.obstacles = [*islice(found := obstacles(), _KEYS_SHOWN)]
+    found = obstacles()
+    findings.obstacles = [*islice(found, _KEYS_SHOWN)]
     more = sum(1 for _ in found)
     if more:
         findings.obstacles.append(f"{more:,} more keys")
@@ -126,9 +129,12 @@ def check_quotas(snapshot: Snapshot, quotas: Sequence[pb.MoveResponse.Quota]) ->
     for key in snapshot.keys() if quotas else ():
         for prefix in {key.key[:length] for length in lengths} & used.keys():
             used[prefix].update(keys=1, bytes=len(key.key) + len(key.value or b""))
+
     for quota in quotas:
         for unit, amount in used[quota.prefix].items():
-            if quota.HasField(limit := f"{unit}_max") and amount > (most := getattr(quota, limit)):
+            field = f"{unit}_max"
+            most = getattr(quota, field)
+            if quota.HasField(field) and amount > most:
                 yield f"{amount:,} {unit} below {quoted(quota.prefix)}: their quota is {most:,} (raftkv quota set)"
 
 

@@ -100,7 +100,7 @@ class Snapshot:
                     continue
                 if not record.key or (is_put and not 0 < record.create_revision <= record.mod_revision == changed_at):
                     raise self._bolt.damaged(f"the key at byte {row.offset} is empty or has inconsistent revisions")
-                yield record.key, row.offset, len(row.value) * is_put
+                yield record.key, row.offset, len(row.value) if is_put else 0
 
         self._index.executescript(
             "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32000;"

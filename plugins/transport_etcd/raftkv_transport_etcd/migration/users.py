@@ -42,7 +42,8 @@ class MovedUsers(NamedTuple):
 
 def quoted(text: bytes) -> str:
     """Quote, escape and truncate a key or name for display."""
-    return repr(text[:80].decode(errors="backslashreplace")) + "…" * (len(text) > 80)
+    shown = repr(text[:80].decode(errors="backslashreplace"))
+    return f"{shown}…" if len(text) > 80 else shown
 
 
 def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_roles: bool) -> MovedUsers:
@@ -154,7 +155,8 @@ def _cover(start: bytes, end: bytes | None) -> list[str]:
     """Return key patterns that cover a range: `a*` and `b*` for `a` to `c`, but usually a wider prefix."""
     if end is not None and start and start[:-1] == end[:-1] and len(start) == len(end):
         steps = [start[:-1] + bytes([last]) for last in range(start[-1], end[-1] + 1)]
-        if Rules(rules := [rule_for(*each) for each in pairwise(steps)]).bounds == [start, end]:
+        rules = [rule_for(*each) for each in pairwise(steps)]
+        if Rules(rules).bounds == [start, end]:
             return rules
     return [rule_for(start, end) or rule_for(start, start + b"\0\0")]
 

@@ -58,6 +58,7 @@ class Auth:
         return await self._sign_in(name, password, address)
 
     async def _sign_in(self, name: str, password: bytes, address: str) -> tuple[str, bytes]:
+        """Return the user and token for a login, whose password may also be an external credential or a token."""
         token = await self._authenticator.log_in(name, password, address)
         if token:
             return name, token

@@ -79,6 +79,7 @@ class Events:
         return [*runs, bytes(run)] if run else runs
 
     def _event(self, change: Change, *, wants_previous: bool) -> bytes:
+        """Return a change as an encoded event. The result is cached, as many watches may need it."""
         revision, sub, key, record, previous = change
         name = revision, sub, key, wants_previous and previous is not None
         encoded = self._cache.get(name)

@@ -35,8 +35,10 @@ class Health:
         With `is_liveness`, the check passes while the node process is down, because the supervisor restarts that
         process. The supervisor's own health is checked instead.
         """
-        if is_liveness and (failure := liveness_failure()):
+        failure = liveness_failure() if is_liveness else ""
+        if failure:
             return failure
+
         store = self._node.store
         try:
             match check:
@@ -56,7 +58,8 @@ class Health:
             code = getattr(error, "code", "")
             # not yet a member; a restart would not help
             is_waiting = check == "serializable_read" and code == "no_data"
-            return "" if is_waiting or (is_liveness and code in ("node_away", "revision_not_reached")) else str(error)
+            is_restarting = is_liveness and code in ("node_away", "revision_not_reached")
+            return "" if is_waiting or is_restarting else str(error)
 
         return ""
 

@@ -120,8 +120,10 @@ class IdleWatches:
 
     def _notify(self, watch: Watch, store: LimitedStore) -> None:
         """Send a progress notification. A watch that is behind is skipped until a later poll."""
-        if watch.is_ended or not watch.is_in_group or watch.held is not None or watch.call.is_congested:
+        is_behind = not watch.is_in_group or watch.held is not None
+        if watch.is_ended or is_behind or watch.call.is_congested:
             return
+
         start, end = watch.span
         revision = store.quiet_until(watch.after, start=start, end=end)
         if revision > watch.resumes_after:

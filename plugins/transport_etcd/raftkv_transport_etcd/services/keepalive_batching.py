@@ -35,13 +35,15 @@ class Renewals:
             renewed = await self._run_batch(store, leases)
         elif len(group.leases) + len(leases) <= LEASES_MAX:
             group.leases.update(leases)
-            group.waiters.append(waiter := asyncio.get_running_loop().create_future())
+            waiter = asyncio.get_running_loop().create_future()
+            group.waiters.append(waiter)
             renewed = await waiter
         else:
             renewed = None
         return renewed or await _propose(store, leases)
 
     async def _run_batch(self, store: LimitedStore, leases: Collection[int]) -> _Renewed | None:
+        """Let other streams join for one loop iteration, then renew for all. None tells each to renew alone."""
         group = self._open_batches[store] = _Batch()
         renewed = None
         try:

@@ -68,17 +68,22 @@ class Keys:
         return response
 
     async def txn(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
-        if self._node.has_sent_revision and (gets := transactions.plain_gets(request)):
-            return await self._get_all(store, gets)
+        if self._node.has_sent_revision:
+            gets = transactions.plain_gets(request)
+            if gets:
+                return await self._get_all(store, gets)
+
         command = transactions.command_of(request, self._operations_max)
         if not self._node.has_sent_revision:  # Go's locks wait for ever if their key has revision 1
             await self._node.revision()
 
         if only_reads(command):
             outcome = await transactions.execute(store.query, command)
-        elif len(command) > KEY_BYTES_MAX and (answer := await self._with_short_bounds(store, request)) is not None:
-            return answer
         else:
+            if len(command) > KEY_BYTES_MAX:
+                response = await self._with_short_bounds(store, request)
+                if response is not None:
+                    return response
             outcome = await transactions.execute(store.propose, command)
 
         return await self._response_to(request, outcome.payload, outcome.revision)

@@ -74,7 +74,8 @@ class Leases:
 
             response = pb.LeaseKeepAliveResponse(header=self._node.header(revision))
             for request in requests:
-                response.ID, response.TTL = request.ID, _whole_seconds(ttls_ms.get(request.ID, 0))
+                response.ID = request.ID
+                response.TTL = _whole_seconds(ttls_ms.get(request.ID, 0))
                 call.send(response.SerializeToString())
 
             requests = []

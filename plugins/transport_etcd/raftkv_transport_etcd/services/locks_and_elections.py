@@ -82,7 +82,10 @@ class Locks:
         sent = pb.KeyValue()
 
         def send_leader(revision: int) -> None:
-            if claims and (response := self._leader(claims, revision)).kv != sent:
+            if not claims:
+                return
+            response = self._leader(claims, revision)
+            if response.kv != sent:
                 sent.CopyFrom(response.kv)
                 call.send(response.SerializeToString())
 
@@ -117,6 +120,7 @@ class Locks:
         key = name + b"/%x" % lease
         command = put_and_list(commands.op_put(key, value, lease=lease, want_previous=True), name + b"/")
         put = asyncio.ensure_future(store.propose(command))
+
         has_waited = False
         try:
             outcome = raise_for_status(await asyncio.shield(put))

@@ -47,7 +47,8 @@ def _shorten(place: _Ranged) -> list[bytes]:
     if start is None or not end:
         place.key = place.range_end = key[:KEY_BYTES_MAX]
     else:
-        place.key, place.range_end = start, _above(end) or b"\0"
+        place.key = start
+        place.range_end = _above(end) or b"\0"
     return [bound[:KEY_BYTES_MAX] for bound in (key, end) if len(bound) > KEY_BYTES_MAX]
 
 

@@ -55,6 +55,7 @@ async def _find_silent_members(store: LimitedStore) -> list[str]:
 
 
 async def _describe(node: Node, txn_operations_max: int, store: LimitedStore) -> pb.MoveResponse:
+    """Report this cluster's state and limits, so that a migration can check whether etcd's data fits."""
     _record, info = await store.get(FIRST_KEY)
     known = await store.roles()
     moved_users, moved_roles = await Administration(store).moved()

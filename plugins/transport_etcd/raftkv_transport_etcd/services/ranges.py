@@ -100,6 +100,7 @@ class Ranges:
         return pb.RangeResponse(header=header, more=selection.more, count=selection.count)
 
     async def _read_all(self, selection: Selection, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
+        """Read a range that needs several pages. If it does not fit the buffer, it is read again while it is sent."""
         kept: deque[bytes] = deque()
         size = 0
         is_kept = True

@@ -54,7 +54,8 @@ class Node:
         """
         term, epoch, _compacted = self.store.standing()
         if epoch != self._epoch:
-            self._epoch, self._cluster_id = epoch, xxhash.xxh3_64_intdigest(epoch)
+            self._epoch = epoch
+            self._cluster_id = xxhash.xxh3_64_intdigest(epoch)
         if revision > self._revision:
             self._revision = self._metrics["_revision"] = revision
         return ResponseHeader(

@@ -53,7 +53,8 @@ class _Encoder:
     def __init__(self, count: int) -> None:
         self._count = count
         self._ones = _as_integer(array("Q", [1]) * count)
-        self._low_7, self._low_63 = 0x7F * self._ones, (self._ones << 63) - self._ones
+        self._low_7 = 0x7F * self._ones
+        self._low_63 = (self._ones << 63) - self._ones
         self.sizes = 0
         """The encoded size of each row so far, packed at 64 bits per row."""
 

@@ -12,6 +12,7 @@ from typing import Final
 
 from raftkv_core.errors import Compacted, Unavailable
 from raftkv_core.interfaces.transport import Store
+from raftkv_core.values import Record
 from raftkv_server.frontend import paging
 from raftkv_server.frontend.requests import build_from
 from raftkv_transport_etcd.generated.etcd_pb2 import RangeRequest
@@ -74,7 +75,8 @@ class Selection:
         is_sorted = request.sort_target != RangeRequest.KEY and not request.count_only
         try:
             async for rows in self._sorted(left) if is_sorted else self._scan():
-                self.more |= len(rows) > left
+                if len(rows) > left:
+                    self.more = True
                 chosen = rows[:left]
                 if chosen:
                     left -= len(chosen)
@@ -106,7 +108,8 @@ class Selection:
 
     async def _scan(self) -> AsyncIterator[list[Row]]:
         """Yield the rows that pass the range request's filters, in key order."""
-        (pages, rows), self._begun = self._begun or (self._begin_scan(), []), None
+        pages, rows = self._begun or (self._begin_scan(), [])
+        self._begun = None
         while rows or not pages.is_over:
             yield filtered(self._request, rows or await self._read(pages))
             rows = []
@@ -133,7 +136,9 @@ class Selection:
             self.revision = self.revision or pages.revision
             self._raise_if_compacted_mid_read()
             raise
-        self.revision, self.count = self.revision or pages.revision, pages.count
+
+        self.revision = self.revision or pages.revision
+        self.count = pages.count
         return rows
 
     def _raise_if_compacted_mid_read(self) -> None:
@@ -156,13 +161,14 @@ class Selection:
             del rows
 
     async def _pages_of(self, rows: list[Row]) -> AsyncIterator[list[Row]]:
+        """Split sorted rows into pages, and read the values that the scan left out."""
         page: list[Row] = []
         size = 0
         revision = max(0, self._request.revision) or self.revision
         for key, scanned in rows:
-            record = (
-                (await self._store.get(key, level="stale", revision=revision))[0] if self._defers_values else scanned
-            )
+            record: Record | None = scanned
+            if self._defers_values:
+                record, _info = await self._store.get(key, level="stale", revision=revision)
             assert record is not None
             page.append((key, record))
             size += _size_of(page[-1])

@@ -109,10 +109,12 @@ def parts_of(request: pb.TxnRequest) -> tuple[list[Compare], list[Operation], li
 
 
 def _compares(compare: pb.Compare) -> list[Compare]:
+    """Translate one of etcd's compares to RaftKV's: none if it is always true, and two if it needs them."""
     if compare.target not in _TARGETS or compare.result not in _OPERATORS:
         raise InvalidRequest("a compare has an unknown target or result", code="bad_compare")
     key, end = _bounds(compare.key, compare.range_end)
-    (target, field), operator = _TARGETS[compare.target], _OPERATORS[compare.result]
+    target, field = _TARGETS[compare.target]
+    operator = _OPERATORS[compare.result]
     operand = getattr(compare, field)
     if target != Target.VALUE and operand < 0:  # every key's number is greater
         if operator in (Operator.GREATER, Operator.NOT_EQUAL):
@@ -173,10 +175,16 @@ def _range(request: pb.RangeRequest) -> Operation:
         return commands.op_get(request.key)
 
     wants_first = request.limit > 0 and is_in_key_order(request) and request.sort_order != pb.RangeRequest.DESCEND
+    limit = None
+    if request.count_only:
+        limit = 0
+    elif wants_first:
+        limit = request.limit
+
     return commands.op_range(
         *_bounds(request.key, request.range_end),
         revision=max(0, request.revision),
-        limit=0 if request.count_only else request.limit if wants_first else None,
+        limit=limit,
         keys_only=request.keys_only and request.sort_target != pb.RangeRequest.VALUE,
         count=True,
     )
@@ -251,7 +259,7 @@ def response_to(request: pb.TxnRequest, payload: Any, header: pb.ResponseHeader)
     _answer(response, request, payload, steps)
     first_change = next((number for number, (_header, changes) in enumerate(steps) if changes), 0)
     for number, (own, _changes) in enumerate(steps):
-        own.revision = header.revision - (number < first_change)
+        own.revision = header.revision - 1 if number < first_change else header.revision
     return response
 
 

@@ -72,6 +72,7 @@ class Watch:
         self.options = EventOptions.of(request)
         self.wants_progress = request.progress_notify
         self.encoded_id = WatchResponse(watch_id=watch_id).SerializeToString()
+
         self.skips = request.start_revision - 1
         """Events up to this revision (`start_revision - 1`) are not sent. It may be in the future."""
         self.after = self.skips if request.start_revision > 0 else revision
@@ -205,8 +206,7 @@ class WatchGroups:
                 watch.quiet_since = now
                 watch.call.send(header + watch.encoded_id)
 
-            if page.revision > watch.after:  # noqa: PLR1730 - hot path; `max` is slower
-                watch.after = page.revision
+            watch.after = max(watch.after, page.revision)
             if watch.held is not None:
                 watch.moved.set()
             if pacer.is_due(cost):
@@ -215,9 +215,10 @@ class WatchGroups:
     async def replay(self, watch: Watch, revision: int, pacer: Pacer) -> None:
         """Deliver the events held back during a progress request, up to `revision`."""
         while (held := watch.held) and watch.after < revision:
+            page = held[0]
             if watch.call.is_congested:
                 watch.leave()
-            elif (page := held[0]).revision <= revision:
+            elif page.revision <= revision:
                 await self.deliver(page, [watch], pacer)
                 held.popleft()  # not earlier: `skip_quiet_part` of the next page would skip this one's events
             else:
@@ -225,7 +226,9 @@ class WatchGroups:
                 await self.deliver(ChangesPage(part, revision), [watch], pacer)
 
     async def _run_group(self, store: LimitedStore, span: KeyRange, group: _Group, *, is_ahead: bool) -> None:
-        (start, end), pacer = span, Pacer()
+        """Follow the changes of one key range, and deliver each page to all watches of the group."""
+        start, end = span
+        pacer = Pacer()
         future = group.revision if is_ahead else -1
         try:
             pages = store.follow(group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s)

@@ -98,6 +98,7 @@ class _Stream:
     # ---------------------------------------------------------------- requests
 
     async def _create(self, request: pb.WatchCreateRequest) -> None:
+        """Start a watch, or send the reason why it is refused."""
         first = request.start_revision
         await self._store.wait_for_rate("reads")
         revision = await (self._node.local_revision() if first > 0 else self._node.revision())
@@ -135,6 +136,7 @@ class _Stream:
         return watch_id
 
     def _refusal(self, request: pb.WatchCreateRequest, start: bytes, end: bytes | None) -> str:
+        """Return why a watch cannot be created, in etcd's words where it has some; "" if it can."""
         watch_id = request.watch_id
         if request.start_revision < 0:
             return "etcdserver: mvcc: required revision has been compacted"
@@ -145,9 +147,8 @@ class _Stream:
 
         used = self._shared.metrics["watches"]
         most = self._shared.watches_max
-        if used >= most or (
-            self._store.share and used > CROWDED * most and self._store.count_watches() > most - used
-        ):
+        is_crowded = self._store.share and used > CROWDED * most
+        if used >= most or (is_crowded and self._store.count_watches() > most - used):
             return f"raftkv: this worker has {used:.0f} watches; retry later, or raise watches_max"
 
         try:
@@ -202,7 +203,8 @@ class _Stream:
         async with self._reading:
             await self._call.drained()
             await self._store.wait_for_rate("reads")
-            after, (start, end) = watch.after, watch.span
+            after = watch.after
+            start, end = watch.span
             page = await self._store.changes(after, start=start, end=end, from_compacted=True, is_early=True)
             if page.revision > after:
                 await self._shared.groups.deliver(page, [watch], self._pacer)
