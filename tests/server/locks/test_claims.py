@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgpack
@@ -64,6 +65,26 @@ def test_lock_is_exclusive_and_granted_in_fifo_order() -> None:
         tokens = [held.token for _number, held in got]
         assert tokens == sorted(set(tokens))
         await asyncio.gather(*tasks)
+
+    on_a_store(work)
+
+
+def test_retry_of_a_later_waiter_does_not_take_the_lock_from_its_new_holder() -> None:
+    """A waiter rewrites its key when it acquires the lock, and keeps its fencing token and its queue position."""
+
+    async def work(_store: MachineStore, claims: Claims) -> None:
+        first = await claim(claims)
+        waiting = asyncio.ensure_future(claim(claims))
+        await asyncio.sleep(1)
+        later = partial(claims.claim, "a", HolderInfo(), ttl_ms=9_000, wait_s=1, lease=7, comes_back=lambda _: True)
+        with pytest.raises(Held):
+            await later()
+
+        await claims.release("a", first.lease)
+        second = await waiting
+        with pytest.raises(Held):
+            await later()
+        assert (await claims.standing("a"))[0].token == second.token
 
     on_a_store(work)
 
@@ -331,7 +352,7 @@ def test_observers_are_notified_of_each_new_lock_holder() -> None:
         await asyncio.sleep(1)
         assert not observing.done()
         await claims.release("a", held.lease)
-        assert await observing == []
+        assert await asyncio.wait_for(observing, 1) == []
         assert not await claims.release("a", held.lease)
 
     on_a_store(work)
@@ -431,5 +452,27 @@ def test_etcd_style_claim_holds_the_lock() -> None:
         await asyncio.sleep(1)
         store.apply(commands.lease_revoke(0x5D1C))
         assert (await waiting).token > 1
+
+    on_a_store(work)
+
+
+def test_observer_sees_a_release_between_its_read_and_the_start_of_the_shared_watch(monkeypatch) -> None:
+    """An observer of another lock starts that watch after the release, so the watch does not report it."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        held, read = await claim(claims), store.range
+
+        async def read_slowly(*arguments: Any, **options: Any) -> Any:
+            monkeypatch.undo()
+            page = await read(*arguments, **options)
+            await asyncio.sleep(2)
+            return page
+
+        monkeypatch.setattr(store, "range", read_slowly)
+        observing = asyncio.ensure_future(claims.changed("a", held.token, 1_000))
+        await asyncio.sleep(1)
+        await claims.release("a", held.lease)
+        await claims.changed("b", 0, 5)
+        assert observing.result() == []
 
     on_a_store(work)
