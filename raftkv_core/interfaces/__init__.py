@@ -1,1 +1,1 @@
-"""The contracts between the core and its plugins, one file each."""
+"""The contracts between the node and its plugins, one file each."""

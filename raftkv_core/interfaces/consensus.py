@@ -395,6 +395,81 @@ class Consensus(ABC):
     @abstractmethod
     def __init__(self, context: ConsensusContext, settings: Any) -> None: ...
 
+    @abstractmethod
+    async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
+        """Make this the first member of a new cluster. Called once, before `start`, on an empty log.
+
+        After a crash, the call is repeated only if the node's log has no entry, and no term above 1. The node cannot
+        see an engine's own log at this point, and repeats the call as long as the store is empty. Such an engine must
+        leave a log that is in use unchanged, or return False from `ask_before_bootstrap`.
+
+        `base` is where the log begins: (0, 0), or, after a change of engine, the position at which `raftkv seal`
+        ended the old log. At (0, 0), the other `members` start with empty logs and without this call. If `base` is
+        above (0, 0), every member has the same data, and each of them is bootstrapped: a store without its log would
+        count as having lost entries. All of them then get equal `members`, including directory ids, and must write
+        identical bytes to their logs.
+        """
+
+    @abstractmethod
+    async def start(self, machine: Machine) -> None:
+        """Replay the entries that the state machine lacks, and join the cluster.
+
+        Return when the engine runs, even without a leader.
+
+        Pass no entry at or below `machine.applied`. With an empty log and without `bootstrap`, wait for a leader to
+        make contact, and never lead before; an engine whose clusters cannot be joined raises ConfigError.
+        """
+
+    @abstractmethod
+    async def stop(self, *, transfer: bool, deadline_s: float) -> None:
+        """Stop within the deadline and close the log; with `transfer`, first try to transfer leadership.
+
+        Pending calls fail: `submit` with OutcomeUnknown unless the outcome is known, `read_index` with Unavailable.
+        After this returns, pass nothing to the state machine. Called once, even if `start` failed or was never
+        called.
+        """
+
+    @abstractmethod
+    async def submit(self, entry: bytes, timeout_s: float) -> Position | None:
+        """Propose one command entry. Send it at most once: no layer below may retry.
+
+        Return the entry's log position if known, else None. If the leader that received the entry does not respond,
+        return index 0 with that leader's term. This means that the entry may or may not reach a log, but only ever
+        with that term. The node notifies waiters as entries are applied, and works out from the applied entries which
+        proposals can never arrive.
+
+        Finish within `timeout_s`. Raise NotApplied only if the entry can never be applied. If the entry may have left
+        this node, raise OutcomeUnknown instead. Raise NotApplied for an entry that `check_entry`
+        (`raftkv_core.commands.entries`) refuses, and for all entries before `start` and after `stop`.
+        """
+
+    @abstractmethod
+    async def read_index(self, level: Level, timeout_s: float) -> int:
+        """Return an index I such that a read that has seen `applied >= I` satisfies `level`.
+
+        This node must apply index I soon, even right after an election without writes (see `Machine.advance`). Raise
+        Unavailable if no such index is available in time, or if the engine does not support the level.
+
+        Calls overlap. A call must not share a request that was sent before it began: the response may miss a write
+        that was acknowledged in between.
+        """
+
+    @abstractmethod
+    def status(self) -> ConsensusStatus: ...
+
+    @abstractmethod
+    def members(self) -> Sequence[Member]:
+        """Return the voting members."""
+
+    # The methods below are optional.
+
+    def place(self, entry: bytes) -> Position | None:  # noqa: ARG002
+        """Optional fast path of `submit` for entries that need no waiting, such as on a leader that appends to its
+        own log. Return None if it did nothing, also for an entry that `submit` would refuse; the node then calls
+        `submit`.
+        """
+        return None
+
     async def ask_before_bootstrap(self, members: Sequence[Member]) -> bool:  # noqa: ARG002
         """Query the other members, and return whether this uninitialized node should call `bootstrap`.
 
@@ -445,79 +520,6 @@ class Consensus(ABC):
         cannot be stored, or if the member's own records show that it has lost data.
         """
         return None
-
-    @abstractmethod
-    async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
-        """Make this the first member of a new cluster. Called once, before `start`, on an empty log.
-
-        After a crash, the call is repeated only if the core's log has no entry, and no term above 1. The node cannot
-        see an engine's own log at this point, and repeats the call as long as the store is empty. Such an engine must
-        leave a log that is in use unchanged, or return False from `ask_before_bootstrap`.
-
-        `base` is where the log begins: (0, 0), or, after a change of engine, the position at which `raftkv seal`
-        ended the old log. At (0, 0), the other `members` start with empty logs and without this call. If `base` is
-        above (0, 0), every member has the same data, and each of them is bootstrapped: a store without its log would
-        count as having lost entries. All of them then get equal `members`, including directory ids, and must write
-        identical bytes to their logs.
-        """
-
-    @abstractmethod
-    async def start(self, machine: Machine) -> None:
-        """Replay the entries that the state machine lacks, and join the cluster.
-
-        Return when the engine runs, even without a leader.
-
-        Pass no entry at or below `machine.applied`. With an empty log and without `bootstrap`, wait for a leader to
-        make contact, and never lead before; an engine whose clusters cannot be joined raises ConfigError.
-        """
-
-    @abstractmethod
-    async def stop(self, *, transfer: bool, deadline_s: float) -> None:
-        """Stop within the deadline and close the log; with `transfer`, first try to transfer leadership.
-
-        Pending calls fail: `submit` with OutcomeUnknown unless the outcome is known, `read_index` with Unavailable.
-        After this returns, pass nothing to the state machine. Called once, even if `start` failed or was never
-        called.
-        """
-
-    @abstractmethod
-    async def submit(self, entry: bytes, timeout_s: float) -> Position | None:
-        """Propose one command entry. Send it at most once: no layer below may retry.
-
-        Return the entry's log position if known, else None. If the leader that received the entry does not respond,
-        return index 0 with that leader's term. This means that the entry may or may not reach a log, but only ever
-        with that term. The node notifies waiters as entries are applied, and works out from the applied entries which
-        proposals can never arrive.
-
-        Finish within `timeout_s`. Raise NotApplied only if the entry can never be applied. If the entry may have left
-        this node, raise OutcomeUnknown instead. Raise NotApplied for an entry that `check_entry`
-        (`raftkv_core.commands.entries`) refuses, and for all entries before `start` and after `stop`.
-        """
-
-    def place(self, entry: bytes) -> Position | None:  # noqa: ARG002
-        """Optional fast path of `submit` for entries that need no waiting, such as on a leader that appends to its
-        own log. Return None if it did nothing, also for an entry that `submit` would refuse; the node then calls
-        `submit`.
-        """
-        return None
-
-    @abstractmethod
-    async def read_index(self, level: Level, timeout_s: float) -> int:
-        """Return an index I such that a read that has seen `applied >= I` satisfies `level`.
-
-        This node must apply index I soon, even right after an election without writes (see `Machine.advance`). Raise
-        Unavailable if no such index is available in time, or if the engine does not support the level.
-
-        Calls overlap. A call must not share a request that was sent before it began: the response may miss a write
-        that was acknowledged in between.
-        """
-
-    @abstractmethod
-    def status(self) -> ConsensusStatus: ...
-
-    @abstractmethod
-    def members(self) -> Sequence[Member]:
-        """Return the voting members."""
 
     def observers(self) -> Sequence[Member]:
         """Return the non-voting members, excluding learners that are being added.
