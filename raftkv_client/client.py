@@ -110,8 +110,7 @@ class Client:
         revision: read the key as of this revision. Raises Compacted if it is no longer kept.
         """
         nodes = self._operations.nodes
-        is_plain_read = level is None and revision is None and min_revision is None
-        if nodes.local and not nodes.has_token and is_plain_read:
+        if nodes.local and not nodes.has_token and (level, revision, min_revision) == (None, None, None):
             namespace = self._operations.namespace
             full_key = namespace.expand_key(key) if namespace.prefix else octets(key)
             found = None if is_logging_requests() else nodes.local.get(bytes(full_key))
