@@ -46,6 +46,7 @@ class AsyncView(BaseView[V]):
         self._notice_fork()
         if self._is_starting or (self._is_closed and self._is_following):
             raise RuntimeError("another task is starting or closing the view")
+
         if self._is_closed or not self._is_started:
             self._is_closed = self._is_started = False
             pool = AsyncPool()
@@ -55,9 +56,11 @@ class AsyncView(BaseView[V]):
             finally:
                 self._is_starting = False
                 pool.close()
+
             self._is_started = True
             if self._task is None:  # only a restart has changes to announce
                 self._announced = self._follower.state
+
         self._resume()
         return self
 
@@ -107,7 +110,8 @@ class AsyncView(BaseView[V]):
     def _after_fork(self) -> None:
         # Freeing the parent's task would take its socket out of the epoll set that both processes share.
         self._inherited.append(self._task)
-        self._task, self._waiters = None, set()
+        self._task = None
+        self._waiters = set()
 
     @property
     def _is_following(self) -> bool:
@@ -145,7 +149,8 @@ class AsyncView(BaseView[V]):
 
     async def _call(self, callback: Callable[[frozenset[str]], object], names: frozenset[str]) -> None:
         try:
-            if isawaitable(result := callback(names)):
+            result = callback(names)
+            if isawaitable(result):
                 await result
         except Exception as error:  # noqa: BLE001 - the caller's function may raise anything
             self._log_failure(callback, error)

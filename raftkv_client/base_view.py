@@ -125,11 +125,14 @@ class BaseView(Mapping[str, V]):
 
     def _notice_fork(self) -> None:
         """Reinitialize the view if this is the first use after a fork."""
-        if self._process == (process := os.getpid()) or is_uwsgi_master():
+        process = os.getpid()
+        if self._process == process or is_uwsgi_master():
             return
+
         with self._fork_locks.setdefault(process, threading.Lock()):
             if self._process != process:
-                if (state := self._follower.state) is _ANNOUNCING.get():
+                state = self._follower.state
+                if state is _ANNOUNCING.get():
                     self._announced = state  # a callback has forked; run again, it would fork without end
                 self._after_fork()
                 self._process = process
@@ -159,6 +162,7 @@ class BaseView(Mapping[str, V]):
             raise TypeError(f"expected a revision, not {revision!r}; for a delete, pass return_revision=True")
         if is_in_callback:
             raise RuntimeError("a callback cannot wait for its view, which is not updated until the callback returns")
+
         began = clock()
 
         def is_reached() -> bool:

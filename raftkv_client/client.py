@@ -67,6 +67,7 @@ class Client:
         )
         if namespace:  # a subclass may lack this parameter
             self._recreate = partial(self._recreate, namespace=namespace)
+
         self._operations = Operations(nodes, timeout, namespace)
         self._pool = BlockingPool()
         self._renewers = Renewers(self._operations, partial(renew_on_thread, self._pool), THREAD_LIFE_MIN_S)
@@ -89,7 +90,8 @@ class Client:
         limit_releases(self._operations)
         wait_for_releases(self._operations)
         self._pool.close()
-        if local := self._operations.nodes.local:
+        local = self._operations.nodes.local
+        if local:
             local.release()
 
     def get(
@@ -108,12 +110,14 @@ class Client:
         revision: read the key as of this revision. Raises Compacted if it is no longer kept.
         """
         nodes = self._operations.nodes
-        if nodes.local and not nodes.has_token and level is None and revision is None and min_revision is None:
+        if nodes.local and not nodes.has_token and (level, revision, min_revision) == (None, None, None):
             namespace = self._operations.namespace
             full_key = namespace.expand_key(key) if namespace.prefix else octets(key)
             found = None if is_logging_requests() else nodes.local.get(bytes(full_key))
             if found is not None:
-                return namespace.strip_keys([found[0]])[0] if namespace.prefix and found[0] else found[0]
+                entry = found[0]
+                return namespace.strip_keys([entry])[0] if namespace.prefix and entry else entry
+
         return self._pool.run(
             self._operations.get(key, level=level, revision=revision, min_revision=min_revision, timeout=timeout)
         )

@@ -41,11 +41,13 @@ def to_plain(value: Any) -> Any:
 
 
 def _from_object(value: Any) -> Any:
+    """Convert a model, dataclass, date, UUID or enum to plain JSON types. Raises TypeError or ValueError."""
     if hasattr(value, "model_dump_json") and not isinstance(value, type):
         text = value.model_dump_json(by_alias=True, round_trip=True)
         if '"**********"' in text and "Secret" in repr(value.model_dump()):
             raise ValueError(f"{type(value).__name__} masks its secrets in JSON; give them a `field_serializer`")
         return json.loads(text)
+
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: to_plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
     if isinstance(value, date | time):
@@ -54,6 +56,7 @@ def _from_object(value: Any) -> Any:
         return str(value)
     if isinstance(value, Enum):
         return to_plain(value.value)
+
     raise TypeError(
         f"json= cannot store a {type(value).__name__}; convert it to text, a number, a list, a dict, a dataclass or "
         "a pydantic 2 model"
@@ -62,15 +65,18 @@ def _from_object(value: Any) -> Any:
 
 def from_plain(plain: Any, kind: Any, place: str = "the value") -> Any:
     """Convert parsed JSON to a type. Raises ValueError if it does not fit, and TypeError for an unknown type."""
-    origin, arguments = get_origin(kind) or kind, get_args(kind)
+    origin = get_origin(kind) or kind
+    arguments = get_args(kind)
     if origin in (Union, UnionType):
         return _to_union_member(plain, kind, place)
     if origin in (Any, object) or (origin is Literal and plain in arguments):
         return plain
+
     if hasattr(kind, "model_validate_json"):
         model = kind.model_validate_json(json.dumps(plain))
         _refuse_skipped_fields(model, plain)
         return model
+
     if isinstance(origin, type) and dataclasses.is_dataclass(origin):
         return _to_dataclass(_expect(plain, dict, place), origin, place)
     if origin in (list, tuple, dict, Sequence, Mapping):
@@ -86,17 +92,23 @@ def _to_union_member(plain: Any, union: Any, place: str) -> Any:
 
     If several fit, choose the one that drops fewest fields.
     """
-    kinds, fitting = get_args(union), []
+    kinds = get_args(union)
+    fitting = []
     for kind in kinds:
         try:
-            value, kept = from_plain(plain, kind, place), 0
+            value = from_plain(plain, kind, place)
+            kept = 0
         except ValueError:  # the error below names all of them
             continue
         with suppress(TypeError, ValueError):  # it cannot be stored
-            if {*kinds} <= {kind, NoneType} or (again := json.loads(json.dumps(to_plain(value)))) == plain:
+            if {*kinds} <= {kind, NoneType}:
+                return value
+            again = json.loads(json.dumps(to_plain(value)))
+            if again == plain:
                 return value
             kept = _count_kept(plain, again)
         fitting.append((kept, value))
+
     if not fitting:
         raise _type_mismatch_error(plain, union, place)
     return max(fitting, key=lambda each: each[0])[1]
@@ -120,6 +132,7 @@ def _to_dataclass(plain: dict[str, Any], kind: Any, place: str) -> Any:
             (given if field.init else later)[field.name] = value
         elif field.init and field.default is field.default_factory is dataclasses.MISSING:
             raise ValueError(f"{place} lacks the field {field.name!r} of {kind.__name__}")
+
     made = kind(**given)
     for name, value in later.items():
         object.__setattr__(made, name, value)  # it may be frozen
@@ -136,7 +149,8 @@ def _refuse_skipped_fields(value: Any, plain: Any) -> None:
             _refuse_skipped_fields(*pair)
     elif hasattr(value, "model_fields_set") and isinstance(plain, dict):
         for name, field in type(value).model_fields.items():
-            if (stored := field.serialization_alias or name) not in plain:
+            stored = field.serialization_alias or name
+            if stored not in plain:
                 continue
             if stored != (field.validation_alias or name) and name not in value.model_fields_set:
                 raise ValueError(
@@ -147,17 +161,21 @@ def _refuse_skipped_fields(value: Any, plain: Any) -> None:
 
 
 def _to_container(plain: Any, origin: Any, arguments: Sequence[Any], place: str) -> Any:
+    """Convert decoded JSON to a dict, list or tuple, whose item types are `arguments`."""
     if origin in (dict, Mapping):
         keys, values = arguments or (str, Any)
         return {
             _to_key(name, keys, place): from_plain(each, values, f"{place}[{name!r}]")
             for name, each in _expect(plain, dict, place).items()
         }
+
     items = _expect(plain, list, place)
     is_fixed = origin is tuple and arguments and ... not in arguments
-    kinds = arguments if is_fixed else [*(arguments or [Any])[:1]] * len(items)
+    first_kind = arguments[0] if arguments else Any
+    kinds = arguments if is_fixed else [first_kind] * len(items)
     if len(kinds) != len(items):
         raise ValueError(f"{place} has {len(items)} items, not {len(kinds)}")
+
     converted = [from_plain(each, kinds[at], f"{place}[{at}]") for at, each in enumerate(items)]
     return tuple(converted) if origin is tuple else converted
 
@@ -183,6 +201,7 @@ def _to_leaf(plain: Any, kind: Any) -> Any:
         return kind(plain)
     elif isinstance(plain, str):  # Python 3.10 does not know the suffix Z
         return kind(plain) if issubclass(kind, UUID) else kind.fromisoformat(plain.replace("Z", "+00:00"))
+
     raise ValueError(plain)
 
 

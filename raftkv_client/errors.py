@@ -172,11 +172,13 @@ def error_of(status: int, body: bytes) -> RequestError:
     """Convert an HTTP error response, with its JSON problem details, to the matching exception."""
     try:
         problem: Any = json.loads(body)
-        code, detail = str(problem["code"]), str(problem["detail"])
+        code = str(problem["code"])
+        detail = str(problem["detail"])
         outcome: Outcome = "unknown" if problem["outcome"] == "unknown" else "not_applied"
         retryable = bool(problem["retryable"])
     except (ValueError, KeyError, TypeError):  # a proxy's own page
         return _proxy_error(status)
+
     kind = OutcomeUnknown if outcome == "unknown" else _BY_CODE.get(code) or _BY_STATUS.get(status, InvalidRequest)
     error = kind(detail, code=code, outcome=outcome, retryable=retryable)
     error.details = problem

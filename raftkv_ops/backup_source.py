@@ -67,14 +67,17 @@ class BackupSource:
             if file.is_file() and (at, epoch) != (None, None):
                 raise ConfigError(f"--at and --epoch need a backup target; the file {text!r} holds a single backup")
             return cls(file)
+
         from raftkv_backup import cli_operations  # noqa: PLC0415 - it would slow down every `raftkv up`
 
         address = cli_operations.check_address(text)
-        if (key_file := key_file or _path_in(KEY_VARIABLE)) is None:
+        key_file = key_file or _path_in(KEY_VARIABLE)
+        if key_file is None:
             raise ConfigError(
                 f"the backups at {address} are encrypted; pass --key-file with their key, which `raftkv init "
                 "--backup` wrote as backup.key"
             )
+
         return cls(None, address, at, epoch, key_file, credentials_file or _path_in(CREDENTIALS_VARIABLE))
 
     def fetch(self, folder: Path) -> Path:
@@ -86,6 +89,7 @@ class BackupSource:
             if not self.file.is_file():  # no ConfigError: a missing file has exit status 1 in all commands
                 raise RaftkvError(f"{self.file} is neither a backup file, nor a directory or URL of backups")
             return _as_backup(self.file, folder)
+
         from raftkv_backup import cli_operations  # noqa: PLC0415
 
         assert self.key_file is not None
@@ -113,9 +117,11 @@ def _as_backup(file: Path, folder: Path) -> Path:
     from raftkv_transport_etcd.migration.convert import convert  # noqa: PLC0415 - it imports protobuf
 
     remedy = f"Convert it with `raftkv etcd convert {shlex.quote(str(file))} FILE --accept`, and restore that file"
-    convert(file, converted := folder / "converted.backup", remedy=remedy)
+    converted = folder / "converted.backup"
+    convert(file, converted, remedy=remedy)
     return converted
 
 
 def _path_in(variable: str) -> Path | None:
-    return Path(name) if (name := os.environ.get(variable)) else None
+    name = os.environ.get(variable)
+    return Path(name) if name else None

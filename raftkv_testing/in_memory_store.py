@@ -120,6 +120,7 @@ class MachineStore:
         """Called when the revision or the leader state may have changed."""
         self.audited: list[Mapping[str, Any]] = []
         """The events that were sent to the audit log."""
+
         self._leader_monitor = Monitor()
         self._is_cut_off = False
         self._users = UserPublisher(
@@ -128,14 +129,17 @@ class MachineStore:
             node_id="node1",
             members=lambda: ["node1"],
             now=boottime,
-            confirmed_at=lambda: boottime() - _CUT_OFF_S * self._is_cut_off,
+            confirmed_at=lambda: boottime() - _CUT_OFF_S if self._is_cut_off else boottime(),
             cut_off_s=_CUT_OFF_S,
         )
         self.names = self._users.names
         self.applied_user_changes = self._users.applied_changes
         self.names_unconfirmed = self._users.unconfirmed
+
         self._ledger = ledger = Ledger(self._machine, boottime)
-        self.tell_use, self.draw, self.count_watches = ledger.tell_use, ledger.draw, ledger.count_watches
+        self.tell_use = ledger.tell_use
+        self.draw = ledger.draw
+        self.count_watches = ledger.count_watches
         self.waive = Waivers(self._machine, boottime, partial(recall, self._machine), lambda _command: False).waive
         self.closed = False
         self.apply(commands.genesis(_CLUSTER, _EPOCH, DEFAULTS))
@@ -199,7 +203,8 @@ class MachineStore:
     def release(self, *, reverse: bool = False) -> None:
         """Let the blocked requests proceed, oldest first unless `reverse`, and stop blocking."""
         self._holding = False
-        held, self.held = self.held, []
+        held = self.held
+        self.held = []
         for waiter in reversed(held) if reverse else held:
             if not waiter.done():
                 waiter.set_result(None)
@@ -219,8 +224,10 @@ class MachineStore:
         the command needs that."""
         with suppress(BadCommand):  # the state machine reports the error
             decoded = decode_command(split_principal(command)[1])
-            if lacking := required_sizes(decoded) & ~self._machine.state.sizes:
+            lacking = required_sizes(decoded) & ~self._machine.state.sizes
+            if lacking:
                 self.apply(commands.raise_limits(lacking))
+
         epoch = b"\x00" * 16 if self.index == 0 else _EPOCH
         self.index += 1
         data = encode_entry(epoch, ProposalId("test", 1, self.index), [command])
@@ -230,7 +237,8 @@ class MachineStore:
         assert layer is not None
         self._machine.write_commit(layer, sync=False)
         self._machine.end_commit(layer, synced=False)
-        moved, self._moved = self._moved, asyncio.Event()
+        moved = self._moved
+        self._moved = asyncio.Event()
         moved.set()
         self._users.poll()
         for callback in self.on_moved:
@@ -254,7 +262,8 @@ class MachineStore:
         await asyncio.sleep(0)
         outcome = self.outcome if self.outcome is not None else self.apply(command)
         if self.error_once is not None:
-            error, self.error_once = self.error_once, None
+            error = self.error_once
+            self.error_once = None
             raise error
         return outcome
 
@@ -436,11 +445,13 @@ class MachineStore:
                 after = page.revision
                 yield page
                 continue
+
             waiting = asyncio.ensure_future(moved.wait())
             try:  # before Python 3.12, wait_for loses a cancellation that comes with the change
                 done, _pending = await asyncio.wait([waiting], timeout=heartbeat_s)
             finally:
                 waiting.cancel()
+
             if not done:
                 yield page
 

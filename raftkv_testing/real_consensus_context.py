@@ -79,7 +79,8 @@ class RealNode:
 
     def end(self) -> None:
         """Clean up after the engine has stopped."""
-        life, self.life = self.life, None
+        life = self.life
+        self.life = None
         if life is not None:
             life.end()
 
@@ -153,7 +154,8 @@ class RealLife:
 
         def ended(task: asyncio.Task[None]) -> None:
             self.tasks.discard(task)
-            if not task.cancelled() and (error := task.exception()) is not None:
+            error = None if task.cancelled() else task.exception()
+            if error is not None:
                 self._on_fatal(f"{name} failed: {error!r}")
 
         task.add_done_callback(ended)

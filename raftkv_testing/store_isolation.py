@@ -63,22 +63,26 @@ class Redirection:
         if not self._targets:  # otherwise the variable names a fixture
             with suppress(ValueError, OSError):  # no client was made from it either
                 self._real |= _addresses(Nodes(os.environ.get("RAFTKV_URL") or DEFAULT_URL, "-", None, None))
+
         if self._is_guarding:
             yield
             return
+
         self._is_guarding = True
         nodes = property(self._choose, lambda operations, own: vars(operations).update(nodes=own))
         try:
             with patch.object(Operations, "nodes", nodes, create=True):
                 yield
         finally:
-            self._is_guarding, self._real = False, set()
+            self._is_guarding = False
+            self._real = set()
 
     @contextmanager
     def to(self, url: str) -> Iterator[None]:
         """Send the clients of RAFTKV_URL to another store, with the credentials that the environment has now."""
         with self.guarding():
-            self._targets.append(target := Nodes(url, None, None, None))
+            target = Nodes(url, None, None, None)
+            self._targets.append(target)
             try:
                 for view in list(VIEWS.values()):
                     if isinstance(view, View) and not view._is_closed and view._follower._operations.nodes is target:
@@ -90,7 +94,8 @@ class Redirection:
     def _choose(self, operations: Operations) -> Nodes | _Refusing:
         own: Nodes = vars(operations)["nodes"]
         if _addresses(own) & self._real:
-            if targets := self._targets[-1:]:
+            targets = self._targets[-1:]
+            if targets:
                 return targets[0]
             return _Refusing(own, "let the fixture that made this call request one of them, so that it runs inside")
         if own in self._imported:

@@ -69,12 +69,15 @@ class _Heartbeat:
 
         Thread-safe.
         """
-        stall_s, ttl = clock() - self._beat_at, self._renewer.ttl
+        stall_s = clock() - self._beat_at
+        ttl = self._renewer.ttl
         if stall_s < ttl / 2 or self._loop.is_closed():
             return
+
         holds = self._renewer.holds
         for hold in holds:
             hold.stall_s = stall_s
+
         if holds and stall_s > ttl and not self._has_warned:
             self._has_warned = True
             # On a thread of its own: the loop may be stuck in a log handler, whose mutex would stop the renewals.

@@ -131,7 +131,8 @@ def _with_options(
             try:
                 command(partial(CliClient, **where), *arguments, **given)
             except (client.Conflict, client.PreconditionFailed) as error:
-                if (key := given.get("key")) and repr(key) not in str(error):
+                key = given.get("key")
+                if key and repr(key) not in str(error):
                     error.args = (f"{key!r}: {error}",)
                 raise
 
@@ -167,26 +168,31 @@ class CliClient(Client):
 
         `example` is a command with --url to suggest if no node is reachable. Raises InvalidRequest.
         """
-        tokens, authorities = (str(file) if file else None for file in (token_file, ca_file))
+        tokens = str(token_file) if token_file else None
+        authorities = str(ca_file) if ca_file else None
         timeout = min(ATTEMPT_MAX_S, timeout)
         try:
             chosen = choose_store(url, if_missing)
             super().__init__(chosen, token_file=tokens, ca_file=authorities, timeout=timeout)
         except (OSError, ValueError) as error:
             raise client.InvalidRequest(str(error)) from error
-        if (local := self._operations.nodes.local) and local.is_memory and chosen == url:
+
+        local = self._operations.nodes.local
+        if local and local.is_memory and chosen == url:
             raise client.InvalidRequest(f"{url} loses its data when the command ends; use file:FOLDER, or {SERVE_IT}")
+
         self._operations.nodes.is_patient = timeout == TIMEOUT_S
         self._operations.nodes.outage_log.grace_s = math.inf  # a command reports its failures itself
-        self._example, self._token_file = example, tokens
-        given = {"url": url, "token_file": tokens, "ca_file": authorities}
-        self.options = [
-            word
-            for name, text in given.items()
-            if text and text != os.environ.get(f"RAFTKV_{name.upper()}", DEFAULT_URL)
-            for word in (f"--{name.replace('_', '-')}", mask_passwords(text) if name == "url" else text)
-        ]
+        self._example = example
+        self._token_file = tokens
+
+        self.options: list[str] = []
         """The options with which another command in this environment reaches the same cluster."""
+        given = {"url": url, "token_file": tokens, "ca_file": authorities}
+        for name, text in given.items():
+            if text and text != os.environ.get(f"RAFTKV_{name.upper()}", DEFAULT_URL):
+                flag = "--" + name.replace("_", "-")
+                self.options += [flag, mask_passwords(text) if name == "url" else text]
 
     @property
     def urls(self) -> list[str]:
@@ -207,8 +213,10 @@ class CliClient(Client):
         except NotSent as error:
             from raftkv_client.connections.wrong_url_diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
 
-            if why := diagnose(nodes.current, error):
+            why = diagnose(nodes.current, error)
+            if why:
                 raise client.InvalidRequest(why) from error
+
             where = " or ".join(self.urls)
             is_chosen = where not in (DEFAULT_URL, MANAGEMENT_URL) or any(
                 os.environ.get(name) for name in ("RAFTKV_URL", "RAFTKV_MANAGEMENT_URL")
@@ -218,6 +226,7 @@ class CliClient(Client):
                 f"nothing answers at {where} ({error}); a node that is starting needs a few seconds. Otherwise "
                 + ("check that it runs, and that the address is right" if is_chosen else remedy)
             ) from error
+
         return self
 
     def __exit__(self, *raised: object) -> None:
@@ -227,11 +236,12 @@ class CliClient(Client):
             with suppress(client.RequestError):
                 self._pool.run(settle(nodes, SETTLE_S))
         self.close()
+
         error = raised[1]
-        if isinstance(error, client.RequestError) and (
-            better := _with_remedy(error, nodes.current.url, self._token_file)
-        ):
-            raise better from error
+        if isinstance(error, client.RequestError):
+            better = _with_remedy(error, nodes.current.url, self._token_file)
+            if better:
+                raise better from error
 
     def exchange_token(self) -> None:
         """Exchange a short-lived external token, such as a JWT, for a longer-lived RaftKV token, if the node
@@ -348,9 +358,11 @@ def _with_remedy(error: client.RequestError, url: str, token_file: str | None) -
         return client.InvalidRequest(str(error), code=error.code)
     if error.code == "foreign_answer" and not error.retryable and error.outcome == "not_applied":
         return client.ClientError(f"{url}: {error}")
+
     if error.code == "not_found":
         remedy = "give the right address with --url, or upgrade the node if it is older than this command"
         return client.InvalidRequest(f"{url}: {error}; {remedy}", code=error.code)
+
     if error.code == "compacted" and "backups" not in str(error):
         return client.Compacted(f"{error}. Older data is only in backups", code=error.code)
     if error.code == "unauthorized":

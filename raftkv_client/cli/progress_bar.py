@@ -34,6 +34,7 @@ def progress_bar(title: str, *, unit: str = "bytes", is_shown: bool = True) -> I
     if not (is_shown and sys.stderr.isatty()):
         yield lambda _done, _total, _title="": None
         return
+
     from rich.console import Console  # noqa: PLC0415 - slow to import, and scripts do not need it
     from rich.progress import BarColumn, Progress, TextColumn  # noqa: PLC0415
 
@@ -48,7 +49,8 @@ def progress_bar(title: str, *, unit: str = "bytes", is_shown: bool = True) -> I
             [task] = bar.tasks
         bar.update(task.id, completed=done, total=total or None, description=printable(title))
         figures = f"{amount(done)} of {amount(total)}" if total else ""
-        if total and (rate := task.speed):
+        rate = task.speed
+        if total and rate:
             figures += f", {amount(rate)}/s, {duration(max(0, total - done) / rate)} left"
         bar.update(task.id, figures=figures)
 

@@ -154,7 +154,8 @@ def lacks_store(folder: str) -> bool:
     from pathlib import Path  # noqa: PLC0415 - slow to import
 
     node = Path(folder, "node1")
-    data, config = node / "data", node / "raftkv.toml"
+    data = node / "data"
+    config = node / "raftkv.toml"
     try:
         if data.is_dir() and any(data.iterdir()):
             return False
@@ -188,7 +189,8 @@ class LocalStore:
 
     def connect(self, timeout_s: float) -> socket.socket:
         """Return a new connection. Blocks while the store opens. Raises CannotOpen."""
-        shared, until = self._shared, system.clock() + timeout_s
+        shared = self._shared
+        until = system.clock() + timeout_s
         lock = shared.lock
         try:  # Ctrl-C can strike after any call, so none comes between `acquire`, this block and `release`
             if not lock.acquire(timeout=max(0.0, timeout_s)):
@@ -246,6 +248,7 @@ def folder_of(url: str) -> str:
         path = url2pathname(path[2:])
     elif not path or path.startswith("//"):
         raise ValueError(f"expected a folder, as in file:./store or file:///var/store, not {url!r}")
+
     folder = Path(path).expanduser().resolve()
     if is_like_sqlite and not (folder / "node1").exists():  # release 0.1.5 made such folders
         raise ValueError(
@@ -258,8 +261,10 @@ def _load(scheme: str, name: str) -> Store:
     from importlib.metadata import entry_points  # noqa: PLC0415 - slow to import
 
     for patched in (socket.socket, _thread.start_new_thread):
-        if (library := patched.__module__.partition(".")[0]) in ("gevent", "eventlet"):
+        library = patched.__module__.partition(".")[0]
+        if library in ("gevent", "eventlet"):
             raise ValueError(f"{scheme}: needs real threads and sockets, which {library} has replaced; {SERVE_IT}")
+
     _import_thread_pools()
     for entry in entry_points(group=ENTRY_POINTS, name=scheme):
         store: Store = entry.load()(name)
@@ -273,7 +278,8 @@ def _import_thread_pools() -> None:
     By then it is too late to register that module's exit handler, so the import fails. Other threads may still want a
     store, so run the handler at once, as if it had been in time. CPython has no public way to do that.
     """
-    module, hook = "concurrent.futures.thread", "_register_atexit"
+    module = "concurrent.futures.thread"
+    hook = "_register_atexit"
     try:
         __import__(module)
     except RuntimeError:

@@ -33,7 +33,8 @@ class TlsFiles:
 
         If changed files fail to load, the previous context is kept.
         """
-        if (stamps := self._read_stamps()) != self._stamps:
+        stamps = self._read_stamps()
+        if stamps != self._stamps:
             try:
                 self._context = _load(*self._files)
             except OSError as error:
@@ -55,15 +56,18 @@ class TlsFiles:
 
 
 def _load(ca_file: str | Path | None, certificate_file: str | Path | None) -> ssl.SSLContext:
+    """Create a client's SSL context from the CA file and its own certificate. Raises OSError."""
     import ssl  # noqa: PLC0415 - takes a third as long as all other imports
 
     try:
         context = ssl.create_default_context(cafile=ca_file)
     except OSError as error:
         raise OSError(f"{ca_file}: {error}; expected PEM certificates") from error
+
     if ca_file:  # it must work alike on every Python; see `raftkv_core.authorities`, which the client cannot import
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+
     if certificate_file:
         try:
             context.load_cert_chain(certificate_file, password="")
@@ -72,4 +76,5 @@ def _load(ca_file: str | Path | None, certificate_file: str | Path | None) -> ss
                 f"{CERTIFICATE_FILE} {certificate_file}: {error}; expected a certificate and its key, unencrypted, "
                 "as PEM"
             ) from error
+
     return context

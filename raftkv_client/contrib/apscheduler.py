@@ -119,6 +119,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         if not self._is_running():
             self._step_down()
             return
+
         until = monotonic() + _TIME_SLICE_S
         is_on_loop = isinstance(self._scheduler, AsyncIOScheduler)
         try:
@@ -211,15 +212,18 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
 
     def _identify(self, job: Job, *, replaces: bool) -> None:
         """Give a `@scheduled_job` a stable id from its function's name. For other jobs with random ids, only warn."""
-        function, is_at_start = job.func_ref, self._scheduler.state == STATE_STOPPED
+        function = job.func_ref
+        is_at_start = self._scheduler.state == STATE_STOPPED
         if is_at_start and replaces and not (job.args or job.kwargs or ismethod(job.func)):
             is_dated = isinstance(job.trigger, DateTrigger)  # another date is another run, not a new schedule
             name = f"{function}@{job.trigger.run_date.timestamp()}" if is_dated else function
             self._declared[name] += 1
             job.id = f"{name}#{self._declared[name]}".removesuffix("#1")
+
             if self._client.get(self._prefix + job.id) is None:
                 ids = [each.id for each in self.get_all_jobs() if each.func_ref == function]
-                if copies := [self._prefix + each for each in ids if _RANDOM_ID.fullmatch(each)]:
+                copies = [self._prefix + each for each in ids if _RANDOM_ID.fullmatch(each)]
+                if copies:
                     log.warning("%s has duplicate jobs %s; delete any left by earlier starts", function, copies)
         elif (is_at_start or not isinstance(job.trigger, DateTrigger)) and function not in self._warned:
             self._warned.add(function)
@@ -256,12 +260,14 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
                 raise JobLookupError(job.id)
             if entry is not None:
                 self._keep_next_run(job, entry)
+
             summary = read_summary(entry.value) if entry else None
             value = encode(job, summary.last_run if summary else None)
             try:
                 self._client.put(self._prefix + job.id, value, if_revision=entry.revision if entry else 0)
             except PreconditionFailed:
                 continue
+
             self._conflicting = self._looked_up = None
             return
 
@@ -302,7 +308,9 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         except (Exception, SystemExit) as error:  # noqa: BLE001 - importing the job's function may raise anything
             log.error("this process cannot load the job %r, and leaves it in the store: %r", key, error)
             return None
-        job._scheduler, job._jobstore_alias = self._scheduler, self._alias
+
+        job._scheduler = self._scheduler
+        job._jobstore_alias = self._alias
         return job
 
 
@@ -315,6 +323,7 @@ def _schedule_of(trigger: Any) -> object:
         return trigger.interval, trigger.end_date, trigger.jitter
     if isinstance(trigger, CalendarIntervalTrigger):
         return {**trigger.__getstate__(), "start_date": None}
-    if parts := getattr(trigger, "triggers", None):
+    parts = getattr(trigger, "triggers", None)
+    if parts:
         return type(trigger), [*map(_schedule_of, parts)], trigger.jitter
     return repr(trigger)

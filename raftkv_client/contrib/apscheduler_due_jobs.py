@@ -54,7 +54,10 @@ class Runs:
     def __init__(
         self, client: Client, prefix: str, ttl: Seconds, load: Callable[[Entry], Any], wake: Callable[[], None]
     ) -> None:
-        self._client, self._prefix, self._load, self._wake = client, prefix, load, wake
+        self._client = client
+        self._prefix = prefix
+        self._load = load
+        self._wake = wake
         self._leadership = Leadership(client, prefix, ttl)
         self._outage_log = OutageLog()
         self._future_runs = FutureRuns("add the job again; or, to keep the job, call `scheduler.resume_job` instead")
@@ -78,6 +81,7 @@ class Runs:
             yield job
 
     def _take_due(self, now: datetime) -> Iterator[DueJob]:
+        """Yield the jobs that this process shall run now: as the leader, or from those that the leader offers."""
         self._has_more = True
         try:
             last = self._leadership.term
@@ -91,6 +95,7 @@ class Runs:
         except Exception:  # noqa: BLE001 - it would end the scheduler's thread
             log.exception("unexpected error in the scheduler of %r; no jobs start for now", self._prefix)
             self.step_down()
+
         self._has_more = False
 
     def next_turn_s(self) -> float:
@@ -113,35 +118,46 @@ class Runs:
         self._has_more = False
 
     def _forget(self) -> None:
-        timetable, self._timetable, self._unrunnable = self._timetable, None, {}
+        timetable = self._timetable
+        self._timetable = None
+        self._unrunnable = {}
         if timetable is not None:
             timetable.view.close()
 
     def _lead(self, now: datetime) -> Iterator[DueJob]:
+        """Claim and yield each job that is due, and offer to other processes those that cannot run here."""
         if self._timetable is None:
             self._timetable = Timetable(self._client.view(self._prefix, decode=self._read_next_run_s), self._wake)
             self._offered = None
-        timetable, now_s = self._timetable, now.timestamp()
+
+        timetable = self._timetable
+        now_s = now.timestamp()
         self._future_runs.warn(time(), self._read_last_runs())
         self._offer(timetable, now_s)  # here too, as a busy leader may never finish the loop
-        while (first := timetable.first())[0] <= now_s:
-            name = first[1]
+        while True:
+            due_s, name = timetable.first()
+            if due_s > now_s:
+                break
+
             if name in self._unrunnable:  # no worker took the job; a revert or a delete may have removed the offer
                 self._offered = None
             job = self._record(name, now)
             timetable.move(name, self._unrunnable.get(name, now_s + POLL_INTERVAL_S))
             if job is not None:
                 yield job
+
         self._offer(timetable, now_s)
 
     def _read_next_run_s(self, value: bytes) -> float:
-        if (summary := read_summary(value)) and summary.last_run:
+        summary = read_summary(value)
+        if summary and summary.last_run:
             self._future_runs.note(summary.last_run)
         return read_next_run_s(value)
 
     def _read_last_runs(self) -> Iterator[tuple[str, datetime]]:
         for entry in self._client.range(self._prefix):
-            if (summary := read_summary(entry.value)) and summary.last_run:
+            summary = read_summary(entry.value)
+            if summary and summary.last_run:
                 yield entry.key, summary.last_run
 
     def _offer(self, timetable: Timetable, now_s: float) -> None:
@@ -149,7 +165,8 @@ class Runs:
 
         The list is stored under the bare prefix, as no job has an empty id.
         """
-        due = {name: at for name in self._unrunnable if (at := timetable.view.get(name, math.inf)) <= now_s}
+        next_runs = {name: timetable.view.get(name, math.inf) for name in self._unrunnable}
+        due = {name: due_s for name, due_s in next_runs.items() if due_s <= now_s}
         self._unrunnable = {name: self._unrunnable[name] for name in due}
         names = sorted(due, key=lambda name: (due[name], name))[-_OFFERS_MAX:]
         if names != self._offered:
@@ -163,14 +180,19 @@ class Runs:
                 log.error("jobs of %r cannot be handed over to other processes: %s", self._prefix, error)
 
     def _take_offers(self, now: datetime) -> Iterator[DueJob]:
+        """Claim and yield the due jobs that the leader cannot run, and has listed for other processes."""
         listing = self._client.get(self._prefix)
         try:
             names = [*map(str, json.loads(listing.value.removeprefix(_NEVER)))] if listing else []
         except (TypeError, ValueError):
             raise ClientError(f"the key {self._prefix!r} is not a list of jobs; delete it") from None
+
         self._unrunnable = {name: until_s for name, until_s in self._unrunnable.items() if now.timestamp() < until_s}
         for name in names:
-            if name not in self._unrunnable and (job := self._record(name, now)):
+            if name in self._unrunnable:
+                continue
+            job = self._record(name, now)
+            if job:
                 yield job
 
     def _record(self, name: str, now: datetime) -> DueJob | None:
@@ -180,10 +202,13 @@ class Runs:
         """
         key = self._prefix + name
         self._unrunnable.pop(name, None)
-        if (entry := self._client.get(key)) is None:
+        entry = self._client.get(key)
+        if entry is None:
             return None
+
         try:
-            if job := self._load(entry):
+            job = self._load(entry)
+            if job:
                 return self._advance(job, entry, now)
         except InvalidRequest as error:
             log.error("the store refuses to record the run of the job %r, so it does not start: %s", key, error)
@@ -197,20 +222,28 @@ class Runs:
             raise
         except Exception:  # noqa: BLE001 - a trigger may raise anything, and the other jobs must start
             log.exception("the next run of the job %r is unknown, so it does not start", key)
+
         self._unrunnable[name] = now.timestamp() + _SKIP_S
         return None
 
     def _advance(self, job: DueJob, entry: Entry, now: datetime) -> DueJob | None:
-        following, job.run_times = copy(job), []
+        """Store the job's next run time. Returns the job with its due run times, unless another process was first."""
+        following = copy(job)
+        job.run_times = []
         while next_run_s(following) <= now.timestamp():
             job.run_times.append(following.next_run_time)
             following.next_run_time = _following_run_time(following, now)
+
         if not job.run_times:
             return None
+
         change = put(entry.key, encode(following, now)) if following.next_run_time else delete(entry.key)
-        fences = [term.fence] if (term := self._leadership.term) else []
+        term = self._leadership.term
+        fences = [term.fence] if term else []
         done = self._client.txn([*fences, compare(entry.key, "mod_revision", "=", entry.revision)], [change])
-        job.replaced, job.revision = entry, done.revision if following.next_run_time else 0
+
+        job.replaced = entry
+        job.revision = done.revision if following.next_run_time else 0
         return job if done.succeeded else None
 
 

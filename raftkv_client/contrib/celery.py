@@ -91,6 +91,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 "tasks. Name it, as in Celery('shop'), or set `raftkv_prefix`; stop all its beats for that deploy",
                 self._prefix,
             )
+
         super().__init__(app, *arguments, **options)
 
     @property
@@ -122,6 +123,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 if term is not None and term is not self._loaded_in:
                     self._load()
                     self._loaded_in = term
+
                 last_runs = ((self._prefix + name, entry.last_run_at) for name, entry in self.schedule.items())
                 self._future_runs.warn(self.app.now().timestamp(), last_runs)
                 wait_s = POLL_INTERVAL_S if term is None else float(super().tick(*arguments, **options))
@@ -178,6 +180,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 connection.ensure_connection(max_retries=2 * len(connection.alt), interval_start=0, interval_step=0)
             except Exception as error:  # each transport has errors of its own
                 raise _CannotLead(f"the broker is unreachable, so another host may take over: {error}") from error
+
         self._broker_trusted_until = monotonic() + _BROKER_TRUSTED_S
 
     def _load(self) -> None:
@@ -197,23 +200,30 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def _restore(self, entry: Any, stored: values.Entry) -> bool:
         """Set an entry's last run time from its stored record. Returns False if the record must be rewritten."""
         now = entry.default_now()  # a crontab reads the hour in its zone; `nowfun` may choose another than the app's
-        entry.last_run_at, entry.total_run_count = now, 0
+        entry.last_run_at = now
+        entry.total_run_count = 0
         try:
             record = stored.json()
-            last, count = datetime.fromisoformat(record["last_run_at"]), int(record["total_run_count"])
+            last = datetime.fromisoformat(record["last_run_at"])
+            count = int(record["total_run_count"])
             is_restored = "removed_s" in record and record["removed_s"] < self._started_s
         except (KeyError, TypeError, ValueError) as error:
             log.error("key %s holds no valid last run time (%r); resetting it", stored.key, error)
             return False
+
         local = last.astimezone(now.tzinfo) if now.tzinfo else last
         # A record of 0.1.4 shows its zone only by the offset.
         is_same_zone = record["zone"] == self._zone() if "zone" in record else local.utcoffset() == last.utcoffset()
         if not is_same_zone:
             log.warning("the time zone has changed, so the last run time stored in %s is reset", stored.key)
             return False
+
         if is_restored:  # the runs before this process started are not made up for
-            local, count = datetime.fromtimestamp(max(last.timestamp(), self._started_s), now.tzinfo), 0
-        entry.last_run_at, entry.total_run_count = local, count
+            local = datetime.fromtimestamp(max(last.timestamp(), self._started_s), now.tzinfo)
+            count = 0
+
+        entry.last_run_at = local
+        entry.total_run_count = count
         self._future_runs.note(local)
         return "removed_s" not in record and record.get("schedule") == repr(entry.schedule)
 
@@ -255,6 +265,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 raise
             log.error("a proxy error prevents recording the task %.200r, so it is not sent: %s", name, error)
             return False
+
         return True
 
 

@@ -43,18 +43,24 @@ def read_summary(value: bytes) -> Summary | None:
             next_s = read_next_run_s(value)
             due = None if next_s == math.inf else datetime.fromtimestamp(next_s, timezone.utc)
             return Summary("apscheduler", record.get("schedule"), _time(record.get("last_run_at")), due, not due)
-        if value.startswith(b'{"last_run_at"') and "removed_s" not in (record := json.loads(value)):
+
+        if value.startswith(b'{"last_run_at"'):
+            record = json.loads(value)
+            if "removed_s" in record:
+                return None
             last = _time(record["last_run_at"]) if record["total_run_count"] else None
             return Summary("celery", record.get("schedule"), last, _time(record.get("next_run_at")))
     except (KeyError, TypeError, ValueError, OverflowError, OSError):
         return None
+
     return None
 
 
 def read_election(key: str, value: bytes) -> str:
     """Return the name of the election that owns a job: the job's key without its name, which may contain slashes."""
     name = None
-    if head := _PICKLED_JOB.match(value):
+    head = _PICKLED_JOB.match(value)
+    if head:
         texts = (text for _op, text, _at in pickletools.genops(value[head.end(1) + 1 :]) if isinstance(text, str))
         with suppress(ValueError):  # a damaged job is listed too
             name = next(texts, None) if "id" in texts else None

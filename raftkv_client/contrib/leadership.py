@@ -48,6 +48,7 @@ class Leadership:
         if self.term is not None and self.term.lost:
             log.warning("lost the election %r", self._name)
             self.resign()
+
         if self.term is None and self._is_vacant():
             check()
             term = self._client.elect(self._name, f"{gethostname()}:{os.getpid()}", ttl=self._ttl)
@@ -55,10 +56,12 @@ class Leadership:
                 self.term = term
                 atexit.register(self.resign)
                 log.info("won the election %r", self._name)
+
         return self.term
 
     def _is_vacant(self) -> bool:
-        known, self._leader = self._leader, self._client.leader(self._name)
+        known = self._leader
+        self._leader = self._client.leader(self._name)
         self.has_reached_store = True
         if self._leader not in (None, known):
             log.info("standing by: %r is the leader of the election %r", self._leader, self._name)
@@ -71,7 +74,8 @@ class Leadership:
 
     def resign(self) -> None:
         """Let another candidate take over at once, or as soon as the store is reachable."""
-        term, self.term = self.term, None
+        term = self.term
+        self.term = None
         atexit.unregister(self.resign)
         if term is not None:
             try:

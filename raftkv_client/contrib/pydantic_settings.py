@@ -80,8 +80,10 @@ class SettingsSource(EnvSettingsSource):
             for name, field in self.settings_cls.model_fields.items()
             for _key, path, _is_complex in self._extract_field_info(field, name)
         }
-        if unused := tuple(self._document.unused(fields)):
+        unused = tuple(self._document.unused(fields))
+        if unused:
             _warn_once(self.settings_cls.__name__, self._prefix, unused)
+
         try:
             return super().__call__()
         except SettingsError as error:
@@ -223,8 +225,10 @@ class LiveSettings(Generic[S]):
         operations = getattr(client, "_operations", None)  # a mock may have none
         full_prefix = operations.namespace.prefix + prefix if operations else prefix
         if self._view is None:
-            self._view, self._prefix = (client or Client()).view(prefix, decode=bytes), full_prefix
+            self._view = (client or Client()).view(prefix, decode=bytes)
+            self._prefix = full_prefix
             self._view.on_change(self._rebuild)
+
         if full_prefix != self._prefix:
             raise TypeError(f"live settings follow one prefix, not both {self._prefix!r} and {full_prefix!r}")
         if self._snapshot is None:
@@ -232,9 +236,11 @@ class LiveSettings(Generic[S]):
         return self._snapshot
 
     def _rebuild(self, _names: frozenset[str]) -> None:
+        """Build the settings again after a change, and notify the callbacks if they are valid and differ."""
         self._has_begun.wait()
         if self._built is None:
             return
+
         last = self._built.settings
         try:
             settings = self._build_from_view()
@@ -242,8 +248,13 @@ class LiveSettings(Generic[S]):
             self._built = _Built(last, error)
             log.error("keeping the last valid settings of %r: %s", self._prefix, _in_one_line(error))
             return
+
         self._built = _Built(settings, None)
-        for callback in self._callbacks if settings != last else ():
+        if settings != last:
+            self._notify(settings)
+
+    def _notify(self, settings: S) -> None:
+        for callback in self._callbacks:
             try:
                 callback(settings)
             except Exception:  # noqa: BLE001 - the other callbacks must still run
@@ -251,7 +262,8 @@ class LiveSettings(Generic[S]):
 
 
 def _call(callback: Callable[[S], object], loop: asyncio.AbstractEventLoop | None, settings: S) -> None:
-    if not isawaitable(result := callback(settings)):
+    result = callback(settings)
+    if not isawaitable(result):
         return
     if loop is None or loop.is_closed():
         asyncio.run(_finish(result))

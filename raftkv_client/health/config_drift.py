@@ -34,13 +34,13 @@ def findings(survey: Survey) -> Iterator[Finding]:
     if not all(told.values()):
         compared = ("service.", "write_check.")
         yield from _compare({node_id: _checks(status) for node_id, status in survey.answers.items()})
-        yield from _compare(
-            {
-                node_id: services
-                for node_id, status in survey.answers.items()
-                if (services := _services(status)) or status.get("uptime_s", 0) > STARTING_S
-            }
-        )
+        started = {}
+        for node_id, status in survey.answers.items():
+            services = _services(status)
+            if services or status.get("uptime_s", 0) > STARTING_S:
+                started[node_id] = services
+        yield from _compare(started)
+
     yield from _compare({node_id: tables for node_id, tables in told.items() if tables}, compared)
 
 
@@ -57,22 +57,28 @@ def _services(status: Status) -> Tables:
 
 
 def _compare(members: Mapping[str, Tables], skipped: tuple[str, ...] = ()) -> Iterator[Finding]:
+    """Report each table that some members lack, or whose options differ. `skipped` are prefixes of names."""
     for table in sorted({name for tables in members.values() for name in tables if not name.startswith(skipped)}):
         kind, _, name = table.partition(".")
         check, noun, effect = _KINDS.get(kind, ("shared_options", kind, ""))
         severity: Literal["warning", "note"] = "warning" if kind in _KINDS else "note"
         subject = f"the {noun} {name!r}" if name else f"[{table}]"
         having = {node_id: tables[table] for node_id, tables in members.items() if table in tables}
-        if lacking := [node_id for node_id in members if node_id not in having]:
+        lacking = [node_id for node_id in members if node_id not in having]
+        if lacking:
             summary = f"{subject} does not run on {listed(lacking)}{effect}"
             remedy = f"Add {name!r} to [{kind}] use there, and restart"
             yield Finding(check.format(name), severity, None, summary, remedy)
+
         known = set.intersection(*map(set, having.values()))  # a newer release may have more options
-        if keys := sorted(key for key in known if len({options[key] for options in having.values()}) > 1):
+        keys = sorted(key for key in known if len({options[key] for options in having.values()}) > 1)
+        if keys:
             sides = defaultdict(list)
             for node_id, options in having.items():
                 sides[tuple(options[key] for key in keys)].append(node_id)
             versus = " versus ".join(map(listed, sides.values()))
-            summary = f"{subject} has different settings or versions: {versus}" + f", in {listed(keys)}" * all(keys)
+            summary = f"{subject} has different settings or versions: {versus}"
+            if all(keys):
+                summary += f", in {listed(keys)}"
             remedy = f"Give all members the same plugins and the same [{table}], and restart them"
             yield Finding(check.format(name), severity, None, summary, remedy)

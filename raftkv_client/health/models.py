@@ -70,13 +70,14 @@ class Survey(NamedTuple):
     @property
     def unreachable(self) -> list[str]:
         """The members that the engine reports as unreachable, or if it cannot tell, that did not send a status."""
-        return [
-            member["node_id"]
-            for member in self.members
-            if member["role"] != "learner"
-            and not member["reachable"]
-            and (member["reachable"] is False or (self.has_asked_all and member["node_id"] not in self.statuses))
-        ]
+        unreachable = []
+        for member in self.members:
+            if member["role"] == "learner" or member["reachable"]:
+                continue
+            is_silent = self.has_asked_all and member["node_id"] not in self.statuses
+            if member["reachable"] is False or is_silent:
+                unreachable.append(member["node_id"])
+        return unreachable
 
     @property
     def is_outsider(self) -> bool:
@@ -98,7 +99,8 @@ def figure(status: Status, part: str, name: str) -> Any:
 
 def log_syncs(status: Status) -> tuple[Any, Any]:
     """Return a node's number of log fsyncs and their total seconds; None if its engine does not report them."""
-    if (syncs := figure(status, "consensus", "log_syncs")) is not None:
+    syncs = figure(status, "consensus", "log_syncs")
+    if syncs is not None:
         return syncs, figure(status, "consensus", "log_sync_seconds")
     return figure(status, "consensus", "groups"), figure(status, "consensus", "sync_s_total")
 

@@ -31,7 +31,8 @@ def findings(survey: Survey) -> Iterator[Finding]:
 
 
 def _readiness(node_id: str, status: Status, survey: Survey) -> Iterator[Finding]:
-    if reasons := status.get("reasons"):
+    reasons = status.get("reasons")
+    if reasons:
         remedy = "Wait if it is catching up; otherwise the end of its log says what to do"
         if not survey.leader and not status.get("leader"):
             remedy = "It serves again once there is a leader"
@@ -40,7 +41,8 @@ def _readiness(node_id: str, status: Status, survey: Survey) -> Iterator[Finding
 
 def _space(node_id: str, status: Status) -> Iterator[Finding]:
     space = status.get("space", {})
-    free, threshold = space.get("free_bytes"), space.get("low_bytes", status.get("limits", {}).get("space_low_bytes"))
+    free = space.get("free_bytes")
+    threshold = space.get("low_bytes", status.get("limits", {}).get("space_low_bytes"))
     remedy = "Give it more space, or delete keys"
     if space.get("low"):
         summary = f"{node_id} has only {size(free)} left: the whole cluster refuses new data"
@@ -51,12 +53,17 @@ def _space(node_id: str, status: Status) -> Iterator[Finding]:
 
 
 def _sync_times(node_id: str, status: Status) -> Iterator[Finding]:
-    syncs, seconds = figure(status, "recent", "syncs"), figure(status, "recent", "sync_s")
+    """Warn about a disk that hangs, or whose syncs are slow on average."""
+    syncs = figure(status, "recent", "syncs")
+    seconds = figure(status, "recent", "sync_s")
     when = "in the last five minutes"
     if syncs is None:  # release 0.1.2
-        (syncs, seconds), when = log_syncs(status), "since its start"
+        syncs, seconds = log_syncs(status)
+        when = "since its start"
+
     remedy = "Writes wait for these syncs. Find what else writes to that disk, or use a faster one"
-    if (waiting_s := figure(status, "consensus", "waiting_s") or 0) > WAITING_S_MAX:
+    waiting_s = figure(status, "consensus", "waiting_s") or 0
+    if waiting_s > WAITING_S_MAX:
         summary = f"{node_id} has been waiting for its disk for {waiting_s:,.0f} s"
         yield Finding("sync_times", "warning", node_id, summary, remedy)
     elif syncs and syncs >= SYNCS_MIN and seconds / syncs > SYNC_S_MAX:
@@ -71,6 +78,7 @@ def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
     for name in dict.fromkeys([*no_credential, *status.get("insecure_listeners", ())]):
         summary = f"{node_id} allows unauthenticated network access at {name}"
         yield Finding("open_listener", "critical", node_id, summary, *_listener_remedy(name))
+
     for name, each in exposed.items():
         if each["is_encrypted"] is False:
             remedy = "Set tls_cert_file and tls_key_file for the transport, restart the node, and use https:// URLs"
@@ -91,6 +99,7 @@ def _listener_remedy(listener: str) -> tuple[str, str]:
             "together, which is a short outage: nodes with and without a secret refuse each other",
             "raftkv config secret",
         )
+
     return (
         'Make a token for an admin, and one for each client. Then set access = "names" for every transport, and '
         "restart the nodes one at a time",
@@ -103,16 +112,20 @@ def _skipped_checks(survey: Survey) -> Iterator[Finding]:
     if survey.own.get("digest") == "":
         summary = "digests, listeners and the configuration were not checked"
         yield Finding("not_checked", "note", None, summary, "Only an admin may see them; use an admin's token")
+
     older = [node_id for node_id, status in survey.answers.items() if "restart_check" not in status]
     if older and len(survey.voters) > 1:
         summary = f"whether {listed(older)} can restart was not checked"
         remedy = "That needs 0.1.4 or newer. Until the upgrade, run `raftkv config check` there before a restart"
         yield Finding("not_checked", "note", None, summary, remedy)
+
     if survey.checking:
         summary = f"whether {listed(survey.checking)} can restart is still being checked"
         yield Finding("not_checked", "note", None, summary, "Check again in a few seconds")
+
     without_status = [each for each in survey.voters if each not in survey.away and not survey.statuses.get(each)]
-    if mute := [each for each in without_status if each in survey.statuses or not survey.has_asked_all]:
+    mute = [each for each in without_status if each in survey.statuses or not survey.has_asked_all]
+    if mute:
         summary = f"{listed(mute)} sent no status, so disk, data and listeners were not checked there"
         if not survey.own.get("asks_members", True):
             remedy = "The consensus engine lacks the optional `ask_description`; give the URL of every member"

@@ -57,17 +57,21 @@ def delete_range(
 ) -> Steps[int]:
     if not prefix and start is None and end is None:
         raise ValueError("this would remove every key; pass start='' if you mean that")
+
     options = {**bounds(operations.namespace, prefix, start, end), "keys_only": "true"}
-    removed, after = 0, None
+    removed = 0
+    after = None
     try:
         while True:
             pages = Pages(
                 operations, {**options, "after": after}, limit=PAGE, timeout=timeout, is_patient=bool(after)
             )
-            if not (page := (yield from pages.next_batch())):
+            page = yield from pages.next_batch()
+            if not page:
                 return removed
             deletions = (transactions.delete(entry.key) for entry in page)
-            removed += sum((yield from batch(operations, deletions, timeout=timeout)))
+            counts = yield from batch(operations, deletions, timeout=timeout)
+            removed += sum(counts)
             after = operations.namespace.expand_key(page[-1].key)
     except RequestError as error:
         if removed:
@@ -82,7 +86,8 @@ def in_parts(
 
     A transaction that the server rejects as too large is halved. Returns the last revision, or 0 without changes.
     """
-    revision, has_written = 0, False
+    revision = 0
+    has_written = False
     try:
         for waiting in _split(changes):
             maximum = PART
@@ -94,6 +99,7 @@ def in_parts(
                         raise
                     maximum = len(part) // 2
                     continue
+
                 revision = done.revision
                 has_written = has_written or not transactions.only_reads({"then": part})
                 results.extend(done.results)
@@ -102,12 +108,14 @@ def in_parts(
         if has_written:
             error.outcome = "unknown"  # "not applied" is true only of the last part
         raise
+
     return revision
 
 
 def _split(changes: Iterable[Operation]) -> Iterator[list[Operation]]:
     """Group `changes` into lists, each of which ends at `PART` operations or `PART_BYTES`."""
-    waiting, size = list[Operation](), 0
+    waiting = list[Operation]()
+    size = 0
     for change in changes:
         if not isinstance(change, Mapping) or "op" not in change:
             raise TypeError(
@@ -117,6 +125,8 @@ def _split(changes: Iterable[Operation]) -> Iterator[list[Operation]]:
         size += sum(len(field) for field in change.values() if isinstance(field, str))
         if len(waiting) == PART or size >= PART_BYTES:
             yield waiting
-            waiting, size = [], 0
+            waiting = []
+            size = 0
+
     if waiting:
         yield waiting

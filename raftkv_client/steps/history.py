@@ -108,6 +108,7 @@ def revision_at(operations: Operations, time: Time, *, timeout: Seconds | None) 
         time = datetime.now(timezone.utc) - time
     elif not isinstance(time, datetime):
         raise TypeError(f"the time must be a datetime, or a timedelta for how long ago, not {time!r}")
+
     answer = yield from _get(
         operations, f"/v1/revision{query(time=time.astimezone(timezone.utc).isoformat())}", timeout
     )
@@ -120,6 +121,7 @@ def revision_at(operations: Operations, time: Time, *, timeout: Seconds | None) 
             time.astimezone().isoformat(" ", "seconds"),
             answer["revision"],
         )
+
     return int(answer["revision"])
 
 
@@ -139,13 +141,16 @@ def plan_revert(
         leased += map(_key_of, part["leased"])
         if part["changes"]:
             needs.append(part["history_needed"])
-        if not (target := part.get("next")):
+        target = part.get("next")
+        if not target:
             break
-    missing = {  # `to` is no longer needed once the last transaction is built
-        f"history_{unit}": amount
-        for unit, room in part["history_room"].items()
-        if (amount := sum(need[unit] for need in needs[:-1]) - room) > 0
-    }
+
+    missing = {}
+    for unit, available in part["history_room"].items():
+        needed = sum(need[unit] for need in needs[:-1])  # `to` is no longer needed once the last transaction is built
+        if needed > available:
+            missing[f"history_{unit}"] = needed - available
+
     namespace = operations.namespace
     changes = _Relative(namespace.strip_keys(changes), namespace.prefix)
     leased = _Relative((key.removeprefix(namespace.prefix) for key in leased), namespace.prefix)
@@ -184,11 +189,14 @@ def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout:
     _check_namespace(plan, operations.namespace.prefix)
     if plan.transactions > 1 and not in_parts:
         raise ValueError(f"this revert needs {plan.transactions} transactions; pass in_parts=True to allow that")
+
     check_room(plan)
     if plan.transactions > 1:
         changes = [each._replace(key=operations.namespace.prefix + each.key) for each in plan.changes]
         check_quotas(plan._replace(changes=changes), (yield from known_quotas(operations, timeout=timeout)))
-    revision, written = plan.revision, 0
+
+    revision = plan.revision
+    written = 0
     prefix = operations.namespace.expand_prefix(plan.prefix)
     target = f"/v1/revert{query(prefix=prefix, to=plan.to, revision=plan.revision)}"
     while target and written < len(plan.changes):
@@ -201,7 +209,11 @@ def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout:
                 error.args = (f"the first {written:,} of {len(plan.changes):,} keys were reverted, then: {error}",)
                 error.outcome = "unknown"  # "not applied" is true only of the last part
             raise
-        revision, written, target = done["revision"], written + done["changed"], done.get("next")
+
+        revision = done["revision"]
+        written = written + done["changed"]
+        target = done.get("next")
+
     return revision
 
 

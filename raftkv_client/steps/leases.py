@@ -120,7 +120,8 @@ class Hold:
         """
         hold = object.__new__(type(self))
         vars(hold).update(vars(self))
-        hold._process, hold._until = os.getpid(), shared_float(-math.inf)
+        hold._process = os.getpid()
+        hold._until = shared_float(-math.inf)
         hold.block = block
         if wait is not None:
             hold.wait = wait
@@ -150,8 +151,13 @@ class Hold:
         was_removed = self.is_taken and self.until == -math.inf
         if self.lease and not was_removed:
             self.has_expired = self.is_taken and self.has_ended()
-            self._unreleased, self._unreleased_until = self.lease, self.until
-        self.lease, self.until, self.is_taken, self.block = "", -math.inf, False, None
+            self._unreleased = self.lease
+            self._unreleased_until = self.until
+
+        self.lease = ""
+        self.until = -math.inf
+        self.is_taken = False
+        self.block = None
         self.task = None
 
     def release(self, timeout: float | None = None) -> Steps[bool]:
@@ -163,6 +169,7 @@ class Hold:
         self.end()
         if not self._unreleased:
             return True
+
         timeout = timeout or min(self.ttl, self.operations.timeout)
         call = Call(self._removal(self._unreleased), lambda _answer: True, timeout=timeout, needs_outcome=False)
         call.absent = {"lease_not_found": False, "claim_not_found": False}
@@ -177,6 +184,7 @@ class Hold:
             was_there = True
         else:
             self.operations.nodes.release_log.note_success("locks and leases can be released again")
+
         self._unreleased = ""
         # An earlier attempt may have released it, or it may have expired after the holder had finished.
         return was_there or call.tried > 1 or clock() >= self._unreleased_until
@@ -193,6 +201,7 @@ def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
     leases = {hold.lease: hold for hold in holds if hold.lease}  # some may just have been released
     if not leases:
         return
+
     body = json.dumps({"leases": list(leases)}).encode()
     request = Request("POST", "/v1/leases/keepalive", {"content-type": "application/json"}, body)
     left = min(hold.until for hold in leases.values()) - clock()
@@ -203,6 +212,7 @@ def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
         for hold in leases.values():
             hold.refusal = f". Its renewal was refused: {error}"
         raise
+
     for lease, hold in leases.items():
         hold.refusal = ""
         if hold.lease == lease and not hold.has_ended():  # once reported as lost, it stays lost
@@ -269,6 +279,7 @@ class Claim(Hold):
         super().__init__(operations, ttl)
         if name and operations.namespace.prefix:  # the store refuses an empty name
             name = operations.namespace.prefix + name
+
         self.what = repr(name)
         self.places = int(holders or 1)
         self.is_exclusive = self.places == 1 and not shared
@@ -302,7 +313,8 @@ class Claim(Hold):
         nodes = self.operations.nodes
         store = nodes.local.address if nodes.local else str(nodes)
         claims = _THREAD_CLAIMS.setdefault((os.getpid(), threading.get_ident(), store, self._path), set())
-        task, block = self.task, self.block
+        task = self.task
+        block = self.block
         if wait and self._find_blocked_holders(claims):
             try:
                 yield from self._acquire(0.0)  # the earlier claims may be lost, or all may be shared
@@ -311,7 +323,9 @@ class Claim(Hold):
                 yield from self._acquire(wait)
         else:
             yield from self._acquire(wait)
-        self.task, self.block = task, block  # a retry has cleared them
+
+        self.task = task  # a retry has cleared both
+        self.block = block
         self._thread_claims = claims
         claims.add(self)
 
@@ -342,16 +356,19 @@ class Claim(Hold):
                     "waits; in tasks, use the locks of an AsyncClient",
                     code="held",
                 ) from None
+
         if not holders or self.places > 1:  # a producer waits for its workers
             return
         message = f"{self.what} is held by the same thread or task that asks for it again"
         if wait == math.inf and any(_is_running(each.block) for each in holders):
             raise Held(f"{message}, which would wait for ever; locks are not reentrant", code="held") from None
+
         import logging  # noqa: PLC0415 - it would slow down every start
 
         logging.getLogger("raftkv_client").warning("%s; possible deadlock, as locks are not reentrant", message)
 
     def _acquire(self, wait: float) -> Steps[None]:
+        """Queue for the lock until it is granted or `wait` has passed, and queue again after a retryable error."""
         nodes = self.operations.nodes
         until = clock() + wait
         while True:
@@ -369,6 +386,7 @@ class Claim(Hold):
             except RequestError as error:
                 if not error.retryable or not nodes.have_answered or clock() >= until:
                     raise
+
             yield from self.release()  # otherwise the next claim would wait for this one
             yield Pause(0.1)
 
@@ -436,7 +454,9 @@ class Claim(Hold):
 
     def _read_grant(self, answer: Response) -> None:
         won: dict[str, Any] = document(answer)
-        self.lease, self.token, self._pending_key = won["lease"], won.get("token", 0), ""
+        self.lease = won["lease"]
+        self.token = won.get("token", 0)
+        self._pending_key = ""
 
     def _removal(self, lease: str) -> Request:
         return Request("DELETE", f"{self._path}{query(lease=lease)}")

@@ -45,7 +45,8 @@ class Operations:
 
     def describe(self) -> str:
         """Return the arguments that a client's `repr` shows."""
-        urls, prefix = repr(str(self.nodes)), self.namespace.prefix
+        urls = repr(str(self.nodes))
+        prefix = self.namespace.prefix
         return f"{urls}, namespace={prefix!r}" if prefix else urls
 
     def quote_key(self, key: Data) -> str:
@@ -73,7 +74,8 @@ class Operations:
                 content_type = ""
             text = name.decode("utf-8", "surrogateescape")
             changed = int(headers["etag"].strip('"'))
-            lease, writer = headers.get("raftkv-lease"), headers.get("raftkv-writer", "")
+            lease = headers.get("raftkv-lease")
+            writer = headers.get("raftkv-writer", "")
             return Entry(text, bytes(answer.body), changed, content_type, None, None, lease, writer)
 
         call = Call(Request("GET", target), read, timeout=timeout, absent={"key_not_found": None})
@@ -89,6 +91,7 @@ class Operations:
             )
         if not reads:
             return []
+
         done = yield from self.txn(then=reads, timeout=timeout)
         return [entries[0] if entries else None for entries in done.results]
 
@@ -119,9 +122,11 @@ class Operations:
             headers["content-type"] = content_type
         elif json is not ...:
             headers["content-type"] = "application/json"
+
         target = f"/v1/kv/{self.quote_key(key)}"
         if ttl is not None or lease is not None:
             target += query(ttl_s=None if ttl is None else seconds(ttl), lease=lease_id(lease))
+
         request = Request("PUT", target, headers, value_of(value, json))
         call = Call(request, _revision, timeout=timeout, is_sequenced=True)
         return attempts(self.nodes, call, self.timeout)

@@ -88,8 +88,10 @@ class Pages:
 
     def next_batch(self, wait: float = math.inf) -> Steps[list[Entry] | None]:  # noqa: ARG002
         if self._first is not None:
-            first, self._first = self._first, None
+            first = self._first
+            self._first = None
             return first
+
         if self._target is None or (self._left == 0 and self.has_begun):
             return None
         target = self._target or f"/v1/kv{query(**self._options, limit=min(self._left or PAGE, PAGE))}"
@@ -97,8 +99,10 @@ class Pages:
         call = Call(request, self._read_page, timeout=self._timeout, is_patient=self._is_patient)
         page, entries = yield from attempts(self._operations.nodes, call, self._operations.timeout)
         entries = self._operations.namespace.strip_keys(entries[: self._left])
-        self.revision, self.has_begun = page["revision"], True
-        self._target, self._is_patient = page.get("next"), True
+        self.revision = page["revision"]
+        self.has_begun = True
+        self._target = page.get("next")
+        self._is_patient = True
         if self._left is not None:
             self._left -= len(entries)
         return entries
@@ -145,7 +149,8 @@ class WatchBatches:
 
     def next_batch(self, wait: float = math.inf) -> Steps[list[Change] | None]:
         self.revision = self._next
-        until, left = clock() + wait, max(wait, 0.001)  # a wait of 0 still sends one request
+        until = clock() + wait
+        left = max(wait, 0.001)  # a wait of 0 still sends one request
         while left > 0:
             attempt_timeout = min(self._operations.timeout, left + ANSWER_S) if left < math.inf else None
             try:
@@ -161,7 +166,9 @@ class WatchBatches:
                 if not self._may_retry(error):
                     raise
                 yield Pause(max(0.0, min(RETRY_INTERVAL_S, until - clock())))
+
             left = until - clock()
+
         return []
 
     def _may_retry(self, error: RequestError) -> bool:
@@ -188,6 +195,8 @@ class WatchBatches:
         return entries, pages.revision
 
     def _changes(self, left: float) -> Steps[list[Change]]:
+        """Long-poll for the next changes, for at most `left` seconds, and update the known keys."""
+
         def request(wait: float) -> Request:
             return Request("GET", f"/v1/changes{query(**self._bounds, after=self.revision, wait_s=wait, limit=PAGE)}")
 
@@ -202,6 +211,7 @@ class WatchBatches:
                     self._keys[change.key] = change.revision
                 else:
                     self._keys.pop(change.key, None)
+
         self._next = page["revision"]
         return changes
 
@@ -252,7 +262,8 @@ def watch(
     if key is not None:
         if prefix or start is not None or end is not None:
             raise ValueError("pass either a key or a range, not both")
-        start, end = octets(key), octets(key) + b"\0"
+        start = octets(key)
+        end = octets(key) + b"\0"
     return WatchBatches(operations, bounds(operations.namespace, prefix, start, end), after=after, catch_up=catch_up)
 
 

@@ -68,6 +68,7 @@ class Follower(Generic[V]):
         self.interval = seconds(interval)
         if not 0.001 <= self.interval <= WAIT_S:
             raise ValueError(f"interval must be between 0.001 and {WAIT_S:g} seconds, not {interval}")
+
         self._operations = operations
         self._decode = decode
         self._bounds = bounds(operations.namespace, prefix, None, None)
@@ -112,18 +113,22 @@ class Follower(Generic[V]):
         except _Diverged:
             self.must_list = True
         except RequestError as error:
-            was_listing, self.must_list = self.must_list, True
+            was_listing = self.must_list
+            self.must_list = True
             if not was_listing and (isinstance(error, Compacted) or error.code == "future_revision"):
                 return
+
             if self.error is None:
                 revision = self.state.snapshot.revision
                 log.warning("view of %r is disconnected and stays at revision %d: %s", self.prefix, revision, error)
+
             self.error = error
             may_pass = error.retryable or isinstance(error, Compacted)
             longest = min(self.interval, RETRY_INTERVAL_S) if may_pass else REFUSED_RETRY_S
             yield Pause(longest * (0.5 + os.urandom(1)[0] / 512))  # views that failed together do not list together
 
     def _list(self) -> Steps[None]:
+        """Read all keys again, and publish the difference as one change."""
         asked_at = clock()
         draft = Draft(self.state.snapshot, self._decode)
         gone = set(draft.stored)
@@ -133,16 +138,20 @@ class Follower(Generic[V]):
                 name = self._name(entry.key)
                 gone.discard(name)
                 draft.put(name, entry.value)
+
         for name in gone:
             draft.delete(name)
         self._checks.clear()
         self._publish(State(draft.finish(pages.revision), pages.epoch, asked_at, frozenset(draft.changed)))
-        self.must_list, self._check_at = False, asked_at + self.interval
+
+        self.must_list = False
+        self._check_at = asked_at + self.interval
         if self.error is not None:
             self.error = None
             log.warning("view of %r has reconnected, at revision %d", self.prefix, pages.revision)
 
     def _follow(self) -> Steps[None]:
+        """Wait for changes and publish them; or, when it is due, check that the view is current."""
         snapshot, epoch, fresh_at, _changed = self.state
         now = clock()
         if now < self._check_at:
@@ -156,18 +165,22 @@ class Follower(Generic[V]):
             self._check_at = clock() + self.interval
             if page.revision > snapshot.revision:
                 page = yield from self._read_changes(None)
+
         self._check_continues(page)
         while self._checks and self._checks[0][0] <= page.revision:
             fresh_at = self._checks.popleft()[1]
+
         if not page.changes:
             self.state = State(snapshot._at(page.revision), epoch or page.epoch, fresh_at, frozenset())
             return
+
         draft = Draft(snapshot, self._decode, in_place=self.changes_in_place)
         for change in self._operations.namespace.strip_keys(page.changes):  # a page ends with a whole revision
             if change.type == "put":
                 draft.put(self._name(change.key), change.value)
             else:
                 draft.delete(self._name(change.key))
+
         self._publish(State(draft.finish(page.revision), epoch or page.epoch, fresh_at, frozenset(draft.changed)))
 
     def _check_continues(self, page: _Page) -> None:
@@ -202,7 +215,8 @@ class Follower(Generic[V]):
         return page
 
     def _publish(self, state: State) -> None:
-        known, self.state = self.state.snapshot.errors, state
+        known = self.state.snapshot.errors
+        self.state = state
         for name, error in state.snapshot.errors.items():
             if known.get(name) is not error:  # its text stays out of the log: it may quote a secret
                 log.warning(

@@ -82,6 +82,7 @@ def fields(schema: type[msgspec.Struct]) -> Mapping[str, Field]:
         default = info.default
         if info.default_factory is not msgspec.NODEFAULT:
             default = info.default_factory()
+
         result[info.encode_name] = Field(
             key=info.encode_name,
             annotation=info.type,
@@ -89,6 +90,7 @@ def fields(schema: type[msgspec.Struct]) -> Mapping[str, Field]:
             default=default,
             table=plain.cls if isinstance(plain, inspect.StructType) else None,
         )
+
     return result
 
 
@@ -156,11 +158,13 @@ def convert_value(field: Field, value: Any, *, text: bool = False, base: Path | 
         value = _size(field, value)
     elif text and isinstance(value, str):
         value = _split(kind, value)
+
     try:
         value = to_plain(to_typed(value, field.annotation, strict=not text))
     except msgspec.ValidationError as error:
         place = re.search(r"`\$(.+)`$", str(error))
         raise ValueError(f"expected {expected(field)}" + (f" (see {place[1]})" if place else "")) from None
+
     return value if base is None else with_absolute_paths(field, value, base)
 
 
@@ -189,6 +193,7 @@ def map_paths(field: Field, value: Any, change: Callable[[str], object], *, by_n
             return type(value)(visit(kind.item_type, item) for item in value)
         if isinstance(kind, inspect.DictType):
             return {key: visit(kind.value_type, item) for key, item in value.items()}
+
         if isinstance(kind, inspect.StructType) and not kind.array_like:
             present = [each for each in fields(kind.cls).values() if each.key in value]
             return value | {each.key: visit(type_of(each), value[each.key]) for each in present}
@@ -234,7 +239,8 @@ def _split(kind: inspect.Type, value: str) -> Any:
     if isinstance(kind, inspect.ListType | inspect.VarTupleType | inspect.SetType):
         return parts
     if isinstance(kind, inspect.DictType):
-        return {key: inner if equals else None for key, equals, inner in (part.partition("=") for part in parts)}
+        pairs = [part.partition("=") for part in parts]
+        return {key: inner if equals else None for key, equals, inner in pairs}
     return value.strip() if not isinstance(kind, inspect.StrType) else value
 
 
@@ -255,9 +261,12 @@ def _is(kind: inspect.Type, cls: type[inspect.Type]) -> bool:
 
 
 def _describe_type(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: PLR0911  (one return per type)
+    """Describe the valid values of a type, for an error message."""
     kind = _unwrap_type(kind)
-    if isinstance(kind, inspect.IntType | inspect.FloatType):
-        what = "a number" if isinstance(kind, inspect.FloatType) else 'a size like "64MiB"' if size else "an integer"
+    if isinstance(kind, inspect.FloatType):
+        return "a number" + _range(kind, size)
+    if isinstance(kind, inspect.IntType):
+        what = 'a size like "64MiB"' if size else "an integer"
         return what + _range(kind, size)
     if isinstance(kind, inspect.BoolType):
         return "true or false"
@@ -279,8 +288,12 @@ def _describe_type(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: P
 
 
 def _range(kind: inspect.IntType | inspect.FloatType, size: bool) -> str:
+    """Describe a number's bounds, with a leading space; "" if it has none."""
+
     def shown(limit: float) -> str:
-        return size_text(limit) if size and isinstance(limit, int) else f"{limit:g}" if limit < 1e6 else str(limit)
+        if size and isinstance(limit, int):
+            return size_text(limit)
+        return f"{limit:g}" if limit < 1e6 else str(limit)
 
     if kind.ge is not None and kind.le is not None:
         return f" from {shown(kind.ge)} to {shown(kind.le)}"
@@ -290,12 +303,14 @@ def _range(kind: inspect.IntType | inspect.FloatType, size: bool) -> str:
 
 
 def _string(kind: inspect.StrType) -> str:
+    """Describe the valid values of a text option."""
     alternatives = re.fullmatch(r"\^\(([\w|]+)\)\$", kind.pattern or "")
     if alternatives:
         return "one of " + ", ".join(alternatives[1].split("|"))
     if kind.pattern:
         return f"text that matches {kind.pattern}"
-    low, high = kind.min_length, kind.max_length
+    low = kind.min_length
+    high = kind.max_length
     if high is not None:
         return f"text of {low or 0} to {high} characters"
     return f"text of at least {low} characters" if low else "text"

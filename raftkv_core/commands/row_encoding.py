@@ -131,6 +131,7 @@ def decode_record(row: bytes) -> Record:
         if format_version == CHECKSUM_MARK:  # a storage plugin decodes a row that it holds
             return decode_record(row[CHECKSUM_BYTES:])
         raise _unknown("record", format_version, flags)
+
     start = RECORD_HEAD.size
     attributes = None
     if flags:
@@ -138,6 +139,7 @@ def decode_record(row: bytes) -> Record:
         start += KEY_LENGTH.size
         attributes = msgpack.unpackb(row[start : start + length])
         start += length
+
     return new(Record, (create, mod, version, lease, row[start:], attributes))
 
 
@@ -153,10 +155,8 @@ def encode_change(  # noqa: PLR0917 - in the order of `ChangeRow`
         return CHANGE_HEAD.pack(FORMAT, 0, op, len(key), *prev, total_before) + key
     if not writer:
         return CHANGE_HEAD.pack(FORMAT, HAS_PREIMAGE, op, len(key), *prev, total_before) + key + preimage
-    head, name = (
-        CHANGE_HEAD.pack(FORMAT, HAS_PREIMAGE | HAS_WRITER, op, len(key), *prev, total_before),
-        writer.encode(),
-    )
+    head = CHANGE_HEAD.pack(FORMAT, HAS_PREIMAGE | HAS_WRITER, op, len(key), *prev, total_before)
+    name = writer.encode()
     return head + key + bytes((len(name),)) + name + preimage
 
 
@@ -164,12 +164,17 @@ def decode_change(row: bytes) -> ChangeRow:
     format_version, flags, op, length, prev_revision, prev_sub, total = CHANGE_HEAD.unpack_from(row)
     if format_version != FORMAT or flags not in (0, HAS_PREIMAGE, HAS_PREIMAGE | HAS_WRITER):
         raise _unknown("change", format_version, flags)
+
     end = CHANGE_HEAD.size + length
-    key, writer = row[CHANGE_HEAD.size : end], ""
+    key = row[CHANGE_HEAD.size : end]
+    writer = ""
     if flags & HAS_WRITER:
-        start, end = end + 1, end + 1 + row[end]
+        start = end + 1
+        end = start + row[end]
         writer = row[start:end].decode()
-    return new(ChangeRow, (op, key, (prev_revision, prev_sub), total, row[end:] if flags else None, writer))
+
+    preimage = row[end:] if flags else None
+    return new(ChangeRow, (op, key, (prev_revision, prev_sub), total, preimage, writer))
 
 
 def changed_key(row: bytes) -> bytes:
@@ -207,7 +212,8 @@ def rows_hash(rows: Iterable[tuple[bytes, bytes]], skipped: int = 0) -> int:
 
     Twice as fast as a loop of calls.
     """
-    digest, pack = xxhash.xxh3_64_intdigest, KEY_LENGTH.pack
+    digest = xxhash.xxh3_64_intdigest
+    pack = KEY_LENGTH.pack
     return sum([digest(pack(len(key) - skipped) + key[skipped:] + row) for key, row in rows])
 
 

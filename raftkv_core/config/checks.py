@@ -77,11 +77,15 @@ def _guess_protection(listener: Listener, settings: Mapping[str, Any]) -> Listen
 
     `is_encrypted` stays None for a plugin without the standard listener settings.
     """
-    asks, is_encrypted = listener.protected, None
+    asks = listener.protected
+    is_encrypted = None
     if "access" in settings:
-        keys = ["token_file", "tls_client_ca_file", *(["join_token_file"] if listener.name == "management" else [])]
+        keys = ["token_file", "tls_client_ca_file"]
+        if listener.name == "management":
+            keys.append("join_token_file")
         asks = settings["access"] == "names" or any(map(settings.get, keys))
         is_encrypted = bool(settings.get("tls_cert_file"))
+
     return replace(
         listener,
         asks_for_credential=asks if listener.asks_for_credential is None else listener.asks_for_credential,
@@ -119,6 +123,7 @@ def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
         raise ConfigError(
             "cluster.previous_secret_file is set without cluster.secret_file; name the new secret there"
         )
+
     for kind, chosen in {"storage": [config.storage], "transport": config.transports, **config.extensions}.items():
         for selected in chosen:
             plugin: Any = registry.plugin(kind, selected.name)
@@ -128,6 +133,7 @@ def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
                 plugin.check(registry.settings(plugin, selected.settings))
             except ConfigError as error:
                 raise ConfigError(f"[{kind}.{selected.name}] {error}") from error
+
     consensus = registry.consensus(config.consensus.name)
     settings = registry.settings(consensus, config.consensus.settings)
     if prepare:
@@ -174,6 +180,7 @@ def _accepts_unauthenticated_peers(config: Config, registry: Registry) -> bool:
 
 
 def _membership(config: Config, replicated: bool, where: Where) -> str:
+    """Return an error message if the options for bootstrap and join contradict each other or the engine."""
     engine = config.consensus.name
     if config.node.bootstrap and config.node.join_addr:
         return (
@@ -190,22 +197,33 @@ def _membership(config: Config, replicated: bool, where: Where) -> str:
             f"node.join_addr{where('node.join_addr')} is set, but consensus {engine!r} does not replicate, so the "
             "node cannot join a cluster; choose an engine that does (`raftkv plugins`), or remove node.join_addr"
         )
+
     return ""
 
 
 def _auto_join(config: Config, where: Where) -> str:
+    """Return an error message if `node.auto_join` lacks an option that it needs, or has one that it excludes."""
     node = config.node
-    faults = {
-        f"generates the node id, so remove node.id{where('node.id')}": where("node.id"),
-        f"never bootstraps, so remove node.bootstrap{where('node.bootstrap')} and run `raftkv begin` "
-        "once": node.bootstrap,
-        "needs node.join_addr: the management addresses of the nodes": not node.join_addr,
-        "needs cluster.secret_file, with which a node proves that it may replace a member; `raftkv config secret` "
-        "creates one": not config.cluster.secret_file,
-        "needs node.raft_advertise: an address at which other members reach this node": _advertises_wildcard(config),
-    }
-    fault = next((text for text, applies in faults.items() if applies), "")
-    return f"node.auto_join{where('node.auto_join')} {fault}" if node.auto_join and fault else ""
+    if not node.auto_join:
+        return ""
+
+    if where("node.id"):
+        fault = f"generates the node id, so remove node.id{where('node.id')}"
+    elif node.bootstrap:
+        fault = f"never bootstraps, so remove node.bootstrap{where('node.bootstrap')} and run `raftkv begin` once"
+    elif not node.join_addr:
+        fault = "needs node.join_addr: the management addresses of the nodes"
+    elif not config.cluster.secret_file:
+        fault = (
+            "needs cluster.secret_file, with which a node proves that it may replace a member; "
+            "`raftkv config secret` creates one"
+        )
+    elif _advertises_wildcard(config):
+        fault = "needs node.raft_advertise: an address at which other members reach this node"
+    else:
+        return ""
+
+    return f"node.auto_join{where('node.auto_join')} {fault}"
 
 
 def _observer(config: Config, registry: Registry, where: Where) -> str:
@@ -218,6 +236,7 @@ def _observer(config: Config, registry: Registry, where: Where) -> str:
 
 
 def _members(config: Config, where: Where) -> str:
+    """Return an error message for an invalid id, a missing node or a shared address in `cluster.members`."""
     members = config.cluster.members
     for member in members:
         if not re.fullmatch(NODE_ID_PATTERN, member):
@@ -225,6 +244,7 @@ def _members(config: Config, where: Where) -> str:
                 f"cluster.members{where('cluster.members')}: {member!r} is not a valid node id; use 1 to "
                 f"{NODE_ID_BYTES_MAX} letters, digits, dots, dashes and underscores"
             )
+
     if members and config.node.id not in members and not config.node.join_addr:
         return (
             f"node.id = {config.node.id!r}{where('node.id')} is not in cluster.members"
@@ -232,6 +252,7 @@ def _members(config: Config, where: Where) -> str:
             "If this node is a member already, add it with its address. "
             "To join a running cluster or replace a member, leave cluster.members out"
         )
+
     for first, second in combinations(sorted(members), 2):
         if members[first] == members[second]:
             here = f"cluster.members{where('cluster.members')}"
@@ -249,6 +270,7 @@ def _sync(config: Config, where: Where) -> str:
 
 
 def _addresses(config: Config, where: Where) -> str:
+    """Return an error message for the first address of a member that cannot be parsed."""
     named = {
         "node.raft_bind": [config.node.raft_bind],
         "node.raft_advertise": [config.node.raft_advertise] if config.node.raft_advertise else [],
@@ -257,6 +279,7 @@ def _addresses(config: Config, where: Where) -> str:
     for key, texts in named.items():
         for fault in filter(None, map(_address_error, texts)):
             return f"{key}{where(key)}: {fault}"
+
     for member, text in config.cluster.members.items():
         fault = _address_error(text)
         if fault:
@@ -281,6 +304,7 @@ def _replicated_settings(config: Config, where: Where) -> str:
 
 
 def _ports(config: Config, registry: Registry, replicated: bool) -> str:
+    """Return an error message if a listener's address is invalid, or overlaps with another."""
     bound = [("node.raft_bind", Address.parse(config.node.raft_bind))] if replicated else []
     for transport, listener in listeners(config, registry):
         name = f"transport.{transport} listener {listener.name!r}"
@@ -289,6 +313,7 @@ def _ports(config: Config, registry: Registry, replicated: bool) -> str:
             Address.parse(listener.advertise or listener.bind)
         except ValueError as error:
             return f"{name}: {error}"
+
     for listener in _engine_listeners(config, registry):
         bound.append((f"consensus.{config.consensus.name} listener {listener.name!r}", Address.parse(listener.bind)))
     for (first, one), (second, other) in combinations(bound, 2):
@@ -313,9 +338,11 @@ def _bypasses_users(config: Config, registry: Registry) -> str:
                 f'transport.{named[0]}.access = "names", but transport.{other.name} gives every client admin access; '
                 f'set transport.{other.name}.access = "names" too'
             )
+
     open_ones = [listener.bind for listener in _engine_listeners(config, registry) if not listener.protected]
     if not (named and open_ones):
         return ""
+
     engine = f"consensus.{config.consensus.name}"
     return (
         f'transport.{named[0]}.access = "names", but {engine} accepts writes without a token at '
@@ -328,14 +355,19 @@ def _bypasses_write_checks(config: Config, registry: Registry) -> str:
     if "write_check" not in config.extensions:
         return ""
     fault = f"write_check.use names {config.extensions['write_check'][0].name!r}, but"
-    for name in (each.name for each in config.transports if registry.transport(each.name).load):
-        return (
-            f"{fault} transport {name!r} runs in the node's process, where write checks do not run; remove it from "
-            "transport.use, or have it run in workers (`raftkv_server.frontend.in_workers`)"
-        )
+    for transport in config.transports:
+        if registry.transport(transport.name).load:
+            return (
+                f"{fault} transport {transport.name!r} runs in the node's process, where write checks do not run; "
+                "remove it from transport.use, or have it run in workers (`raftkv_server.frontend.in_workers`)"
+            )
+
     binds = " and ".join(listener.bind for listener in _engine_listeners(config, registry))
+    if not binds:
+        return ""
+
     engine = f"consensus.{config.consensus.name}"
-    return binds and f"{fault} {engine} accepts unchecked writes at {binds}; turn those listeners off in [{engine}]"
+    return f"{fault} {engine} accepts unchecked writes at {binds}; turn those listeners off in [{engine}]"
 
 
 def _exposure(config: Config, registry: Registry, where: Where) -> str:
@@ -349,12 +381,14 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
 
     faults = []
     if not config.node.raft_insecure and _accepts_unauthenticated_peers(config, registry):
-        secret, insecure = (spelt(key, "node.raft_bind") for key in ("cluster.secret_file", "node.raft_insecure"))
+        secret = spelt("cluster.secret_file", "node.raft_bind")
+        insecure = spelt("node.raft_insecure", "node.raft_bind")
         faults.append(
             f"node.raft_bind = {config.node.raft_bind}{where('node.raft_bind')} accepts peers from other machines "
             f"without a credential. Set {secret} (`raftkv config secret` creates one), "
             f"bind it to 127.0.0.1, or set {insecure} to true if the network is trusted"
         )
+
     for transport, listener in listeners(config, registry):
         if not (listener.protected or listener.insecure or Address.parse(listener.bind).is_loopback):
             fields = registry.transport(transport).settings.__struct_fields__
@@ -371,17 +405,19 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
                 f"transport.{transport} listener {listener.name!r} on {listener.bind} accepts clients from other "
                 f"machines without a credential: {', or '.join(['bind it to 127.0.0.1', *remedies])}"
             )
+
     if len(faults) < 2:
         return "".join(faults)
-    node = config.node
-    if "replicated" in capabilities(config, registry) and not (
-        node.bootstrap or node.join_addr or config.cluster.members
-    ):
-        bootstrap, advertise = (spelt(key, "node.raft_bind") for key in ("node.bootstrap", "node.raft_advertise"))
-        faults.append(
-            f"A new node waits until a member adds it; to bootstrap a cluster, set {bootstrap} to true"
-            + (f", and {advertise} to an address that other nodes can reach" if _advertises_wildcard(config) else "")
-        )
+
+    has_cluster = config.node.bootstrap or config.node.join_addr or config.cluster.members
+    if "replicated" in capabilities(config, registry) and not has_cluster:
+        bootstrap = spelt("node.bootstrap", "node.raft_bind")
+        advice = f"A new node waits until a member adds it; to bootstrap a cluster, set {bootstrap} to true"
+        if _advertises_wildcard(config):
+            advertise = spelt("node.raft_advertise", "node.raft_bind")
+            advice += f", and {advertise} to an address that other nodes can reach"
+        faults.append(advice)
+
     return " ".join(f"({number}) {fault}." for number, fault in enumerate(faults, 1))
 
 
@@ -415,6 +451,7 @@ def _unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[s
                 f"{table} gives EVERYBODY admin access at {' and '.join(addresses)}, although {closed[0]} requires a "
                 f"credential; {remedy}, or turn it off"
             )
+
     if "sign_in" in config.extensions and open_at and not closed:
         yield 'sign_in.use has no effect: EVERYBODY has admin access; set access = "names" for each transport'
 
@@ -430,7 +467,9 @@ def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
     yield from _unauthenticated_listeners(config, registry)
     for listener in insecure_listeners(config, registry):
         yield f"listener {listener} is open to the network without a credential (insecure = true)"
-    node, members = config.node, config.cluster.members
+
+    node = config.node
+    members = config.cluster.members
     if "replicated" in capabilities(config, registry):
         if (node.join_addr or node.id not in members) and _advertises_wildcard(config):
             at = node.raft_advertise or node.raft_bind
@@ -438,6 +477,7 @@ def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
         for member, at in members.items():
             if Address.parse(at).is_wildcard:
                 yield f"other members cannot connect to {at}; give {member} a reachable address in cluster.members"
+
     if not config.log.sync:
         yield "log.sync = false: a power loss loses the newest acknowledged writes"
 

@@ -38,6 +38,7 @@ def config_schema(registry: Registry) -> Schema:
 
 
 def _describe_kind(kind: str, registry: Registry) -> Schema:
+    """Return the schema of a table such as `[storage]`, with a table for each installed plugin."""
     table = _describe_table(PLUGIN_SECTIONS[kind], f"#/properties/{kind}")
     keys = table["properties"]
     names = sorted({row.name for row in registry.rows if row.kind == kind})
@@ -49,6 +50,7 @@ def _describe_kind(kind: str, registry: Registry) -> Schema:
             keys[name] = {"type": "object", "description": str(error)}
         else:
             keys[name] = _describe_table(plugin.settings, f"#/properties/{kind}/properties/{name}")
+
     if names:
         keys["use"].get("items", keys["use"])["enum"] = names
     return table
@@ -89,6 +91,7 @@ def _describe_type(field: Field, pointer: str) -> Schema:
         )
     except TypeError:  # msgspec cannot encode a `Path` as the default of an inner table; allow any value
         return {}
+
     _translate_patterns([schema, definitions])
     return {"allOf": [schema], "definitions": definitions} if definitions else schema
 

@@ -59,6 +59,7 @@ class Loader:
         for section in self._file.table if self._file else ():
             if section not in sections:
                 raise ConfigError(f"{self._at((section,))}: unknown table {section}; {choices(section, sections)}")
+
         for option in options:
             if option.split(".")[0] not in sections:
                 raise ConfigError(f"option {option} is not known; {choices(option, sections)}")
@@ -82,17 +83,26 @@ class Loader:
                 if section == "security":
                     self._resolve_audit_file(Path(tables["node"]["data_dir"]))
                 tables[section] = self._table((section,), schema)
-        if (node := tables["node"])["auto_join"] and self._origins["node.id"] == "default":
+
+        node = tables["node"]
+        if node["auto_join"] and self._origins["node.id"] == "default":
             node["id"] = find_node_id(Path(node["data_dir"]), node["raft_advertise"] or node["raft_bind"])
+
         plugins = self.choose_plugins()
         for row in self._registry.rows:  # a broken file is an error; an installed plugin may go unused
             if row.status == "broken" and row.distribution in plugins["plugin_files"]:
                 raise PluginError(f"{self._at(('plugins', 'files'))}: plugin {row.distribution}: {row.reason}")
+
         self._warnings += [
             f"[plugins] disabled names {name!r}, which is not installed" for name in self._registry.unknown_disabled
         ]
-        [storage], [consensus], transports = (self._select(kind) for kind in ("storage", "consensus", "transport"))
-        tables["extensions"] = {kind: selected for kind in EXTENSION_KINDS if (selected := self._select(kind))}
+
+        [storage] = self._select("storage")
+        [consensus] = self._select("consensus")
+        transports = self._select("transport")
+        extensions = {kind: self._select(kind) for kind in EXTENSION_KINDS}
+        tables["extensions"] = {kind: selected for kind, selected in extensions.items() if selected}
+
         chosen = {"storage": storage, "consensus": consensus, "transports": transports, **plugins}
         config = msgspec.convert({**tables, **chosen}, Config)
         self._warnings += check_config(config, self._registry, self._where)
@@ -104,10 +114,16 @@ class Loader:
         That is the case under systemd.
         """
         given = self._given.get(("security", "audit_file"))
-        if system.IS_LINUX and given is not None and (path := _convert(given)):
-            with suppress(OSError):  # the node reports a missing directory
-                if os.statvfs(path if Path(path).exists() else Path(path).parent).f_flag & os.ST_RDONLY:
-                    self._given[given.path] = given._replace(base=data_dir)
+        if not system.IS_LINUX or given is None:
+            return
+        path = _convert(given)
+        if not path:
+            return
+
+        with suppress(OSError):  # the node reports a missing directory
+            existing = path if Path(path).exists() else Path(path).parent
+            if os.statvfs(existing).f_flag & os.ST_RDONLY:
+                self._given[given.path] = given._replace(base=data_dir)
 
     def _collect(self, section: str, tree: Tree) -> None:
         if self._file:
@@ -131,6 +147,7 @@ class Loader:
                 _put(values, path[len(prefix) :], _convert(given))
             elif field.is_path and isinstance(field.default, str | Path) and field.default:
                 _put(values, path[len(prefix) :], with_absolute_paths(field, field.default, self._base))
+
         try:
             plain: dict[str, Any] = to_plain(to_typed(values, schema))
         except msgspec.ValidationError as error:
@@ -138,6 +155,7 @@ class Loader:
         return plain
 
     def _select(self, kind: str) -> list[Selected]:
+        """Return the chosen plugins of a kind with their settings. The tables of the others are only validated."""
         tree = self._plugin_tree(kind)
         self._collect(kind, tree)
         given = self._given.get((kind, "use"))
@@ -147,10 +165,12 @@ class Loader:
             row = self._registry.find(kind, "lmdb")
             if row is not None and row.status != "disabled":
                 self._warnings.append(f"storage 'lmdb' is unusable, so memory is used instead: {row.reason}")
+
         names: list[str] = [chosen] if isinstance(chosen, str) else chosen
         for name in names:
             if names.count(name) > 1:
                 raise ConfigError(f"{self._at((kind, 'use'))}: {kind}.use names {name!r} twice; once is enough")
+
         selected = []
         for name in names:
             try:
@@ -159,14 +179,17 @@ class Loader:
             except PluginError as error:
                 raise PluginError(f"{given.origin}: {error}" if given else str(error)) from None
             selected.append(Selected(name=name, settings=self._table((kind, name), plugin.settings)))
+
         for name in self._registry.names(kind):
             if name not in names and tree[name] is not None and any(path[:2] == (kind, name) for path in self._given):
                 origins = dict(self._origins)
                 self._table((kind, name), self._registry.plugin(kind, name).settings)
                 self._origins = origins
+
         return selected
 
     def _plugin_tree(self, kind: str) -> Tree:
+        """Return the known keys of a table such as `[storage]`; None stands for an unusable plugin's table."""
         tree = tree_of(PLUGIN_SECTIONS[kind])
         in_file = self._file.table.get(kind, {}) if self._file else {}
         in_environment = self._environment.tables(kind)
@@ -180,12 +203,15 @@ class Loader:
                     continue
                 except PluginError as error:
                     reason = str(error)
+
             tree[row.name] = None
             if row.name in in_file or row.name in in_environment:
                 self._warnings.append(f"[{kind}.{row.name}] is ignored: {row.distribution}: {reason}")
+
         for name, value in in_file.items() if isinstance(in_file, dict) else ():
             if name not in tree and isinstance(value, dict):
                 raise PluginError(f"{self._at((kind, name))}: [{kind}.{name}]: {self._registry.unknown(kind, name)}")
+
         for name, source in in_environment.items():
             if not any(variable((key,)) == variable((name,)) for key in tree):
                 raise PluginError(f"environment {source}: {self._registry.unknown(kind, name)}")

@@ -124,10 +124,12 @@ class File:
             if isinstance(error.__cause__, FileNotFoundError):
                 raise ConfigError(f"{path} does not exist; `raftkv config new {path}` creates it") from None
             raise
+
         try:
             self.table: dict[str, Any] = toml.loads(self._text)
         except toml.TOMLDecodeError as error:
             raise ConfigError(f"{path} is not valid TOML: {error}{_remedy(self._text, str(error))}") from None
+
         if isinstance(self.table.get("plugins"), list):  # short for `[plugins] files`
             self.table["plugins"] = {"files": self.table["plugins"]}
 
@@ -136,7 +138,8 @@ class File:
         if self._lines is None:
             self._lines = _lines(self._text)
         for length in range(len(path), 0, -1):
-            if line := self._lines.get(path[:length]):
+            line = self._lines.get(path[:length])
+            if line:
                 return f"{self.path}:{line}"
         return str(self.path)
 
@@ -179,11 +182,12 @@ class Environment:
 
     def tables(self, section: str) -> dict[str, str]:
         """Map each sub-table of `section` that the environment sets (in lower case) to one variable that sets it."""
-        return {
-            parts[1].lower(): name
-            for name in self._ours
-            if len(parts := self._parts(name)) > 2 and parts[0] == section.upper()
-        }
+        tables = {}
+        for name in self._ours:
+            parts = self._parts(name)
+            if len(parts) > 2 and parts[0] == section.upper():
+                tables[parts[1].lower()] = name
+        return tables
 
     def values(self, section: str, tree: Tree) -> Iterator[Given]:
         """Yield the values that the environment sets in one section, those of `SHORT_VARIABLES` first."""
@@ -209,12 +213,18 @@ class Environment:
                 f"environment variable {name} is not a raftkv option. Kubernetes sets it for a service called "
                 "raftkv: set enableServiceLinks: false, or rename the service"
             )
+
         section, _, rest = name.partition("__")
-        wanted = "" if rest else "; options have the form RAFTKV_<SECTION>__<KEY>, with two underscores"
-        near = did_you_mean(name, known)
-        listed = [other for other in known if other.startswith(section + "__")] or list(known)
-        what = "" if near or wanted else f"; expected one of: {', '.join(listed)}"
-        return ConfigError(f"environment variable {name} is not known{wanted or what}.{near}")
+        suggestion = did_you_mean(name, known)
+        if not rest:
+            hint = "; options have the form RAFTKV_<SECTION>__<KEY>, with two underscores"
+        elif suggestion:
+            hint = ""
+        else:
+            in_section = [other for other in known if other.startswith(section + "__")]
+            hint = f"; expected one of: {', '.join(in_section or known)}"
+
+        return ConfigError(f"environment variable {name} is not known{hint}.{suggestion}")
 
 
 def _flat(path: KeyPath, tree: Tree) -> Iterator[tuple[KeyPath, Field]]:
@@ -247,7 +257,8 @@ def _remedy(text: str, error: str) -> str:
     """Return a hint to append to the message of a common TOML syntax error, or ""."""
     if re.search(r"(?ms)^plugins\s*=.*^\[plugins]", text):
         return "; beside a table [plugins], write `plugins = [...]` as `files = [...]` in it"
-    if twice := re.match(r"Cannot declare .* twice \(at line (\d+)", error):
+    twice = re.match(r"Cannot declare .* twice \(at line (\d+)", error)
+    if twice:
         below = filter(None, map(_LINE.match, text.split("\n")[int(twice[1]) :]))
         keys = ", ".join(takewhile(bool, (line["key"] for line in below)))
         return f"; set {keys or 'its keys'} in the first table of that name, and remove the second"
@@ -269,4 +280,5 @@ def _lines(text: str) -> dict[KeyPath, int]:
         path = table if match["table"] else table + parts
         for length in range(1, len(path) + 1):
             found.setdefault(path[:length], number)
+
     return found

@@ -21,8 +21,8 @@ it. All calls are synchronous, and none may touch an event loop. The node calls
 Before the first and after the last of these calls, a single thread opens the engine, loads data and closes it.
 
 Errors: `StorageFull` if there is no space, `StorageError` for every other failure. A commit that raises `StorageFull`
-did not happen, and a `sync` that raises it lost nothing: the core releases the engine's reserve, if it has one, and
-writes the same data once more. After any other failure of `commit` or `sync`, the core only closes the engine; the
+did not happen, and a `sync` that raises it lost nothing: the node releases the engine's reserve, if it has one, and
+writes the same data once more. After any other failure of `commit` or `sync`, the node only closes the engine; the
 node stops and replays its log at the next start.
 """
 
@@ -133,10 +133,14 @@ class ReadTransaction(ABC):
         if the engine can count without visiting each key.
         """
         limit = _COUNT_KEYS_MIN
-        while len(keys := self.scan_keys(table, start, end, limit)) == limit:
-            yield limit
-            start, limit = keys[-1] + b"\0", min(2 * limit, _COUNT_KEYS_MAX)
-        yield len(keys)
+        while True:
+            keys = self.scan_keys(table, start, end, limit)
+            yield len(keys)
+            if len(keys) != limit:
+                return
+
+            start = keys[-1] + b"\0"
+            limit = min(2 * limit, _COUNT_KEYS_MAX)
 
     def scan_heads(
         self,
@@ -262,7 +266,7 @@ class Storage(StorageReader):
     def generation(self) -> int:
         """Version number of the store's files, incremented each time a restore is activated.
 
-        The core then opens a new reader, because an existing reader never moves to the new generation.
+        The node then opens a new reader, because an existing reader never moves to the new generation.
         """
 
     @abstractmethod

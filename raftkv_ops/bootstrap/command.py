@@ -40,7 +40,8 @@ def begin(
     or cannot be read. It cannot know of members that are down.
     """
     resolved = load_config(config, registry=Registry.discover()).config
-    own, layout = resolved.node, Layout(resolved.node.data_dir)
+    own = resolved.node
+    layout = Layout(resolved.node.data_dir)
     if not own.auto_join and config is None:
         raise ConfigError("the environment does not set node.auto_join; pass the node's config file with --config")
     if not own.auto_join:
@@ -51,16 +52,21 @@ def begin(
         raise ConfigError(
             f"{own.id} already belongs to a cluster; nothing was changed. If quorum is lost, use `raftkv recover`"
         )
-    if address := asyncio.run(find_member(own)):
+
+    address = asyncio.run(find_member(own))
+    if address:
         raise ConfigError(
             f"a member of a cluster answers at {address}; nothing was changed. This node joins it once a majority "
             "runs. If the majority is lost, run `raftkv recover` on a survivor"
         )
-    if not anew and (backups := describe_backups(resolved)):
+
+    backups = "" if anew else describe_backups(resolved)
+    if backups:
         raise ConfigError(
             f"{backups}; nothing was changed. Restore it with `raftkv backups fetch` and `raftkv restore`, or pass "
             "--anew to start without its data"
         )
+
     typer.echo("If an earlier cluster is only down, its members and this one will never merge.", err=True)
     confirm_by_name(resolved.cluster.name, yes=yes)
     layout.request_bootstrap()
@@ -75,7 +81,9 @@ def describe_backups(config: Config) -> str:
     """
     for service in config.extensions.get("service", ()):
         if service.name == SERVICE:
-            target, credentials = service.settings["target"], service.settings["credentials_file"]
-            if epochs := cli_operations.list_epoch_ids(target, Path(credentials) if credentials else None):
+            target = service.settings["target"]
+            credentials = service.settings["credentials_file"]
+            epochs = cli_operations.list_epoch_ids(target, Path(credentials) if credentials else None)
+            if epochs:
                 return f"{target} has backups of an earlier cluster (epoch {', '.join(each[:8] for each in epochs)})"
     return ""

@@ -38,7 +38,8 @@ def _roll_out(given: argparse.Namespace) -> None:
 
     The Job's pod has the same image and files as the new pods, so a mistake in them is caught before any node stops.
     """
-    check(path := Path(ETC, CONFIGURATION))
+    path = Path(ETC, CONFIGURATION)
+    check(path)
     config = load_config(path, registry=Registry.discover()).config
 
     def find_objection() -> str:
@@ -50,10 +51,12 @@ def _roll_out(given: argparse.Namespace) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser()
     commands = parser.add_subparsers(required=True)
-    secrets, rollout = commands.add_parser("secrets"), commands.add_parser("rollout")
+    secrets = commands.add_parser("secrets")
+    rollout = commands.add_parser("rollout")
     for command, action in ((secrets, _make_secrets), (rollout, _roll_out)):
         command.add_argument("name")
         command.set_defaults(action=action)
+
     secrets.add_argument("--credentials", action="store_true")
     secrets.add_argument("--tls", action="store_true")
     secrets.add_argument("--host", action="append", default=[])
@@ -67,6 +70,7 @@ def main() -> int:
         # Kubernetes merges stdout and stderr out of order, and this must be the last line
         with redirect_stderr(sys.stdout):
             return report(error)
+
     return 0
 
 

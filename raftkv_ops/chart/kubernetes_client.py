@@ -79,18 +79,22 @@ class OwnNamespace(Namespace):
             try:
                 status, body = self._send(method, path, document, media_type)
             except (OSError, HTTPException) as error:
-                status, body = HTTPStatus.SERVICE_UNAVAILABLE, repr(error).encode()
+                status = HTTPStatus.SERVICE_UNAVAILABLE
+                body = repr(error).encode()
+
             if status < HTTPStatus.MULTIPLE_CHOICES:
                 return body
             if status == HTTPStatus.NOT_FOUND and document is None:
                 return b""
+
             may_pass = status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
             if not may_pass or time.monotonic() > deadline:
                 raise CommandFailed(f"Kubernetes refuses {method} {path}: {body.decode(errors='replace')}")
             time.sleep(POLL_INTERVAL_S)
 
     def _send(self, method: str, path: str, document: Any, media_type: str) -> tuple[int, bytes]:
-        host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+        host = os.environ["KUBERNETES_SERVICE_HOST"]
+        port = int(os.environ["KUBERNETES_SERVICE_PORT"])
         token = (_ACCOUNT / "token").read_text().strip()  # the kubelet replaces it each hour
         connection = HTTPSConnection(host, port, timeout=_REQUEST_TIMEOUT_S, context=self._tls)
         try:

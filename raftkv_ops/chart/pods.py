@@ -32,7 +32,9 @@ class StatefulSet:
     """
 
     def __init__(self, namespace: OwnNamespace, name: str, job: str) -> None:
-        self.namespace, self.name, self._job = namespace, name, job
+        self.namespace = namespace
+        self.name = name
+        self._job = job
         self._object = f"statefulset/{name}"
         namespace.wait(self._object, self._is_ours)  # kubectl and ArgoCD may create the Job first
         self.revision = namespace.wait_observed(self._object)["status"]["updateRevision"]
@@ -43,7 +45,8 @@ class StatefulSet:
 
     def check_turn(self) -> dict[str, Any]:
         """Fetch the StatefulSet. Raises RaftkvError if it is gone, or a newer Job has taken it over."""
-        if not self._is_ours(found := self.namespace.get(self._object)):
+        found = self.namespace.get(self._object)
+        if not self._is_ours(found):
             raise RaftkvError("the Helm release has changed or is gone, so this Job stops")
         return found
 
@@ -60,7 +63,8 @@ class StatefulSet:
         Kubernetes keeps a volume until its pod has terminated. The volumes are therefore deleted first, so that an
         interrupted Job leaves no orphaned volume.
         """
-        if dropped := range(replicas, self.replicas):
+        dropped = range(replicas, self.replicas)
+        if dropped:
             for number in dropped:
                 self.namespace.delete(f"persistentvolumeclaim/data-{self.name}-{number}")
             self._scale(replicas)
@@ -96,7 +100,9 @@ class ChartPod(Pod):
     """A pod of the Helm chart. `id` is the node id that the pod last reported, or else the pod's name."""
 
     def __init__(self, owner: StatefulSet, number: int) -> None:
-        self._owner, self._host, self._error = owner, owner.host_of(number), ""
+        self._owner = owner
+        self._host = owner.host_of(number)
+        self._error = ""
         place = f"{owner.name}-{number}"
         super().__init__(place, place, f"{self._host}:{_PORTS.raft}", owner.namespace)
         if self.found and self.found["metadata"]["labels"].get(REVISION) != owner.revision:
@@ -117,11 +123,14 @@ class ChartPod(Pod):
         except ClientError as error:
             self._error = str(error)
             raise CommandFailed(self._error) from error
+
         said = json.loads(status)
         if any(each["node_id"] == said["node_id"] and each["address"] != self.address for each in said["members"]):
             self._error = f"{said['node_id']} answers there"  # DNS still has an address that another pod got
             raise CommandFailed(self._error)
-        self.id, self._error = said["node_id"], ""
+
+        self.id = said["node_id"]
+        self._error = ""
         return status
 
     def describe_trouble(self) -> str:

@@ -34,6 +34,7 @@ def roll_out(workload: StatefulSet, replicas: int, find_objection: Callable[[], 
     if not any(pod.has_cluster for pod in pods):  # nothing serves, and the last template may be the cause
         on_all(ChartPod.apply, [pod for pod in pods if pod.changes])
         on_all(ChartPod.wait_started, pods[:replicas])
+
     begin_once(workload, pods, find_objection)
     # after an uninstall or `kubectl scale`, some members have no pod
     workload.grow(_pods_with_members(workload, pods))
@@ -61,7 +62,9 @@ class _ChartRollout(Rollout):
 
     def __init__(self, workload: StatefulSet, staying: Sequence[ChartPod], surplus: Sequence[ChartPod]) -> None:
         super().__init__(workload.name, staying)
-        self._workload, self._staying, self._surplus = workload, staying, surplus
+        self._workload = workload
+        self._staying = staying
+        self._surplus = surplus
 
     @property
     def leaving(self) -> list[str]:
@@ -92,7 +95,8 @@ class _ChartRollout(Rollout):
             if not (self._await_leader() and wait_until(self._list_members, self._lists_leader)):
                 raise RaftkvError("no pod was removed, as the cluster has no leader; see `raftkv doctor`")
             self._workload.shrink(max(self._surplus_members().values(), default=len(self._staying) - 1) + 1)
-            if not (leaving := self.leaving):
+            leaving = self.leaving
+            if not leaving:
                 return
             self._members("remove", leaving[0])
 

@@ -34,7 +34,8 @@ class Secrets:
     """The Secrets of one cluster. Methods raise RaftkvError."""
 
     def __init__(self, namespace: OwnNamespace, name: str) -> None:
-        self._namespace, self._name = namespace, name
+        self._namespace = namespace
+        self._name = name
 
     def make_credentials(self) -> None:
         if not self._read("credentials"):
@@ -46,19 +47,23 @@ class Secrets:
 
         Renewal keeps the private key, and nodes reload it without a restart.
         """
-        tls, signer = self._read("tls"), self._read("authority")
+        tls = self._read("tls")
+        signer = self._read("authority")
         if tls and not signer:
             raise RaftkvError(
                 f"the Secret {self._name}-tls cannot be renewed without its CA. Create the Secret "
                 f"{self._name}-authority with {ROOT} and {ROOT_KEY}, or name a certificate in tls.existingSecret"
             )
+
         authority = self._load_authority(signer) if signer else self._make_authority()
         hosts = [*certified_hosts(self._name, self._namespace.name), *more_hosts]
         if not tls:
             key = new_key()
             self._create("tls", {ROOT: authority.root, CHAIN: authority.issue(self._name, hosts, key), KEY: key})
             return
-        if (roots := authority.updated_in(tls[ROOT])) is None:
+
+        roots = authority.updated_in(tls[ROOT])
+        if roots is None:
             raise RaftkvError(
                 f"the nodes would refuse certificates from the CA in Secret {self._name}-authority: its root "
                 f"certificate is not in {ROOT} of Secret {self._name}-tls; nothing was changed. Restore the previous "
@@ -69,7 +74,8 @@ class Secrets:
 
     def _make_authority(self) -> Authority:
         self._refuse_if_in_use("tls")
-        authority = Authority.create(self._name, key := new_key())
+        key = new_key()
+        authority = Authority.create(self._name, key)
         self._create("authority", {ROOT: authority.root, ROOT_KEY: key})
         return authority
 
@@ -77,7 +83,8 @@ class Secrets:
         names = (f"{file} of the Secret {self._name}-authority" for file in (ROOT, ROOT_KEY))
         authority = Authority.parse(files.get(ROOT, b""), files.get(ROOT_KEY, b""), *names)
         if authority.ends_soon and len(authority.chain) == 1:
-            old_end, authority = authority.expires, authority.extended()
+            old_end = authority.expires
+            authority = authority.extended()
             self._change("authority", {ROOT: authority.root})
             say(f"the CA's validity was extended; give the new {ROOT} to the clients before {old_end:%Y-%m-%d}")
         return authority

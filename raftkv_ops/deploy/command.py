@@ -65,8 +65,11 @@ def deploy(
             f"a loopback cluster needs no deploy; run `raftkv init {cluster.argument('')} --update`, and restart its "
             "nodes"
         )
-    if unknown := sorted({*(start or ())} - cluster.current.keys()):
+
+    unknown = sorted({*(start or ())} - cluster.current.keys())
+    if unknown:
         raise ConfigError(f"--start {unknown[0]}: no such node; the nodes are {', '.join(cluster.current)}")
+
     try:
         if cluster.choices.namespace:
             deploy_pods(cluster, reinstate or [], dry_run=dry_run, yes=yes)
@@ -76,7 +79,8 @@ def deploy(
                 take_over(cluster, zone, user, dry_run=dry_run, yes=yes)
                 if dry_run:
                     return
-                cluster, yes = Cluster.read(folder), True
+                cluster = Cluster.read(folder)
+                yes = True
             deploy_machines(cluster, wheels, user, start or [], reinstate or [], dry_run=dry_run, yes=yes)
     except (KeyboardInterrupt, typer.Abort) as error:
         state = "No node was changed." if zone is None else "Run the same command again to finish."

@@ -48,7 +48,8 @@ def check_peers(node_id: str, new: Files, peer: Files) -> None:
     """Raise ConfigError with instructions if a node with the `new` files could not connect to a node with the
     `peer` files.
     """
-    one, other = _PeerCredentials(new), _PeerCredentials(peer)
+    one = _PeerCredentials(new)
+    other = _PeerCredentials(peer)
     if one.secrets.isdisjoint(other.secrets):
         recipe = (
             "another secret. Put the new secret into a second file, and deploy twice: with cluster.secret_file for "
@@ -62,6 +63,7 @@ def check_peers(node_id: str, new: Files, peer: Files) -> None:
         recipe = "another CA. First append the new root to ca.pem, run `raftkv init --renew`, and deploy that"
     else:
         return
+
     raise ConfigError(f"nothing was changed. The other members would refuse {node_id}, as it would use {recipe}")
 
 
@@ -80,7 +82,8 @@ class _PeerCredentials:
             return files.get(name, name.encode()).strip()
 
         self.secrets = {read("cluster", "secret_file"), *filter(None, [read("cluster", "previous_secret_file")])}
-        self.chain, self.roots = read(*engine, "tls_certificate_file"), read(*engine, "tls_authority_file")
+        self.chain = read(*engine, "tls_certificate_file")
+        self.roots = read(*engine, "tls_authority_file")
         self.accepts_clear_text = options.get((*engine, "tls_accept_clear_text"), False)
 
     def trusts(self, other: _PeerCredentials) -> bool:

@@ -20,7 +20,8 @@ def check_options(texts: Mapping[str, bytes], *, has_plugins: bool) -> None:
 
     With `has_plugins`, plugins that are not installed locally are skipped and reported.
     """
-    registry, skipped = installed_plugins(), set()
+    registry = installed_plugins()
+    skipped = set()
     for node_id, text in texts.items():
         options = parse(text, node_id)
         options.pop(PLUGIN_FILES, None)
@@ -28,11 +29,14 @@ def check_options(texts: Mapping[str, bytes], *, has_plugins: bool) -> None:
             used = options.get((kind, "use"), [])
             names = used if isinstance(used, list) else [used]
             tables = [key[1] for key in options if key[0] == kind and len(key) > 2]
-            if foreign := {(kind, str(name)) for name in (*names, *tables) if registry.find(kind, str(name)) is None}:
+            foreign = {(kind, str(name)) for name in (*names, *tables) if registry.find(kind, str(name)) is None}
+            if foreign:
                 skipped |= foreign
                 options = {key: value for key, value in options.items() if key[:2] not in {*foreign, (kind, "use")}}
-                if own := [name for name in names if (kind, str(name)) not in foreign]:
+                own = [name for name in names if (kind, str(name)) not in foreign]
+                if own:
                     options[kind, "use"] = own if isinstance(used, list) else used
+
         with NamedTemporaryFile(suffix=".toml") as file:
             Path(file.name).write_bytes(dump(options))
             try:
@@ -40,5 +44,6 @@ def check_options(texts: Mapping[str, bytes], *, has_plugins: bool) -> None:
             except ConfigError as error:
                 reason = str(error).removeprefix(file.name).lstrip("0123456789: ")
                 raise ConfigError(f"{node_id} would refuse its options: {reason}") from None
+
     if skipped:
         say(f"not checked, as this machine lacks the plugin: {', '.join(sorted(map('.'.join, skipped)))}")

@@ -70,10 +70,12 @@ class Host(Node):
         self.secret_history = found.get(self._history_file, b"")
         self.recorded = {path.removeprefix(_RECORD): each for path, each in found.items() if path.startswith(_RECORD)}
         self.deployment = self.recorded.pop("deployment", b"").strip()
+
         options = parse(found.get(ETC + CONFIGURATION, b""), f"{self.place}:{ETC}{CONFIGURATION}")
         places = {name: ETC + name for name in (CONFIGURATION, *named_files(options), *self.recorded)} | PLACES
         found = self.ssh.download([*places.values()])
         self.files = {name: found[path] for name, path in places.items() if path in found}
+
         own = f"/var/lib/raftkv/{self.id}"
         for files in (self.files, self.recorded):
             if CONFIGURATION in files:
@@ -81,12 +83,15 @@ class Host(Node):
                 files[CONFIGURATION] = text.replace(
                     b'\naudit_file = "/var/log/raftkv/audit.jsonl"', b'\naudit_file = "audit.jsonl"'
                 )
+
         self.options = parse(self.files.get(CONFIGURATION, b""), self.place)
         if self.installed == self.id:
             data_dir = options.get(("node", "data_dir"), data_dir)
+
         facts = self.ssh.run(_FACTS.format(data=shlex.quote(own if data_dir == "data" else data_dir)))
         self.processor, state, is_switching, has_data, python, *wheels = facts.decode().splitlines()
-        self.is_switching, self.has_data = is_switching == "yes", has_data == "yes"
+        self.is_switching = is_switching == "yes"
+        self.has_data = has_data == "yes"
         self.is_broken = python == "broken"
         self.wheels = {name: checksum for checksum, name in (line.split(maxsplit=1) for line in wheels)}
         self.is_stopped = state.startswith(("stop", "final")) or state in ("dead", "failed")
@@ -102,7 +107,8 @@ class Host(Node):
 
     def write(self, file: str, content: bytes) -> None:
         """Replace a file on the host durably. Only root can read it."""
-        path, folder = shlex.quote(file), shlex.quote(file.rpartition("/")[0])
+        path = shlex.quote(file)
+        folder = shlex.quote(file.rpartition("/")[0])
         write = f"umask 077; mkdir -p {folder}; cat >{path}.new; [ $(wc -c <{path}.new) = {len(content)} ]"
         self.ssh.run(f"{write}; sync {path}.new; mv {path}.new {path}; sync {folder}", content)
 
@@ -139,7 +145,8 @@ class Host(Node):
 
     def apply(self) -> None:
         said = self._install("--apply", *self._new_wheels) if self.needs_start else self._install()
-        self.has_data, self.is_broken = True, False
+        self.has_data = True
+        self.is_broken = False
         say("\n".join(said.splitlines()[:-1]), "  ")
 
     def give_up(self) -> None:

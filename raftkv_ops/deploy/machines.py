@@ -48,10 +48,13 @@ def deploy_machines(
     dry_run: bool,
     yes: bool,
 ) -> None:
-    draft, machines = Draft(cluster), Machines(cluster)
+    """Compare each host with the cluster's folder over SSH, show the plan, and carry it out once confirmed."""
+    draft = Draft(cluster)
+    machines = Machines(cluster)
     for node_id in cluster.current:
         if draft.get(f"{node_id}/{CONFIGURATION}") is None:
             raise ConfigError(f"{cluster.folder / node_id} is missing; put it back, or use `raftkv init --remove`")
+
     cluster.check_observers()
     machines.update(draft)
     hosts, login = make_hosts(draft, user)
@@ -63,21 +66,26 @@ def deploy_machines(
                     host.ssh.lock()
             except CommandFailed as error:
                 host.obstacle = f"it cannot be reached as root ({error}); fix that, or use `raftkv init --remove`"
+
         reached = [host for host in hosts if not host.obstacle]
         if reached:
             draft.changes[_USER] = login.encode() or None
+
         on_all(lambda host: _inspect_or_skip(draft, host), reached)
         reached = [host for host in reached if not host.obstacle]
         for host in reached:
             if host.installed == host.id:
                 adopt_edits(draft, host, machines.generated(host.id))
+
         machines.update(draft, [host.id for host in reached if host.installed != host.id])
         refuse_retired_keys(draft)
         if any(host.has_data and not (host.deployment or _has_begun(draft, host.id)) for host in reached):
             _record_founders(draft)  # the cluster was bootstrapped by running `install.sh` manually
+
         rollout = Rollout(cluster.choices.name, hosts, cluster.former)
         for host in reached:
             host.obstacle = _obstacle(draft, host, hosts, rollout.admitted, start)
+
         history = _plan(draft, hosts, wheels, reinstated) if reached else None  # only hosts may have its key
         draft.print_notes()
         with rollout.reporting_interruption():
@@ -93,7 +101,8 @@ def deploy_machines(
 
 def make_hosts(draft: Draft, user: str | None) -> tuple[list[Host], str]:
     """Return the cluster's hosts and the SSH user, which defaults to the user of the last deployment."""
-    cluster, login = draft.cluster, (draft.get(_USER) or b"").decode().strip() if user is None else user
+    cluster = draft.cluster
+    login = (draft.get(_USER) or b"").decode().strip() if user is None else user
     hosts = [
         Host(each, at, Machines(cluster).raft_address(each), Ssh(at, login), cluster.choices.id)
         for each, at in cluster.current.items()
@@ -149,7 +158,8 @@ def inspect_host(draft: Draft, host: Host) -> None:
 
     Raises ConfigError if the host belongs to another cluster, or to a newer copy of the folder.
     """
-    cluster, options = draft.cluster, draft.options(f"{host.id}/{CONFIGURATION}")
+    cluster = draft.cluster
+    options = draft.options(f"{host.id}/{CONFIGURATION}")
     host.inspect(str(options.get(("node", "data_dir"), "data")))
     if host.installed and host.options.get(("cluster", "id")) != cluster.choices.id:
         raise ConfigError(
@@ -203,7 +213,8 @@ def _obstacle(  # noqa: PLR0911 - one for each reason
     draft: Draft, host: Host, hosts: Sequence[Host], members: Sequence[str], start: Sequence[str]
 ) -> str:
     """Return the reason why starting this node would be unsafe, such as lost data; "" if there is none."""
-    init, has_begun = f"raftkv init {draft.cluster.argument('')}", _has_begun(draft, host.id)
+    init = f"raftkv init {draft.cluster.argument('')}"
+    has_begun = _has_begun(draft, host.id)
     has_leader = any(each.status.get("leader") for each in hosts)
     may_have_voted = host.id in members and (has_leader or host.may_join)
     if not host.has_data and (has_begun or (may_have_voted and host.id not in start)):
@@ -212,6 +223,7 @@ def _obstacle(  # noqa: PLR0911 - one for each reason
             f"its data is gone; replace it with `{init} --add {host.place}`, or after a total loss use `{init} "
             f"--restore`. If it has never run, {consent}"
         )
+
     if not (host.has_data or host.may_join or all(each.processor for each in hosts)):
         return "a cluster is bootstrapped only when all its hosts are reachable"
     if host.may_join and not any(each.has_data and not each.may_join for each in hosts):
@@ -220,7 +232,9 @@ def _obstacle(  # noqa: PLR0911 - one for each reason
         return "an observer needs the newest format; upgrade the others, run `raftkv finish-upgrade`, and repeat this"
     if has_leader and host.id not in members and not host.may_join:
         return f"it is not a member; forget it with `{init} --remove {host.id}`, or add it with `raftkv members add`"
-    if host.installed == host.id and host.is_stopped and not host.is_switching and host.id not in start:
+
+    was_stopped = host.installed == host.id and host.is_stopped and not host.is_switching
+    if was_stopped and host.id not in start:
         return f"it was stopped, or stopped itself; read its log, and pass --start {host.id} to start it"
     return ""
 
@@ -249,8 +263,11 @@ def _compare(draft: Draft, host: Host, hosts: Sequence[Host], files: Files) -> N
         host.changes = [
             f"in place of {host.installed}, whose files and data stay" if host.installed else "a new node"
         ]
-    if peers := [each for each in hosts if each is not host and each.status.get("ready")]:
+
+    peers = [each for each in hosts if each is not host and each.status.get("ready")]
+    if peers:
         check_peers(host.id, files, peers[0].files)
+
     host.needs_start = not {*host.changes} <= {*CERTIFICATES}
     host.store_format = max(each.status.get("format", 0) for each in hosts)
     files = (
@@ -264,37 +281,45 @@ def _compare(draft: Draft, host: Host, hosts: Sequence[Host], files: Files) -> N
 
 
 def _compare_release(draft: Draft, host: Host, wheels: Sequence[Path]) -> None:
+    """Record on `host` which wheels it must install or remove, and the files to upload for that."""
     endings = (f"_{host.processor}.whl", "-any.whl")
     fitting = [path for path in wheels if path.name.endswith(endings)]
     own = {path.name: path.read_bytes() for path in fitting if path.name.startswith("raftkv-")}
     if len(own) != 1 and (wheels or not (host.installed or host.wheels)):
         raise ConfigError(f"{host.place} needs --wheel with exactly one wheel for {host.processor}; see `make dist`")
+
     plugins = _read(draft, host, [name for name in draft.plugins(f"{host.id}/") if name.endswith(endings)])
     wanted = {Path(name).name: sha256(content).hexdigest() for name, content in (own | plugins).items()}
     changes = [name for name, checksum in wanted.items() if host.wheels.get(name) != checksum]
     changes += [f"no {name}" for name in host.wheels if name not in wanted and not name.startswith("raftkv-")]
-    changes += ["a new environment, as its Python has changed"] * host.is_broken
+    if host.is_broken:
+        changes.append("a new environment, as its Python has changed")
+
     host.changes += changes
     host.needs_release = bool(changes)
-    host.needs_start |= host.needs_release
     if host.needs_release:
+        host.needs_start = True
         host.uploads |= {f"dependencies/{path.name}": path for path in fitting if path.name not in own}
     host.uploads |= own | {f"{host.id}/{name}": content for name, content in plugins.items()}
 
 
 def _read(draft: Draft, host: Host, names: Sequence[str]) -> Files:
-    return {name: content for name in names if (content := draft.get(f"{host.id}/{name}")) is not None}
+    contents = {name: draft.get(f"{host.id}/{name}") for name in names}
+    return {name: content for name, content in contents.items() if content is not None}
 
 
 def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str, history: SecretHistory) -> None:
+    """Check the new files on every changing host, then roll them out, and retire the removed nodes' hosts."""
     deployment = f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())}-{secrets.token_hex(4)}\n".encode()
     changing = [host for host in hosts if host in rollout.changing]
     for host in changing:
         say(f"{host.id}: checking")
         host.uploads[f"{host.id}/deployment"] = deployment
+
     failed = [host for host, is_good in zip(changing, on_all(Host.check, changing), strict=True) if not is_good]
     if failed and (failed == changing or any(host.id not in rollout.observers for host in failed)):
         raise ConfigError("the pre-deployment check failed, so no node was stopped or changed")
+
     for host in failed:  # the other hosts succeeded, so the cause is probably local, such as a full disk
         host.obstacle = "its check failed, as shown above"
     _record_secrets(history, hosts)
@@ -305,7 +330,8 @@ def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str,
     finally:
         _record_members(draft, rollout, hosts)
         for node_id, address in rollout.removed.items():
-            if (place := Address.parse(address).host) not in draft.cluster.current.values():
+            place = Address.parse(address).host
+            if place not in draft.cluster.current.values():
                 retire(draft.cluster, node_id, Ssh(place, user))
 
 

@@ -25,20 +25,24 @@ def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
     """
     _adopt_options(draft, host, generated)
     for name, content in host.files.items():
-        path, recorded = f"{host.id}/{name}", host.recorded.get(name)
+        path = f"{host.id}/{name}"
+        recorded = host.recorded.get(name)
         ours = draft.get(path)
         if name == CONFIGURATION or content in (recorded, ours) or is_released(content):
             continue
-        if recorded is None and ours and name in (CHAIN, ROOT) and _is_renewal(content, ours):
+        is_unrecorded_certificate = recorded is None and name in (CHAIN, ROOT)
+        if is_unrecorded_certificate and ours and _is_renewal(content, ours):
             continue
         if name == KEY and ours is None:
             continue
+
         where = f"{host.place}:{PLACES.get(name, ETC + name)}"
         if ours != recorded:
             raise ConfigError(
                 f"{where} differs from {draft.cluster.folder / path}, and may have been edited; nothing was changed. "
                 "Copy the right one over the other"
             )
+
         draft.changes[path] = content
         draft.notes.append(f"{where} was edited, so it is copied to {path}")
 
@@ -53,18 +57,23 @@ def choose_key(draft: Draft, host: Host) -> bytes:
         its = host.files.get(KEY, b"")
         if load_pem_private_key(its, None).public_key() == x509.load_pem_x509_certificate(chain).public_key():
             return its
+
     if not ours:
         raise ConfigError(
             f"neither the cluster directory nor {host.place} has the private key of {host.id}/{CHAIN}; nothing was "
             "changed. Let the admin who made it deploy, or make new keys with `raftkv init "
             f"{draft.cluster.argument('')} --renew`"
         )
+
     return ours
 
 
 def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:
-    path, recorded = f"{host.id}/{CONFIGURATION}", host.recorded.get(CONFIGURATION, b"")
-    ours, text = draft.options(path), draft.get(path) or b""
+    """Copy the options and comments that were edited on `host` into its raftkv.toml in `draft`."""
+    path = f"{host.id}/{CONFIGURATION}"
+    recorded = host.recorded.get(CONFIGURATION, b"")
+    ours = draft.options(path)
+    text = draft.get(path) or b""
     founding = {key: value for key, value in ours.items() if is_founding(key)}
     deployed = parse(recorded, host.place) or first_options(generated, host.options) | founding
     edits = {key: value for key, value in differing(deployed, host.options).items() if value != ours.get(key)}
@@ -75,9 +84,12 @@ def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:
                 f"{describe(key, ours.get(key))}; nothing was changed. Make them equal"
             )
         draft.notes.append(f"{host.place} has {describe(key, value)} from an edit there, so it is copied to {path}")
+
     lines = [line for line in host.files[CONFIGURATION].splitlines() if line.lstrip().startswith(b"#")]
     comments = b"".join(b"\n" + line for line in lines if line not in text and line not in recorded)
-    draft.changes[path] = edit(text, edits) + (comments and comments + b"\n")
+    if comments:
+        comments += b"\n"
+    draft.changes[path] = edit(text, edits) + comments
 
 
 def _is_renewal(old: bytes, new: bytes) -> bool:
@@ -89,6 +101,7 @@ def _is_renewal(old: bytes, new: bytes) -> bool:
         before, after = map(x509.load_pem_x509_certificates, (old, new))
     except ValueError:
         return False
+
     return all(
         any(
             (each.issuer, each.public_key()) == (former.issuer, former.public_key())

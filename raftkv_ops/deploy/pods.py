@@ -74,29 +74,39 @@ class FolderPod(Pod):
 
 
 def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, yes: bool) -> None:
-    draft, target, kubectl = Draft(cluster), Kubernetes(cluster), Kubectl(cluster.choices.namespace)
+    """Compare the cluster on Kubernetes with its folder, show the plan, and carry it out once confirmed."""
+    draft = Draft(cluster)
+    target = Kubernetes(cluster)
+    kubectl = Kubectl(cluster.choices.namespace)
     target.update(draft)
     refuse_retired_keys(draft)
+
     objects, workload = _read_manifests(draft)
-    name, template = f"statefulset/{cluster.choices.name}", workload["spec"]["template"]
+    name = f"statefulset/{cluster.choices.name}"
+    template = workload["spec"]["template"]
     certificates = _files([kubectl.get(f"secret/{cluster.choices.name}-tls")])  # a second admin may lack them
     new = certificates | _files(objects)
     restarting = sorted((file, _BOOTSTRAP.sub(b"", each)) for file, each in new.items() if file not in CERTIFICATES)
     stamp = sha256(repr((template, restarting)).encode()).hexdigest()[:16]
     template["metadata"].setdefault("annotations", {})[_STAMP] = stamp
-    _refuse_chart(live := kubectl.get(name))
+
+    live = kubectl.get(name)
+    _refuse_chart(live)
     old = certificates | _live_files(kubectl, objects)
     _refuse_stale_folder(cluster, old)
+
     record = f"{cluster.choices.name}-fingerprints"
     recorded = _files([kubectl.get(f"secret/{record}")])
     retired = _merge_retired_keys(draft, recorded.get(_RETIRED, b""))
     history = SecretHistory(draft, [recorded.get(cluster.choices.id, b"")])
     history.admit({"pods": _secrets(old)}, {"pods": _secrets(new)}, reinstated)
     kept = _secret(record, {cluster.choices.id: history.save()} | ({_RETIRED: retired} if retired else {}))
+
     pods = [FolderPod(each, pod, target.raft_address(each), kubectl) for each, pod in cluster.current.items()]
     on_all(Node.ask, pods)
     for pod in pods:
         _compare(pod, old, new, (stamp, live.get("status", {}).get("updateRevision")))
+
     rollout = Rollout(cluster.choices.name, pods, cluster.former)
     draft.print_notes()
     with rollout.reporting_interruption():
@@ -109,9 +119,11 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
             kubectl("apply", document=_list([kept, *objects]))
             kubectl.wait_observed(name)
             rollout.carry_out()
+
         if dry_run:
             check_options({pod.id: new[f"{pod.place}.toml"] for pod in pods if pod.changes}, has_plugins=True)
             return
+
         rollout.finish()
         draft.changes[NODES] = _BOOTSTRAP.sub(b"", draft.get(NODES) or b"")
         objects, workload = _read_manifests(draft)
@@ -137,7 +149,8 @@ def _refuse_stale_folder(cluster: Cluster, live: Files) -> None:
     """
     names = [name for name in live if re.fullmatch(rf"{cluster.choices.name}-\d+\.toml", name)]
     ids = {str(parse(live[name], name).get(("node", "id"))) for name in names}
-    if unknown := sorted(ids - {*cluster.hosts, *cluster.removed}):
+    unknown = sorted(ids - {*cluster.hosts, *cluster.removed})
+    if unknown:
         raise ConfigError(
             f"your cluster directory lacks {', '.join(unknown)}, deployed from another copy of it; nothing was "
             "changed. Pull the newest copy, and deploy again"
@@ -173,19 +186,22 @@ def _read_manifests(draft: Draft) -> tuple[list[Any], Any]:
 
     Also sets the replica count in `draft` to the number of nodes. Raises ConfigError.
     """
-    path, count = draft.cluster.folder / WORKLOAD, len(draft.cluster.current)
+    path = draft.cluster.folder / WORKLOAD
+    count = len(draft.cluster.current)
     draft.changes[WORKLOAD] = re.sub(rb"(?m)^(  replicas: )\d+", b"\\g<1>%d" % count, path.read_bytes(), count=1)
     try:
         objects = [each for name in MANIFESTS for each in yaml.safe_load_all(draft.get(name) or b"") if each]
         (workload,) = (each for each in objects if each["kind"] == "StatefulSet")
     except (yaml.YAMLError, KeyError, TypeError, ValueError) as error:
         raise ConfigError(f"{path.parent} must hold manifests with one StatefulSet: {error}") from None
+
     if workload["spec"].get("updateStrategy", {}).get("type") != "OnDelete":
         raise ConfigError(
             f"{path} does not set updateStrategy.type to OnDelete, so Kubernetes could restart pods and lose quorum. "
             f"Move the file out of its directory, write a new one with `raftkv init {draft.cluster.argument('')} "
             "--update --image IMAGE`, and repeat your edits"
         )
+
     return objects, workload
 
 
@@ -207,12 +223,15 @@ def _live_files(kubectl: Kubectl, objects: Sequence[Any]) -> Files:
     applied = _files(
         [json.loads(each["metadata"].get("annotations", {}).get(_APPLIED, "{}")) for each in live if each]
     )
-    old, new = _files(live), _files(objects)
-    if edited := [name for name in applied if old.get(name) not in (applied[name], new.get(name))]:
+    old = _files(live)
+    new = _files(objects)
+    edited = [name for name in applied if old.get(name) not in (applied[name], new.get(name))]
+    if edited:
         raise ConfigError(
             f"{', '.join(edited)} was edited in Kubernetes; nothing was changed. Make the same edit in the cluster "
             "directory, or drop it with `kubectl apply`"
         )
+
     return old
 
 
@@ -221,45 +240,53 @@ def _compare(pod: Pod, old: Files, new: Files, newest: tuple[str, str | None]) -
 
     `newest` holds the template checksum and controller revision of an up-to-date pod.
     """
-    before, after = (
-        {name: each for name, each in files.items() if not name.endswith(".toml")}
-        | {CONFIGURATION: files.get(f"{pod.place}.toml", b"")}
-        for files in (old, new)
-    )
-    former = parse(before[CONFIGURATION], pod.place).get(("node", "id"))
+    before = _files_of(pod, old)
+    after = _files_of(pod, new)
+    deployed_id = parse(before[CONFIGURATION], pod.place).get(("node", "id"))
     pod.may_join = ("cluster", "members", pod.id) not in parse(after[CONFIGURATION], pod.place)
     if pod.status or is_ready(pod.found):
-        pod.running = str(former)
-    if former == pod.id:
+        pod.running = str(deployed_id)
+
+    if deployed_id == pod.id:
         check_rolling(pod.id, before, after)
         check_peers(pod.id, after, before)
         pod.changes = [*describe_changes(before, after)]
-    elif former and not pod.may_join:
+    elif deployed_id and not pod.may_join:
         raise ConfigError("the volumes must be restored first; follow the steps of `raftkv init --restore`")
-    about = pod.found.get("metadata", {})
-    marks = about.get("annotations", {}).get(_STAMP), about.get("labels", {}).get(REVISION)
-    pod.needs_start = marks != newest
-    pod.changes += ["a new pod"] * pod.needs_start
+
+    metadata = pod.found.get("metadata", {})
+    checksum = metadata.get("annotations", {}).get(_STAMP)
+    revision = metadata.get("labels", {}).get(REVISION)
+    pod.needs_start = (checksum, revision) != newest
+    if pod.needs_start:
+        pod.changes.append("a new pod")
+
+
+def _files_of(pod: Pod, files: Files) -> Files:
+    """Return the files that all pods share, and this pod's own configuration as raftkv.toml."""
+    shared = {name: content for name, content in files.items() if not name.endswith(".toml")}
+    return shared | {CONFIGURATION: files.get(f"{pod.place}.toml", b"")}
 
 
 def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -> None:
     """Validate the image with the new files, in a pod without data. Raises ConfigError."""
     say("checking")
-    name, spec = f"raftkv-check-{secrets.token_hex(4)}", deepcopy(workload["spec"]["template"]["spec"])
+    name = f"raftkv-check-{secrets.token_hex(4)}"
+    spec = deepcopy(workload["spec"]["template"]["spec"])
     (own,) = (each for each in spec["containers"] if each["name"] == "raftkv")
     container = {key: value for key, value in own.items() if not key.endswith(("Probe", "lifecycle"))}
     script = "\n".join(f"raftkv config check {ETC}{pod.place}.toml" for pod in pods)
     spec |= {"restartPolicy": "Never", "containers": [container | {"command": ["sh", "-ec"], "args": [script]}]}
     spec.get("affinity", {}).pop("podAntiAffinity", None)
+
     (volume,) = (each["projected"] for each in spec["volumes"] if each["name"] == "files")
     ours = [f"{workload['metadata']['name']}-{suffix}" for suffix in ("nodes", "credentials", "tls")]
     others = [each for each in volume["sources"] if all(source.get("name") not in ours for source in each.values())]
     volume["sources"] = [*others, {"secret": {"name": name}}]
     spec["volumes"] += [{"name": each["metadata"]["name"]} for each in workload["spec"]["volumeClaimTemplates"]]
-    secret, trial = (
-        _secret(name, files),
-        {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec},
-    )
+
+    secret = _secret(name, files)
+    trial = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
     try:
         kubectl("create", document=_list([secret]))
         _create_small_pod(kubectl, trial)
@@ -278,8 +305,11 @@ def _create_small_pod(kubectl: Kubectl, pod: dict[str, Any]) -> None:
     Every resource that a node specifies gets a request: a quota may require it, and a missing request defaults to the
     limit.
     """
-    (container,) = (small := deepcopy(pod))["spec"]["containers"]
-    limits, requests = ((container.get("resources") or {}).get(kind) or {} for kind in ("limits", "requests"))
+    small = deepcopy(pod)
+    (container,) = small["spec"]["containers"]
+    resources = container.get("resources") or {}
+    limits = resources.get("limits") or {}
+    requests = resources.get("requests") or {}
     requests = {name: _CHECK_REQUESTS.get(name, amount) for name, amount in (limits | requests).items()}
     container["resources"] = {"requests": requests, "limits": limits}
     try:

@@ -61,7 +61,9 @@ class Node(ABC):
     """A node to deploy to, on a host or in a pod. Methods raise CommandFailed."""
 
     def __init__(self, node_id: str, place: str, address: str) -> None:
-        self.id, self.place, self.address = node_id, place, address
+        self.id = node_id
+        self.place = place
+        self.address = address
         self.changes: list[str] = []
         """What a deployment would change; empty if nothing."""
         self.obstacle = ""
@@ -80,7 +82,8 @@ class Node(ABC):
         """Refresh and return `status`, which is empty unless a node with the expected id responds."""
         self.status = {}
         with suppress(CommandFailed):
-            if (status := json.loads(self.read_status()))["node_id"] == self.id:
+            status = json.loads(self.read_status())
+            if status["node_id"] == self.id:
                 self.status = status
         return self.status
 
@@ -115,7 +118,9 @@ class Rollout:
 
         `former` has the ids of the nodes that were removed or replaced.
         """
-        self._name, self._nodes, self._former = name, nodes, former
+        self._name = name
+        self._nodes = nodes
+        self._former = former
         self._begun: set[str] = set()
         self.removed: dict[str, str] = {}
         """The address of each member that this run has removed. A node may list it a moment longer."""
@@ -184,32 +189,47 @@ class Rollout:
 
     def confirm(self, *, dry_run: bool, yes: bool) -> bool:
         """Show the plan, and return whether to carry it out. Raises ConfigError if the operator declines."""
-        if unknown := sorted(self.members.keys() - {*self._former, *(node.id for node in self._nodes)}):
+        unknown = sorted(self.members.keys() - {*self._former, *(node.id for node in self._nodes)})
+        if unknown:
             say(f"{', '.join(unknown)}: in the cluster but not in the folder; left unchanged")
+
         for node in self._nodes:
-            verb = ("restart" if node.running else "start") if node.needs_start else "update"
+            verb = "update"
+            if node.needs_start:
+                verb = "restart" if node.running else "start"
             say(f"{node.id} on {node.place}: {node.obstacle or (verb if node.changes else 'up to date')}")
             say("" if node.obstacle else "\n".join(node.changes), "  ")
+
         steps = [
-            *(f"admit {node.id}{' as an observer' * bool(node.observes)}" for node in self._joining),
+            *(f"admit {node.id} as an observer" if node.observes else f"admit {node.id}" for node in self._joining),
             *map(" ".join, self._role_changes),
             *(f"remove {each}" for each in self._removable),
         ]
         kept = [each for each in self.leaving if each not in self._removable]
         say("\n".join([*steps, *(f"keep {each} until a new node takes its place" for each in kept)]))
-        voting = {*self.voters, *(node.id for node in self._joining)} - {*self._removable}
-        voting |= {node.id for node in self._nodes if node.observes is False and node.id in self.observers}
-        voting -= {node.id for node in self._nodes if node.observes}
-        stopped = [node for node in self.changing if node.running and node.needs_start]
-        if is_outage := len(voting) < 3 and any(n.id in voting or n.running not in self.observers for n in stopped):
+
+        is_outage = self._causes_outage()
+        if is_outage:
             say("OUTAGE: too few members are left to serve while a node restarts.")
         if dry_run or not (self.changing or steps):
             return False
+
         if is_outage or yes or not sys.stdin.isatty():
             confirm_by_name(self._name, yes=yes)
         elif not typer.confirm("Go ahead?", err=True):
             raise ConfigError("the deployment was not confirmed; nothing was changed")
         return True
+
+    def _causes_outage(self) -> bool:
+        """Return whether the plan restarts a voter of a cluster that has no voter to spare."""
+        voting = {*self.voters, *(node.id for node in self._joining)} - {*self._removable}
+        voting |= {node.id for node in self._nodes if node.observes is False and node.id in self.observers}
+        voting -= {node.id for node in self._nodes if node.observes}
+        if len(voting) >= 3:
+            return False
+
+        stopped = [node for node in self.changing if node.running and node.needs_start]
+        return any(node.id in voting or node.running not in self.observers for node in stopped)
 
     def carry_out(self) -> None:
         """Apply the membership changes, and restart the changed nodes, the leader last.
@@ -221,20 +241,24 @@ class Rollout:
                 self._apply(node)
             elif not node.running and node.ask().get("ready"):  # it has returned since the plan
                 node.running = node.id
+
         # These nodes do not contribute to quorum now, and may need each other to become healthy.
         dead = [node for node in self.changing if not node.running or not self._is_member(node)]
         if not dead and all(node.status for node in self._nodes) and not self._await_leader():
             dead = self.changing  # all nodes run, but cannot connect with their current files
+
         for node in dead:
             self._apply(node)
         for node in dead:
             if not (node.may_join or node.id in self.observers):
                 self._verify_started(node)
+
         for node in self._joining:
             self._admit(node)
         for words in self._role_changes:
             self._members(*words)
             self._await_leader()
+
         self._remove_leaving()
         while left := self.changing:
             on_all(Node.ask, self._nodes)
@@ -257,6 +281,7 @@ class Rollout:
             else:
                 state = "updated"
             lines.append(f"  {node.id} on {node.place}: {state}")
+
         lines += [f"  {node.id} may not be a member yet" for node in self._joining]
         return "\n".join([*lines, *(f"  {node_id} may still be a member" for node_id in self.leaving)])
 
@@ -271,34 +296,44 @@ class Rollout:
         """Raise RaftkvError unless all nodes are up to date and ready. Unavailable observers are only reported."""
         observers = [node for node in self._nodes if node.id in self.observers]
         others = [node for node in self._nodes if node not in observers]
-        if left := [f"{node.id}: {node.obstacle}" for node in others if node.obstacle]:
+        left = [f"{node.id}: {node.obstacle}" for node in others if node.obstacle]
+        if left:
             raise RaftkvError(f"the deployment is incomplete; not deployed to {'. '.join(left)}")
+
         for node in others:
             if not (node.status.get("ready") or self._await_ready(node)):
                 raise RaftkvError(f"{node.id} is deployed, but {node.describe_trouble()}; see `raftkv doctor`")
+
         for node in observers:
             if node.obstacle:
                 say(f"the observer {node.id} keeps its files and secrets until a later deployment: {node.obstacle}")
             elif not (node.status.get("ready") or (node.id in self._begun and self._await_ready(node))):
                 say(f"the observer {node.id} is deployed, but {node.describe_trouble()}")
+
         behind = ", ".join(node.id for node in observers if node.obstacle)
         say(f"{self._name} is up to date{f', except for {behind}' if behind else ''}")
 
     def _admit(self, node: Node) -> None:
+        """Add a new node to the cluster, in place of a leaving member if there is one."""
         if not self._await_leader():
             raise RaftkvError(f"{node.id} cannot be added, as the cluster has no leader; see `raftkv doctor`")
         if node.id in self.admitted:  # the member list was unavailable until now
             return
+
         if node.changes:  # the member that it replaces still runs there
             self._await_majority(node, needs_rest=True)
             self._apply(node)
+
         wait_until(lambda: [node.ask()], lambda: bool(node.status))
         old = [each for each in self.leaving if self.members[each]["address"] == node.address]
         old += [each for each in self.leaving if (each in self.observers) == bool(node.observes)]
         if old:
             self._remove_member("replace", old[0], node.id, node.address)
+        elif node.observes:
+            self._members("add", "--observer", node.id, node.address)
         else:
-            self._members("add", *["--observer"] * bool(node.observes), node.id, node.address)
+            self._members("add", node.id, node.address)
+
         self._await_leader()
         self._verify_started(node)
 
@@ -378,6 +413,7 @@ class Rollout:
             )
         else:
             trouble = node.describe_trouble()
+
         if trouble:
             if node.running == node.id or not node.status:  # a repaired node may only lack its peers
                 node.give_up()
@@ -400,6 +436,8 @@ def wait_until(ask: Callable[[], list[dict[str, Any]]], is_done: Callable[[], bo
             repr((each["applied_index"], [copy["done_bytes"] for copy in each.get("copies", ())])) for each in waiting
         }
         if states - seen:
-            seen, deadline = seen | states, time.monotonic() + PATIENCE_S
+            seen = seen | states
+            deadline = time.monotonic() + PATIENCE_S
         time.sleep(POLL_INTERVAL_S)
+
     return False

@@ -51,7 +51,8 @@ class SecretHistory:
 
         `copies` holds each host's stored result of `save`, or b"" if it has none. Raises ConfigError.
         """
-        self._draft, path = draft, draft.cluster.folder / _RECORD
+        self._draft = draft
+        path = draft.cluster.folder / _RECORD
         self._versions = _decode(draft.get(_RECORD) or b"", path)
         kept = [each.partition(b"\n") for each in copies if each]
         derived = hmac.digest(draft.cluster.shared[SECRET_FILE].strip(), b"fingerprints", "sha256").hex().encode()
@@ -62,6 +63,7 @@ class SecretHistory:
                 f"{path} was created with another {SECRET_FILE}, and no host can verify it; nothing was changed. "
                 f"Make sure that all secret files in the cluster directory are the newest, and then delete {path}"
             )
+
         self._versions.add(_identify(self._key))
         for key, _, lines in kept:
             if key == self._key:
@@ -74,29 +76,43 @@ class SecretHistory:
         """
         for node_id, files in live.items():
             for name, content in files.items():
-                if not (checksums := self._checksums(name, content)) <= self._known(f"{node_id}/{name}"):
+                checksums = self._checksums(name, content)
+                if not checksums <= self._known(f"{node_id}/{name}"):
                     self._add(f"{node_id}/{name}", checksums)  # not installed by `deploy`
                 if name != KEY and not self._known(name):
                     self._add(name, checksums)
-        stale, newest = set(), defaultdict[str, set[str]](set)
+
+        stale = set()
+        newest = defaultdict[str, set[str]](set)
         for node_id, files in wanted.items():
             for name, content in files.items():
-                scopes = [f"{node_id}/{name}", *[name] * (name != KEY)]
+                scopes = [f"{node_id}/{name}"]
+                if name != KEY:
+                    scopes.append(name)
                 if name in reinstated or not any(self._is_older(each, content) for each in scopes):
                     for each in scopes:
                         newest[each] |= self._checksums(name, content)
                 elif content != live[node_id].get(name):
                     stale.add(name)
+
         if stale:
-            renew = f" For {KEY}, delete it and run `raftkv init --renew`." * (KEY in stale)
-            renew += " To keep the pods' certificates, delete kubernetes/tls.yaml." * (CHAIN in stale)
-            raise ConfigError(
-                f"{self._draft.cluster.folder} lacks the newest {', '.join(sorted(stale))}: yours is empty, or has "
-                "a secret that was replaced; nothing was changed. Secrets are not in git, so get the newest from the "
-                f"admin who deployed it.{renew} To go back on purpose, pass --reinstate {min(stale)}"
-            )
+            raise self._stale_error(stale)
+
         for name, checksums in newest.items():
             self._add(name, checksums)
+
+    def _stale_error(self, stale: set[str]) -> ConfigError:
+        renew = ""
+        if KEY in stale:
+            renew += f" For {KEY}, delete it and run `raftkv init --renew`."
+        if CHAIN in stale:
+            renew += " To keep the pods' certificates, delete kubernetes/tls.yaml."
+
+        return ConfigError(
+            f"{self._draft.cluster.folder} lacks the newest {', '.join(sorted(stale))}: yours is empty, or has "
+            "a secret that was replaced; nothing was changed. Secrets are not in git, so get the newest from the "
+            f"admin who deployed it.{renew} To go back on purpose, pass --reinstate {min(stale)}"
+        )
 
     def save(self) -> bytes:
         """Stage the history of the secrets for writing to the cluster's folder, and return the copy for the hosts.
@@ -107,7 +123,8 @@ class SecretHistory:
         return self._key + b"\n" + lines
 
     def _is_older(self, name: str, content: bytes) -> bool:
-        changed, known = self._checksums(name, content) - self._newest(name), self._known(name)
+        changed = self._checksums(name, content) - self._newest(name)
+        known = self._known(name)
         return bool(changed & known) or bool(changed and known and not _lines(name, content))
 
     def _add(self, name: str, checksums: set[str]) -> None:

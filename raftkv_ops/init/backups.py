@@ -43,7 +43,8 @@ def needs_new_key(draft: Draft, key_file: Path | None) -> bool:
 
     False if the folder has no key, or holds the key of another configured recipient.
     """
-    held, present = _keys_in(draft.cluster.folder / BACKUP_KEY), draft.cluster.choices.backup_recipient
+    held = _keys_in(draft.cluster.folder / BACKUP_KEY)
+    present = draft.cluster.choices.backup_recipient
     if not held or present in (*held, *_keys_in(key_file)):
         return False
     listed = draft.options(CONFIGURATION).get(RECIPIENTS) or ()
@@ -57,12 +58,21 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     file's last key. A cluster without a key takes the last key of its key file or else of `key_file`, preferring keys
     that are not retired. If there is neither file, a key is generated.
     """
-    cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
-    address, recipient, written = cli_operations.check_address(address), cluster.choices.backup_recipient, Files()
+    cluster = draft.cluster
+    own_key = draft.cluster.folder / BACKUP_KEY
+    address = cli_operations.check_address(address)
+    recipient = cluster.choices.backup_recipient
+    written = Files()
     if not recipient and own_key.is_symlink() and not own_key.exists():
         raise ConfigError(f"{own_key} links to a missing file; nothing was changed. Provide it, or remove the link")
-    if not recipient and (file := own_key if own_key.exists() else key_file):
-        held, written[BACKUP_KEY] = cli_operations.public_keys(file), cli_operations.read_secret(file)
+
+    file = None
+    if not recipient:
+        file = own_key if own_key.exists() else key_file
+
+    if file:
+        held = cli_operations.public_keys(file)
+        written[BACKUP_KEY] = cli_operations.read_secret(file)
         recipient = _choose_key(held, _retired_keys(draft))
     elif not recipient:
         private_key, recipient = cli_operations.make_key()
@@ -76,6 +86,7 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
             )
         written |= replace_key(draft, held[-1], [recipient])
         recipient = held[-1]
+
     cluster.choices = msgspec.structs.replace(cluster.choices, backup=address, backup_recipient=recipient)
     cluster.shared.pop(CREDENTIALS, None)
     if not cluster.choices.backup_folder:
@@ -87,6 +98,7 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
         if b"AGE-SECRET-KEY" in content:
             raise ConfigError(f"{source} holds a private key, which must not be sent to hosts; pass it as --key-file")
         written[CREDENTIALS] = cluster.shared[CREDENTIALS] = content
+
     return written
 
 
@@ -101,6 +113,7 @@ def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
     known = [*cli_operations.public_keys(source.key_file), *filter(None, [draft.cluster.choices.backup_recipient])]
     with suppress(ConfigError):  # the key file may be unreadable on purpose
         known += _keys_in(draft.cluster.folder / BACKUP_KEY)
+
     history = cli_operations.find_key_history(source.address, known, source.credentials_file)
     if not history.is_complete:
         warn("some backups are archived, so the history of the backup keys is incomplete")
@@ -110,6 +123,7 @@ def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
                 f"the newest backup is not encrypted for {recipient}, so that key may have been replaced. Before a "
                 f"restored cluster makes backups, run `raftkv init {draft.cluster.argument('')} --rotate-backup-key`"
             )
+
     return _retire(draft, history.replaced) if history.replaced else {}
 
 
@@ -123,7 +137,8 @@ def replace_key(draft: Draft, new: str, retired: Collection[str]) -> Files:
     They record the `retired` public keys, and list the `new` key as a recipient instead. Other recipients stay.
     """
     files = _retire(draft, retired)
-    if listed := draft.options(CONFIGURATION).get(RECIPIENTS):
+    listed = draft.options(CONFIGURATION).get(RECIPIENTS)
+    if listed:
         recipients = [new, *(each for each in listed if each not in (new, *retired))]
         files[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", {RECIPIENTS: recipients})
     return files
@@ -142,7 +157,8 @@ def check_recipients(draft: Draft) -> None:
 def refuse_retired_keys(draft: Draft) -> None:
     """Raise ConfigError if a node of the updated draft would encrypt backups for a retired key."""
     for node_id, options in draft.nodes.items():
-        if back := [each for each in _retired_keys(draft) if each in (options.get(RECIPIENTS) or ())]:
+        back = [each for each in _retired_keys(draft) if each in (options.get(RECIPIENTS) or ())]
+        if back:
             raise ConfigError(
                 f"{node_id} would encrypt backups for {back[0]}, which was replaced; nothing was changed. After a "
                 f"conflict in git, keep the newer key in {CHOICES} and in `recipients`. To go back on purpose, "
@@ -163,7 +179,8 @@ def print_key_advice(draft: Draft, former: str, key_file: Path | None) -> None:
 
     `draft` is already saved; `former` is the previous public key.
     """
-    cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
+    cluster = draft.cluster
+    own_key = draft.cluster.folder / BACKUP_KEY
     reader = next((file for file in (own_key, key_file) if _reads_uploads(file, draft)), None)
     if cluster.choices.backup_recipient in _retired_keys(draft):
         warn(

@@ -67,12 +67,7 @@ class Authority:
 
         Go supports fewer key types than OpenSSL.
         """
-        return all(
-            isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
-            if isinstance(key := certificate.public_key(), ec.EllipticCurvePublicKey)
-            else isinstance(key, rsa.RSAPublicKey | ed25519.Ed25519PublicKey)
-            for certificate in self.chain
-        )
+        return all(_is_known_to_go(certificate.public_key()) for certificate in self.chain)
 
     def extended(self) -> Authority:
         """Return the root CA with a later expiry.
@@ -117,12 +112,15 @@ class Authority:
             chain = x509.load_pem_x509_certificates(chain_pem)
         except ValueError:
             raise ConfigError(f"{chain_file} holds no certificate in PEM format") from None
+
         key = _parse_key(key_pem, key_file, passphrase, remedy)
         if key.public_key() != chain[0].public_key():
             raise ConfigError(f"{key_file} is not the key of the first certificate in {chain_file}{remedy}")
+
         for length, certificate in enumerate(chain, 1):
             if certificate.issuer == certificate.subject:
                 return cls(chain[:length], key)
+
         raise ConfigError(
             f"{chain_file} has no root CA; append the certificate of {chain[-1].issuer.rfc4514_string()!r}"
         )
@@ -150,7 +148,8 @@ class Authority:
         """Return the `trusted` PEM bundle with this CA's root replacing its earlier versions; None if the bundle
         lacks this CA.
         """
-        own, roots = self.chain[-1], x509.load_pem_x509_certificates(trusted)
+        own = self.chain[-1]
+        roots = x509.load_pem_x509_certificates(trusted)
         updated = [
             own if (each.subject, each.public_key()) == (own.subject, own.public_key()) else each for each in roots
         ]
@@ -161,6 +160,7 @@ class Authority:
         certificates. Raises ConfigError if a strict peer would refuse it."""
         if self.expires <= _now():
             raise ConfigError(f"the CA certificate expired on {self.expires:%Y-%m-%d}; renew it first")
+
         key = _parse_key(key_pem, f"the key of {common_name}", None)
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -172,7 +172,9 @@ class Authority:
             .add_extension(_alternative_names(hosts), critical=False)
             .add_extension(self._key_identifier(), critical=False)
         )
-        chain = b"".join(each.public_bytes(_PEM) for each in (_sign(builder, self.key), *self.chain[:-1]))
+        certificate = _sign(builder, self.key)
+        chain = b"".join(each.public_bytes(_PEM) for each in (certificate, *self.chain[:-1]))
+
         try:
             _shake_hands(chain + key_pem, self.root)
         except ssl.SSLError as error:
@@ -181,6 +183,7 @@ class Authority:
                 f"{getattr(error, 'verify_message', error)}. A CA needs the extensions basicConstraints "
                 "(critical, CA:TRUE), keyUsage (keyCertSign) and subjectKeyIdentifier, and must permit the host"
             ) from error
+
         return chain
 
     def is_fresh(self, chain_pem: bytes, hosts: Sequence[str], age_max: timedelta) -> bool:
@@ -201,9 +204,17 @@ class Authority:
 
 
 def _alternative_names(hosts: Sequence[str]) -> x509.SubjectAlternativeName:
-    return x509.SubjectAlternativeName(
-        [x509.IPAddress(ip) if (ip := ip_of(host)) else x509.DNSName(host) for host in hosts]
-    )
+    names: list[x509.GeneralName] = []
+    for host in hosts:
+        ip = ip_of(host)
+        names.append(x509.IPAddress(ip) if ip else x509.DNSName(host))
+    return x509.SubjectAlternativeName(names)
+
+
+def _is_known_to_go(key: object) -> bool:
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
+    return isinstance(key, rsa.RSAPublicKey | ed25519.Ed25519PublicKey)
 
 
 def _now() -> datetime:
@@ -282,6 +293,7 @@ def _shake_hands(chain_and_key: bytes, root: bytes) -> None:
             context.load_verify_locations(cadata=root.decode())
             context.load_cert_chain(file.name)
             ends.append(context.wrap_bio(wires[is_server], wires[not is_server], server_side=is_server))
+
     while ends:
         for end in list(ends):
             with suppress(ssl.SSLWantReadError):

@@ -140,27 +140,34 @@ class Cluster:
             raise ConfigError(
                 f"{folder} has no {CHOICES}; pass the directory that `raftkv init` wrote, or create one with --hosts"
             )
+
         try:
             choices = msgspec.convert(File(folder / CHOICES).table, Choices)
         except msgspec.ValidationError as error:
             raise ConfigError(f"{folder / CHOICES}: {error}") from None
+
         found = [path for path in (folder / _HOSTS).iterdir() if re.fullmatch(r"node\d+", path.name)]
         hosts = {path.name: path.read_text().strip() for path in sorted(found, key=lambda path: _number(path.name))}
-        if missing := [name for name in (SECRET_FILE, TOKEN) if not (folder / name).exists()]:
+        missing = [name for name in (SECRET_FILE, TOKEN) if not (folder / name).exists()]
+        if missing:
             raise ConfigError(
                 f"{folder} lacks {' and '.join(missing)}, as secrets are not in git; copy the newest from another "
                 f"admin, or from {ETC} on a host"
             )
+
         shared = {name: (folder / name).read_bytes() for name in (ROOT, SECRET_FILE, TOKEN)}
         if choices.backup and not choices.backup_folder:
             shared[CREDENTIALS] = (folder / CREDENTIALS).read_bytes() if (folder / CREDENTIALS).exists() else b""
+
         cluster = cls(folder, choices, hosts, shared)
         cluster.remove([node_id for node_id, host in hosts.items() if not host])
-        if (extra := folder / _EXTRA_HOSTS).exists():
+        extra = folder / _EXTRA_HOSTS
+        if extra.exists():
             try:
                 cluster.add_extra_hosts(extra.read_text("utf-8", "replace").split())
             except ConfigError as error:
                 raise ConfigError(f"{extra}: {error}") from None
+
         return cluster
 
     @property
@@ -194,8 +201,10 @@ class Cluster:
 
     def check_observers(self) -> None:
         """Raise ConfigError if the observers in cluster.toml are unknown, or leave no voter."""
-        observers, option = {*(self.choices.observers or ())}, f"observers in {self.folder / CHOICES}"
-        if unknown := sorted(observers - {*self.hosts, *self.removed}):
+        observers = {*(self.choices.observers or ())}
+        option = f"observers in {self.folder / CHOICES}"
+        unknown = sorted(observers - {*self.hosts, *self.removed})
+        if unknown:
             raise ConfigError(f"{option}: unknown node {unknown[0]!r}; the nodes are {', '.join(self.current)}")
         if observers >= self.current.keys():
             raise ConfigError(f"{option} lists all nodes as observers; at least one must be a voter")
@@ -209,7 +218,8 @@ class Cluster:
 
         If the operator has deleted the file, return a newly generated key, without saving it.
         """
-        return path.read_bytes() if (path := self.folder / name).exists() else new_key()
+        path = self.folder / name
+        return path.read_bytes() if path.exists() else new_key()
 
     def argument(self, name: str) -> str:
         """Return a file's shell-quoted path for a printed command, in a form that cannot be mistaken for an option
@@ -265,7 +275,8 @@ class Cluster:
         directory prefix for file names. That directory is read-only, so with `at` the audit log is stored beside the
         data.
         """
-        ports, engine = self.choices.ports, self.choices.consensus
+        ports = self.choices.ports
+        engine = self.choices.consensus
 
         def listens(prefix: str, port: int) -> dict[str, str]:
             advertised = {f"{prefix}advertise": address(host, port)} if bind != host else {}
@@ -280,6 +291,7 @@ class Cluster:
         first = {"members": {name: address(where, ports.raft) for name, where in members.items()}} if members else {}
         begins = {"bootstrap": True} if node_id == next(iter(members), None) else {}
         management = {"management_bind": address(bind, ports.management)}
+
         tables: dict[str, Mapping[str, Any]] = {
             "cluster": {"name": self.choices.name, "id": self.choices.id, **first, "secret_file": at + SECRET_FILE},
             "node": {"id": node_id, "data_dir": data_dir, **begins, **listens("raft_", ports.raft)},
@@ -298,6 +310,7 @@ class Cluster:
         }
         if self.choices.etcd:
             tables["transport.etcd"] = {**listens("", ports.etcd), **guarded}
+
         title = f"{node_id} at {host}, {BY_INIT}. `raftkv config show` lists all options."
         return _toml(title, tables) + self._backup_tables(at)
 
@@ -322,12 +335,14 @@ class Cluster:
 
         Other lines are preserved.
         """
-        values, path = self._variables(), self.folder / _ENVIRONMENT
+        values = self._variables()
+        path = self.folder / _ENVIRONMENT
         if path.exists():
             text = path.read_text("utf-8", "surrogateescape").removesuffix("\n") + "\n"
             values = {name: value for name, value in values.items() if re.search(variables, name)}
         else:
             text = template(_ENVIRONMENT)
+
         if f"{_FOLDER}=" not in text and any(_FOLDER in value for value in values.values()):  # of an earlier release
             text = template(_ENVIRONMENT) + text
         for name, value in values.items():
@@ -355,6 +370,7 @@ class Cluster:
         if self.choices.etcd:
             user = f'"admin:$(cat {path(TOKEN)})"'
             values |= {"ETCDCTL_ENDPOINTS": urls(ports.etcd), "ETCDCTL_CACERT": path(ROOT), "ETCDCTL_USER": user}
+
         if self.choices.backup:
             values |= {"RAFTKV_BACKUP_TARGET": shlex.quote(self.choices.backup), KEY_VARIABLE: path(BACKUP_KEY)}
         if CREDENTIALS in self.shared:

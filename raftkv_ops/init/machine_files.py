@@ -53,6 +53,7 @@ class Machines:
             marks["restore"] = f"{' '.join(words)}\n".encode()
             # prevents bootstrapping an empty cluster from this folder
             marks[str(Layout("data").unrestored_file)] = b""
+
         for node_id in hosts:
             nodes |= {f"{node_id}/{name}": content for name, content in marks.items()}
             nodes |= self._node(authority, node_id, hosts)
@@ -76,7 +77,8 @@ class Machines:
         return host
 
     def add(self, authority: Authority, node_id: str) -> Files:
-        if (folder := self._cluster.folder / node_id).exists():
+        folder = self._cluster.folder / node_id
+        if folder.exists():
             raise ConfigError(f"{folder} exists, but `raftkv init` has no record of it; move it away")
         return self._node(authority, node_id, {})
 
@@ -101,10 +103,12 @@ class Machines:
         The `new` nodes have not run yet. Raises ConfigError.
         """
         cluster = self._cluster
-        texts = {each: text for each in cluster.current if (text := draft.get(f"{each}/{CONFIGURATION}"))}
+        found = {node_id: draft.get(f"{node_id}/{CONFIGURATION}") for node_id in cluster.current}
+        texts = {node_id: text for node_id, text in found.items() if text}
         for node_id in texts:
             if node_id not in new and draft.get(record_of(node_id)) is None:  # an earlier release wrote it
                 draft.changes[f"{node_id}/{BEGUN}"] = b""
+
         merged = merge_options(draft, texts, {each: self.generated(each) for each in texts}, new, "plugins/")
         shared = shared_files(draft) | {name: template(name).encode() for name in _FIXED}
         for node_id, text in merged.items():
@@ -138,7 +142,8 @@ class Machines:
 
     def _present(self) -> list[str]:
         """Return the ids of the nodes that have a subfolder in the cluster folder. Raises ConfigError if none has."""
-        if present := [node_id for node_id in self._cluster.hosts if (self._cluster.folder / node_id).exists()]:
+        present = [node_id for node_id in self._cluster.hosts if (self._cluster.folder / node_id).exists()]
+        if present:
             return present
         raise ConfigError(f"{self._cluster.folder} has no node directories; copy them back from the hosts")
 
@@ -162,7 +167,8 @@ class Machines:
         return authority.issue(node_id, [self._cluster.hosts[node_id], *self._cluster.extra_hosts], key)
 
     def _folder_steps(self) -> list[str]:
-        if not (folder := self._cluster.choices.backup_folder):
+        folder = self._cluster.choices.backup_folder
+        if not folder:
             return []
         if self._is_trial:
             return [f"mkdir -p {shlex.quote(folder)}"]
@@ -178,7 +184,8 @@ class Machines:
 
 def _backup_drop_in(options: Options) -> Files:
     """Return the systemd drop-in that lets the node write its backups, if they go to a folder."""
-    if not (folder := str(options.get(("service", SERVICE, "target"), ""))).startswith("/"):
+    folder = str(options.get(("service", SERVICE, "target"), ""))
+    if not folder.startswith("/"):
         return {}
     quoted = re.sub(r'["\\]', r"\\\g<0>", folder).replace("%", "%%")
     # With the dash, the node also starts while the folder is missing.

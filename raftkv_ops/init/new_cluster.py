@@ -69,6 +69,7 @@ def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Fil
             f"{choices.name!r} cannot name a cluster; choose a folder whose name has up to 64 letters, digits, "
             "dots, dashes and underscores, and begins with a letter or digit"
         )
+
     brought = (BACKUP_KEY, CREDENTIALS, BACKUP, CONFIGURATION, "plugins")
     names = (each.name for each in folder.glob("*") if not each.name.startswith(SCRATCH_PREFIX))
     if folder.exists() and (not folder.is_dir() or any(name not in brought for name in names)):
@@ -76,6 +77,7 @@ def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Fil
             f"{folder} exists and is not an empty folder; nothing was changed. Choose another name, or use --add, "
             "--renew or --restore if it holds a cluster"
         )
+
     key = {} if choices.ca_file else {ROOT_KEY: new_key()}
     authority = Authority.create(choices.name, key[ROOT_KEY]) if key else load_authority(folder, choices, None, None)
     return Cluster.new(folder, choices, authority.root), authority, key
@@ -94,6 +96,7 @@ def reopen_cluster(
     changed = {name: getattr(wanted, name) for name in given & {"consensus", "etcd", "http_port", "namespace"}}
     if bool(wanted.namespace) != bool(cluster.choices.namespace):
         changed |= {"namespace": wanted.namespace, "http_port": wanted.http_port}
+
     cluster.choices = msgspec.structs.replace(cluster.choices, **changed)
     return (
         cluster,
@@ -127,17 +130,24 @@ def begin_cluster(
     _check_plugins(cluster.choices)
     if options.is_drill:
         _check_drill(cluster, options)
+
     check_authority(cluster, authority)
-    cluster.remove(former := list(cluster.hosts))
+    former = list(cluster.hosts)
+    cluster.remove(former)
     for host in hosts:
         cluster.add(host)
-    former_key, key_file, source = cluster.choices.backup_recipient, options.key_file, None
+
+    former_key = cluster.choices.backup_recipient
+    key_file = options.key_file
+    source = None
     if options.restore is not None:
         key_file = _or_own(key_file, cluster.folder / BACKUP_KEY)
         credentials_file = _or_own(options.credentials_file, cluster.folder / CREDENTIALS)
         source = BackupSource.parse(options.restore, options.at, options.epoch, key_file, credentials_file)
         retired = recover_retired_keys(Draft(cluster, written), source)  # a drill must make the same reads
-        written |= {} if options.is_drill else retired
+        if not options.is_drill:
+            written |= retired
+
     if options.backup is not None:
         written |= set_target(Draft(cluster, written), options.backup, options.key_file, options.credentials_file)
     if source is None:
@@ -147,12 +157,14 @@ def begin_cluster(
     goes_on = source.address and options.backup is None and not options.is_drill
     if goes_on and cluster.choices.backup in ("", source.address):
         written |= set_target(Draft(cluster, written), source.address, source.key_file, source.credentials_file)
+
     with exiting_on_sigterm():
         restore = Restore.prepare(source, cluster.folder, options.min_revision, short=options.short_revisions)
     if former and restore.cluster_id() != cluster.choices.id:
         warn(f"the backup is of another cluster than the one in {cluster.folder}")
     if former:
         warn(f"the new cluster starts without {', '.join(former)}; stop any of them that still runs")
+
     return _write(
         cluster, authority, written, image, restore, former_key=former_key, key_file=source.key_file or key_file
     )
@@ -182,30 +194,40 @@ def _write(
     former_key: str,
     key_file: Path | None,
 ) -> None:
-    target, count = target_of(cluster, image), len(cluster.hosts)
+    """Save the files of a new cluster, and print warnings and the next steps."""
+    target = target_of(cluster, image)
+    count = len(cluster.hosts)
     draft = save(cluster, written | target.create(authority, restore) | cluster.own_files(), [*cluster.hosts], image)
     cluster.folder.chmod(0o700)
     if restore is not None and isinstance(target, Machines):
         target.fill(restore)
-    if restore is not None and (fewer := fewer_members(count, restore.members())):
-        warn(fewer)
+    if restore is not None:
+        warning = fewer_members(count, restore.members())
+        if warning:
+            warn(warning)
+
     if count < 3 or count % 2 == 0:
-        spare, better = (count - 1) // 2, max(3, count + 1)
+        spare = (count - 1) // 2
+        better = max(3, count + 1)
         warn(f"a cluster of {count} survives the loss of {spare or 'no node'}; {better} would survive one more")
+
     nodes = ", ".join(f"{node_id} on {host}" for node_id, host in cluster.hosts.items())
     typer.echo(f"Wrote {cluster.folder}: {nodes}.")
     typer.echo(f"Keep it safe: it gives full access to the cluster. {validity(authority)}")
     if cluster.choices.backup:
         print_key_advice(draft, former_key, key_file)
+
     steps = [*credential_steps(cluster), *target.create_steps(restore), become_admin(cluster), "raftkv doctor"]
     remove = f"rm {cluster.argument(BACKUP)}    # once all is well: it is not encrypted"
     print_steps(steps if restore is None else [*steps, remove])
 
 
 def _check_plugins(choices: Choices) -> None:
+    """Raise ConfigError unless the chosen transports are installed, and the engine replicates over TLS."""
     registry = installed_plugins()
     for transport in ("http", "etcd") if choices.etcd else ("http",):
         registry.transport(transport)
+
     registry.consensus(choices.consensus)
     secure = [
         name

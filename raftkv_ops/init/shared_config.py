@@ -77,18 +77,21 @@ def merge_options(
         draft.changes[CONFIGURATION] = template(CONFIGURATION).encode()
     if is_released(draft.get(".gitignore") or b""):
         draft.changes[".gitignore"] = template("gitignore").encode()
+
     draft.changes |= draft.cluster.missing_environment()
     present = {node_id: parse(text, f"{CONFIGURATION} of {node_id}") for node_id, text in texts.items()}
     before = {each: draft.options(record_of(each)) or first_options(generated[each], present[each]) for each in texts}
     edits = {node_id: differing(before[node_id], present[node_id]) for node_id in texts}
     _share_common(draft, {node_id: own for node_id, own in edits.items() if node_id not in new})
-    shared, merged = _shared_options(draft, plugins_at), {}
+    shared = _shared_options(draft, plugins_at)
+    merged = {}
     for node_id, text in texts.items():
         wanted = generated[node_id] | shared
         options = wanted | edits[node_id]
         for key in edits[node_id].keys() & {_SERVICES, PLUGIN_FILES}:  # a node's own list still gets new entries
             added = [each for each in wanted.get(key, ()) if each not in before[node_id].get(key, ())]
             options[key] = list(dict.fromkeys([*(options[key] or ()), *added])) or options[key]
+
         draft.notes += [
             f"{node_id} alone has {describe(*each)}"
             for each in differing(wanted, options).items()
@@ -100,7 +103,9 @@ def merge_options(
             if value and holds_secret(key, value)
         ]
         merged[node_id] = reorder(edit(text, differing(present[node_id], options)), shared)
-        draft.changes[record_of(node_id)], draft.nodes[node_id] = dump(wanted), options
+        draft.changes[record_of(node_id)] = dump(wanted)
+        draft.nodes[node_id] = options
+
     return merged
 
 
@@ -108,7 +113,8 @@ def shared_files(draft: Draft) -> Files:
     """Return the files of which each node gets a copy, except certificates. Raises ConfigError."""
     found = {name: content for name, content in draft.cluster.shared.items() if name not in CERTIFICATES}
     for name in {*named_files(draft.options(CONFIGURATION)), *draft.plugins()} - {*CERTIFICATES, *found}:
-        if (content := draft.get(name)) is None:
+        content = draft.get(name)
+        if content is None:
             raise ConfigError(f"{draft.cluster.folder / CONFIGURATION} needs the missing file {name} beside it")
         found[name] = content
     return dict(sorted(found.items()))
@@ -129,18 +135,22 @@ def merge_files(draft: Draft, node_id: str, wanted: Files) -> None:
 
 
 def _shared_options(draft: Draft, plugins_at: str) -> Options:
-    shared, file = draft.options(CONFIGURATION), draft.cluster.folder / CONFIGURATION
+    """Return the options that all nodes share, with the folder's plugins and the backup service added."""
+    shared = draft.options(CONFIGURATION)
+    file = draft.cluster.folder / CONFIGURATION
     for key, value in shared.items():
         if key in (_SERVICES, PLUGIN_FILES) and not isinstance(value, list):
             raise ConfigError(f"{file}: {'.'.join(key)} must be a list")
         if is_local(key) and not key[-1].endswith("bind"):
             raise ConfigError(f"{file}: nodes cannot share {'.'.join(key)}; set it in a node's own file")
+
     files = [*shared.get(PLUGIN_FILES, ()), *(name for name in draft.plugins() if name.endswith(".py"))]
     if files:
         moved = (
             plugins_at + name.removeprefix("plugins/") if name.startswith("plugins/") else name for name in files
         )
         shared[PLUGIN_FILES] = list(dict.fromkeys(moved))
+
     if draft.cluster.choices.backup:
         shared[_SERVICES] = list(dict.fromkeys([*shared.get(_SERVICES, ()), SERVICE]))
     return shared
@@ -148,11 +158,15 @@ def _shared_options(draft: Draft, plugins_at: str) -> Options:
 
 def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
     """Move manual option edits that all nodes share into the shared raftkv.toml, so that later nodes get them."""
-    shared, common = draft.options(CONFIGURATION), {}
+    shared = draft.options(CONFIGURATION)
+    common = {}
     for key, value in next(iter(edits.values()), {}).items():
         is_own = is_local(key) or key == ZONE  # a later node may be in another zone
-        if value is None or key in shared or is_own or any(own.get(key) != value for own in edits.values()):
+        if value is None or key in shared or is_own:
             continue
+        if any(own.get(key) != value for own in edits.values()):
+            continue
+
         names = [name for name in named_files({key: value}) if name not in CERTIFICATES]
         copies = {name: {draft.get(f"{node_id}/{name}") or draft.get(name) for node_id in edits} for name in names}
         if all(
@@ -161,6 +175,7 @@ def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
             draft.changes |= {name: each.pop() for name, each in copies.items()}
             draft.notes.append(f"all nodes have {describe(key, value)}, so it goes into the shared {CONFIGURATION}")
             common[key] = value
+
     draft.changes[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", common)
 
 

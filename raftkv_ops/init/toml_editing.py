@@ -94,7 +94,8 @@ def reorder(content: bytes, model: Options) -> bytes:
     """
     options = parse(content, "")
     for table in reordered_tables(options, model):
-        common, keys = iter(_entries(model, table, options)), _entries(options, table, options)
+        common = iter(_entries(model, table, options))
+        keys = _entries(options, table, options)
         wanted = [next(common) if key in model else key for key in keys]
         content = edit(edit(content, dict.fromkeys(keys)), {key: options[key] for key in wanted})
     return content
@@ -164,9 +165,11 @@ def _text(value: Any) -> str:
 
 
 def _edit_in_place(content: bytes, key: Key, value: Any) -> bytes:
+    """Set one option of a TOML file, or remove it if `value` is None. Comments and layout are kept."""
     tables: list[Any] = [tomlkit.parse(content)]
     while len(tables) < len(key) and key[len(tables) - 1] in tables[-1]:
         tables.append(tables[-1][key[len(tables) - 1]])
+
     if value is not None:
         for part in reversed(key[len(tables) :]):
             value = {part: value}
@@ -176,20 +179,25 @@ def _edit_in_place(content: bytes, key: Key, value: Any) -> bytes:
             table.pop(part, None)
             if table:  # empty tables are removed too, as the table of an uninstalled plugin would be rejected
                 break
+
     return tomlkit.dumps(tables[0]).encode()
 
 
 def _leaves(table: Mapping[str, Any], path: Key) -> Iterator[tuple[Key, Any]]:
+    """Yield each option of a parsed TOML table by its full key, with file names made relative to /etc/raftkv."""
     for name, value in table.items():
+        key = (*path, name)
+        names_plugins = key in (PLUGIN_FILES, ("plugins",))  # `plugins = […]` is short for `plugins.files`
         if isinstance(value, dict):
-            yield from _leaves(value, (*path, name))
-        elif (*path, name) in (PLUGIN_FILES, PLUGIN_FILES[:1]) and isinstance(value, list):
+            yield from _leaves(value, key)
+        elif names_plugins and isinstance(value, list):
             yield PLUGIN_FILES, [str(each).removeprefix(ETC).removeprefix("./") for each in value]
         else:
-            yield (*path, name), _relative(name, value)
+            yield key, _relative(name, value)
 
 
 def _relative(name: str, value: Any) -> Any:
+    """Strip the configuration directory from the file names in an option's value."""
     if isinstance(value, list):
         return [_relative("", each) for each in value]
     if isinstance(value, dict):

@@ -109,6 +109,7 @@ class DirectReads(InProcessTransport):
         changes = self._machine.changed_since(view.revision, _CHANGES_MAX + 1)
         if not 0 < len(changes) <= _CHANGES_MAX:
             return
+
         first_revision, _key = changes[0]
         if first_revision != view.revision + 1:
             return
@@ -138,6 +139,7 @@ class DirectReads(InProcessTransport):
                 self._open_view()
 
     def _open_view(self) -> None:
+        """Open a snapshot of the storage, overlaid with the changes that are applied but not yet committed to it."""
         txn = self._storage.read()
         try:
             stored = read_state(txn)
@@ -182,6 +184,7 @@ def _to_entry(key: bytes, record: Record) -> Entry:
     if record.attributes:
         content_type = content_type_of(record.attributes).strip()
         writer = record.writer.strip() if is_header_text(record.writer) else ""
+
     return Entry(
         key.decode("utf-8", "surrogateescape"),
         record.value,

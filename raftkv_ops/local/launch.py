@@ -47,9 +47,12 @@ def is_closed_to_owner(python: str, folder: StoreFolder) -> bool:
 
     The owner's own directories are ignored, so that the owner cannot force this result.
     """
-    if not (account := _account(folder)):
+    account = _account(folder)
+    if not account:
         return False
-    own, groups = {account["user"], folder.path.stat().st_uid} - {0}, {account["group"], *account["extra_groups"]}
+
+    own = {account["user"], folder.path.stat().st_uid} - {0}
+    groups = {account["group"], *account["extra_groups"]}
     paths = (Path(python), Path(__file__), folder.node)
     parents = {parent for path in paths for parent in (*path.absolute().parents, *path.resolve().parents)}
     return any(
@@ -64,7 +67,8 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
     The call or the future raises OSError if this environment cannot run a server.
     """
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path)}
-    if account := _account(folder):  # that user can read the server's environment
+    account = _account(folder)
+    if account:  # that user can read the server's environment
         environ = {name: value for name, value in environ.items() if name.startswith(_HARMLESS_VARIABLES)}
 
     def failure(reason: object) -> OSError:
@@ -92,6 +96,7 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
         process = spawn()
     except OSError as error:
         raise failure(error) from error
+
     started: Future[None] = Future()
 
     def report() -> None:
@@ -122,8 +127,12 @@ def _read_failure(process: subprocess.Popen[bytes]) -> str:
 
 def _account(folder: StoreFolder) -> dict[str, Any]:
     """Return the Popen arguments that drop privileges from root to the store's owner."""
-    if sys.platform == "win32" or (owner := folder.other_owner()) is None:
+    if sys.platform == "win32":
         return {}
+    owner = folder.other_owner()
+    if owner is None:
+        return {}
+
     import pwd  # noqa: PLC0415 - Windows has none
 
     try:

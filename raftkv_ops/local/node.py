@@ -63,7 +63,8 @@ class _Logger:
 
 def _fit_to_disk(config: Config, data: DataDirectory) -> Config:
     """Lower the default free-space threshold for a small store on a nearly full disk."""
-    if (usual_bytes := config.limits.space_low_bytes) != LimitSettings().space_low_bytes:
+    usual_bytes = config.limits.space_low_bytes
+    if usual_bytes != LimitSettings().space_low_bytes:
         return config
     low_bytes = min(usual_bytes, max(LOW_BYTES_MIN, used_bytes(data.path), free_bytes(data.path) // 4))
     return structs.replace(config, limits=structs.replace(config.limits, space_low_bytes=low_bytes))
@@ -76,7 +77,8 @@ class _Runtime(NodeRuntime):
         super().__init__(_fit_to_disk(config, data), registry, data, logger=_Logger())
         self._env = replace(self._env, is_embedded=True, make_checks=selected_checks(config, registry))
         self._listens = listens
-        if reserve_bytes := config.storage.settings.get("reserve_bytes"):
+        reserve_bytes = config.storage.settings.get("reserve_bytes")
+        if reserve_bytes:
             fitting = growing_segment_bytes(config.log, self._env.used_bytes(data.path))
             config.storage.settings["reserve_bytes"] = min(reserve_bytes, fitting // 2)
 
@@ -99,6 +101,7 @@ class NodeThread:
                 f"{config.node.data_dir} belongs to a cluster with consensus {config.consensus.name}, which cannot "
                 "run in one process; serve it with `raftkv up` on Linux, or choose another folder"
             )
+
         self.ended: Final[Future[None]] = Future()
         """Done when the data directory is free again; it has the exception if the node failed."""
         self.has_ended: Final = Latch()
@@ -152,10 +155,12 @@ class NodeThread:
         return True
 
     def _run(self, config: Config, registry: Registry, listens: bool) -> None:
+        """Run the node on this thread until it stops, and pass its result to `ended`."""
         self._has_thread = True
         if self._stopping.cancelled():
             self.has_ended.set()
             return
+
         try:
             system.block_sigpipe()
             ignore_abandoned_requests()
@@ -172,6 +177,7 @@ class NodeThread:
             self.ended.set_exception(error)
         else:
             self.ended.set_result(None)
+
         self.has_ended.set()
         self._started.set()
 

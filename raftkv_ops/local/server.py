@@ -113,11 +113,13 @@ class _Server:
                 pass
 
     def _serve(self) -> None:
+        """Open the store once it is free, and serve it for as long as a program needs it."""
         while not self._host.done():
             if not self._is_needed(_RETRY_INTERVAL_S):
                 return
             with suppress(DirectoryLocked):  # a program still has it
                 self._host.set_result(self._open_store())
+
         host = self._host.result()
         _logger.info("serving %s", self._folder.path)
         try:
@@ -127,6 +129,7 @@ class _Server:
             if not self._is_retiring:
                 self._ending.set()
             host.close()
+
         host.node.ended.result()
 
     def _is_needed(self, wait_s: float) -> bool:
@@ -143,6 +146,7 @@ class _Server:
                 time.sleep(_POLL_INTERVAL_S)
 
     def _greet(self, sock: socket.socket) -> None:
+        """Read what a new connection is for, and hand it to the part that serves that purpose."""
         try:
             sock.settimeout(_GREETING_TIMEOUT_S)
             purpose = self._listener.greet(sock)
@@ -151,6 +155,7 @@ class _Server:
             _logger.info("dropped a connection: %s", error)
             sock.close()
             return
+
         if purpose is Purpose.SESSION:
             self._keep_session(sock)
         elif purpose is Purpose.HTTP and self._host.done() and not self._host.exception():
@@ -170,8 +175,11 @@ class _Server:
             self._retired.wait()  # the end of the connection tells the successor that the folder is free
 
     def _keep_session(self, sock: socket.socket) -> None:
+        """Tell a program whether the store has opened, and wait until it leaves. The last one ends the server."""
+
         def tell(host: Future[Host]) -> None:
-            reason = "" if (error := host.exception()) is None else str(error) or repr(error)
+            error = host.exception()
+            reason = "" if error is None else str(error) or repr(error)
             with suppress(OSError):  # the program has left
                 sock.sendall(reason.replace("\n", " ").encode(errors="replace") + b"\n")
 
@@ -180,9 +188,11 @@ class _Server:
             self._has_had_session = True
             if self._ending.is_set():
                 return
+
         self._host.add_done_callback(tell)
         with suppress(OSError):  # the program was killed
             sock.recv(1)
+
         with self._sessions_lock:
             if len(self._sessions) == 1 or not (self._is_retiring or self._listener.is_reachable()):
                 self._ending.set()
@@ -221,7 +231,8 @@ def _prepare(folder: StoreFolder) -> _Server:
 def _load_code(folder: StoreFolder) -> Registry:
     import_module("raftkv_ops.local.in_process_host")
     registry = Registry.discover()
-    if (file := folder.node / "raftkv.toml").exists():
+    file = folder.node / "raftkv.toml"
+    if file.exists():
         load_selected(load_config(file, environ={}, options={}, registry=registry).config, registry)
     return registry
 
@@ -245,6 +256,7 @@ def main() -> None:
         server = lock and _prepare(folder)
     except (RaftkvError, OSError) as error:
         sys.exit(str(error).replace("\n", " "))
+
     _report_start()
     if lock and server:
         with suppress(KeyboardInterrupt):

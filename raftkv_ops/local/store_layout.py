@@ -51,8 +51,11 @@ class StoreFolder:
             raise OSError(
                 f"the target of the link {self.node} is missing or inaccessible to this user; mount or restore it"
             )
-        if (maker := self._find_link_maker()) and not self.host.path.exists():
+
+        maker = self._find_link_maker()
+        if maker and not self.host.path.exists():
             self._refuse_foreign_link(maker)
+
         try:
             for path in (self.path, self.host.path):
                 if not path.exists():
@@ -73,7 +76,8 @@ class StoreFolder:
 
         The symlink's owner would get the sharing directory, locking out the data's owner.
         """
-        if (owner := self._find_data_owner()) and owner.uid != maker.uid:
+        owner = self._find_data_owner()
+        if owner and owner.uid != maker.uid:
             raise OSError(
                 f"user {maker.uid} has made the link {self.node}, but the store belongs to user {owner.uid}; open it "
                 "as its owner, not as root"
@@ -85,11 +89,15 @@ class StoreFolder:
         Whoever may write the folder can replace `node1`, for example by a link to something of root's or of a third
         user's.
         """
-        owner, maker = self._find_data_owner(), self._find_link_maker()
-        return maker if maker and not (owner and owner.uid == maker.uid) else owner
+        owner = self._find_data_owner()
+        maker = self._find_link_maker()
+        if maker is None or (owner and owner.uid == maker.uid):
+            return owner
+        return maker
 
     def _find_data_owner(self) -> Owner | None:
-        if owner := (other_owner(self.node) if os.path.lexists(self.node) else None) or other_owner(self.path):
+        owner = (other_owner(self.node) if os.path.lexists(self.node) else None) or other_owner(self.path)
+        if owner:
             return owner
         # `node1` may be a volume of root's that a group may write. A link there could name any user.
         is_folder = os.path.isdir(self._data) and not os.path.islink(self._data)  # noqa: PTH112, PTH114
@@ -99,7 +107,8 @@ class StoreFolder:
         """When running as root, return the non-root owner of the `node1` symlink; otherwise None."""
         if system.IS_LINUX and not os.geteuid():
             with suppress(FileNotFoundError, NotADirectoryError):
-                if stat.S_ISLNK((entry := self.node.lstat()).st_mode) and entry.st_uid:
+                entry = self.node.lstat()
+                if stat.S_ISLNK(entry.st_mode) and entry.st_uid:
                     return Owner(entry.st_uid, entry.st_gid, self.node)
         return None
 

@@ -73,6 +73,7 @@ class FileStore:
                 "the store's directory was removed or replaced while it was open; the next call opens what is there "
                 "now, or a new store. Close all clients before you remove a store"
             )
+
         until = boottime() + timeout_s
         try:
             while (sock := self._try_to_connect(until)) is None:
@@ -84,6 +85,7 @@ class FileStore:
         except (RaftkvError, OSError) as error:
             self.release()
             raise OSError(str(error)) from error
+
         return sock
 
     def timeout_error(self) -> TimeoutError:
@@ -103,7 +105,9 @@ class FileStore:
         return None if host is None or self.is_removed() else host.node.direct_reads.get(key)
 
     def release(self) -> None:
-        self._folder_id, self._launch, self._is_shared = None, None, False
+        self._folder_id = None
+        self._launch = None
+        self._is_shared = False
         self._close()
 
     def leave_to_parent(self) -> None:
@@ -123,7 +127,10 @@ class FileStore:
 
         Nothing needs closing: the log has every acknowledged write, and the server notices the end of a session.
         """
-        if self._host is not None and (owner := self._folder.other_owner()):
+        if self._host is None:
+            return
+        owner = self._folder.other_owner()
+        if owner:
             owner.restore_ownership()
 
     def _try_to_connect(self, until: float) -> socket.socket | None:
@@ -146,20 +153,27 @@ class FileStore:
             raise OSError(
                 "the path is a node's data directory; use the path given to `raftkv up --data-dir`, or a new one"
             )
-        if sock := dial(folder, Purpose.SESSION, _left_s(until)):
+
+        sock = dial(folder, Purpose.SESSION, _left_s(until))
+        if sock:
             is_newcomer = not self._is_shared
-            self._session, self._launch, self._is_shared = Session(sock), None, True
+            self._session = Session(sock)
+            self._launch = None
+            self._is_shared = True
             if is_newcomer:
                 self._replace_outdated_server(until)
             return
+
         folder.create()
-        python, owner = find_python(), folder.other_owner()
+        python = find_python()
+        owner = folder.other_owner()
         if owner and (python is None or is_closed_to_owner(python, folder)) and not folder.has_links():
             owner = None  # as in a container whose Python lies below /root
         if owner and python is None:
             raise OSError(
                 f"the store belongs to user {owner.uid}; run a frozen program (PyInstaller) as that user, not as root"
             )
+
         if self._may_host and not owner and not (self._is_shared and python):
             self._is_opening = True
             try:
@@ -168,11 +182,13 @@ class FileStore:
                     return
             finally:
                 self._is_opening = False
+
         if python is None:
             holder = folder.host.lock_holder()
             raise cannot_share(
                 folder, f"process {holder} has the store open; a frozen program (PyInstaller) cannot share it"
             )
+
         if boottime() < until:
             try:
                 self._launch_server(python, _left_s(until))
@@ -265,12 +281,14 @@ class MemoryStore:
             self._folder = tempfile.mkdtemp(prefix="raftkv-memory-")
             if multiprocessing.parent_process() is not None:  # a forked one ends without the handlers of `atexit`
                 multiprocessing.util.Finalize(None, self.at_exit, exitpriority=-1)
+
         if self._node is None or (self._node.has_ended.is_set() and self._restarts):
             try:
                 registry = Registry.discover()
                 self._node = NodeThread(memory_config(self._folder, registry), registry)
             except RaftkvError as error:
                 raise OSError(str(error)) from error
+
         return self._node.connect()
 
     def timeout_error(self) -> TimeoutError:
@@ -286,7 +304,8 @@ class MemoryStore:
         """Do nothing: a memory store lives as long as the process."""
 
     def leave_to_parent(self) -> None:
-        self._is_parents, self._folder = self._is_parents or bool(self._folder), ""
+        self._is_parents = self._is_parents or bool(self._folder)
+        self._folder = ""
         self._lock.leave_to_parent()
         if self._node is not None:
             self._node.data.leave_to_parent()

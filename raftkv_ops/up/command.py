@@ -161,34 +161,38 @@ def up(
         etcd_port=etcd_port,
         observers=observers,
     )
-    if single_process := single_process or not IS_LINUX:
+    single_process = single_process or not IS_LINUX
+    if single_process:
         wanted = one_node(wanted, restart=restart)
-    if restore is None and (at, epoch, key_file, credentials_file) != (None,) * 4:
+    has_restore_options = any(each is not None for each in (at, epoch, key_file, credentials_file))
+    if restore is None and has_restore_options:
         raise ConfigError("--at, --epoch, --key-file and --credentials-file require --restore")
+
     source = None if restore is None else BackupSource.parse(restore, at, epoch, key_file, credentials_file)
-    if (
-        source
-        and source.address
-        and (names := sorted(name for name in os.environ if name.startswith("RAFTKV_SERVICE__BACKUP")))
-    ):
+    names = sorted(name for name in os.environ if name.startswith("RAFTKV_SERVICE__BACKUP"))
+    if source and source.address and names:
         raise ConfigError(f"a cluster from `up --restore` must not upload backups; unset {', '.join(names)}")
     if not any(data_dir.glob("node*")):
         _dry_run(wanted, registry, data_dir)
+
     with ExitStack() as held:
         lock = held.enter_context(closing(DirectoryLock.acquire(Layout(data_dir))))
         if fresh:
             _dry_run(wanted, registry, data_dir)
+
         if source is not None:
             laid_out = _restore(source, wanted, registry, data_dir, fresh=fresh)
         else:
             if fresh:
                 wipe(data_dir)
             laid_out = lay_out(data_dir, wanted, registry, os.environ)
+
         console = registry.find("plugin", "console")
         has_console = console is not None and console.status == "ok"
         if single_process:
             _run_here(laid_out[0], registry, data_dir, has_console=has_console)
             return
+
         if len(laid_out) > 1:
             laid_out = [with_one_worker(node, registry) for node in laid_out]
         again = len(laid_out) > 1 if restart is None else restart
@@ -199,6 +203,7 @@ def up(
             for member in members:
                 member.use_forks()
         status = _run(members, introduction(members, wanted, data_dir, registry), has_console=has_console)
+
     raise typer.Exit(status)
 
 
@@ -208,6 +213,7 @@ def _run_here(node: Node, registry: Registry, data_dir: Path, *, has_console: bo
     typer.echo(f"raftkv {__version__}: 1 node in one process, storage {config.storage.name}, data in {data_dir}")
     if not IS_LINUX:
         typer.echo("This is --single-process, for development: clusters and production need Linux.")
+
     urls = [(each.what, ports.url(config, each)) for each in bound(config, registry) if each.transport]
     serve(
         config,
@@ -234,6 +240,7 @@ def _restore(
             wipe(data_dir)
         laid_out = lay_out(data_dir, wanted, registry, os.environ)
         _fill([node for node in laid_out if not node.config.node.join_as_observer], backup, registry, data_dir)
+
     return laid_out
 
 
@@ -292,20 +299,25 @@ def introduction(
     ]
     if wanted.nodes is None and wanted.consensus is None and len(members) == 1:
         lines.append(_why_one(members[0], registry))
-    if wanted.http_port is None and (summary := ports.moved(members[0].node, registry)):
-        lines.append(summary)
+    if wanted.http_port is None:
+        summary = ports.moved(members[0].node, registry)
+        if summary:
+            lines.append(summary)
     if not config.transports:
         lines.append(
             "No transport is usable, so only the node socket is served; `raftkv plugins` shows why http is missing."
         )
-    if not (python := this_python()).optimised:
+
+    python = this_python()
+    if not python.optimised:
         lines.append(f"{python}: raftkv runs faster on an optimised build, such as Debian's or uv's.")
     return lines + [f"{member.node.name}: {warning}" for member in members for warning in member.node.warnings]
 
 
 def _why_one(member: LocalMember, registry: Registry) -> str:
     """Explain why `raftkv up` starts one node instead of three."""
-    if not (replicated := consensus_engines(registry)):
+    replicated = consensus_engines(registry)
+    if not replicated:
         return "One node, because no consensus engine that replicates is installed."
     if member.node.config.consensus.name in replicated:
         return f"One node, as configured in {member.node.config_file}."
@@ -333,15 +345,18 @@ def _run(members: Sequence[LocalMember], introduction: Sequence[str], *, has_con
 
 
 def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals, *, has_console: bool) -> int:
+    """Supervise the nodes and show their status until all have exited. Returns the exit code."""
     hints: list[str] = []
     while True:
-        now, stops = time.monotonic(), signals.stops
+        now = time.monotonic()
+        stops = signals.stops
         for member in members:
             if stops == 1:
                 member.stop()
             elif stops:
                 member.force()
             member.step(now)
+
         rows = [member.row(now) for member in members]
         answering = [member for member, row in zip(members, rows, strict=True) if row.applied is not None]
         rows = compare(rows, {member.node.name: member.samples.digests for member in answering})
@@ -351,9 +366,11 @@ def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals
             for member in members:
                 while member.failures:
                     view.say(member.failures.pop(0))
+
         if all(member.ended for member in members):
             asked = [member for member in members if not (stops and member.down)]
             return max((member.exit_code for member in asked), default=0)
+
         times = [member.wake_at for member in members]
         signals.wait(
             [descriptor for member in members for descriptor in member.descriptors],
@@ -366,16 +383,20 @@ def example_commands(rows: Sequence[Row], *, has_console: bool = False) -> list[
     one. If the nodes use other URLs than the defaults, `export` lines come first. The console's URL is above them."""
     if any(row.state in {"starting", "waiting", "catching up"} for row in rows):
         return []
-    nodes = [urls for row in rows if row.state == "ready" and "http" in (urls := dict(row.urls))]
+    ready = [dict(row.urls) for row in rows if row.state == "ready"]
+    nodes = [urls for urls in ready if "http" in urls]
     if not nodes:
         return []
+
     elsewhere = [
         f"  export {variable}={','.join(node[what] for node in nodes if what in node)}"
         for what, variable, usual in _CLIENT_LISTENERS
         if nodes[0].get(what, usual) != usual
     ]
-    write, read = nodes[0]["http"], nodes[:2][-1]["http"]
+    write = nodes[0]["http"]
+    read = nodes[:2][-1]["http"]
     lines = ["Try it:", *elsewhere, f"  curl -X PUT -d world {write}/v1/kv/hello", f"  curl {read}/v1/kv/hello"]
-    if endpoints := ",".join(node["etcd"] for node in nodes if "etcd" in node):
+    endpoints = ",".join(node["etcd"] for node in nodes if "etcd" in node)
+    if endpoints:
         lines.append(f"  etcdctl --endpoints {endpoints} get hello")
     return [f"console  {write}/console/", *lines] if has_console else lines

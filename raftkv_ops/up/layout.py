@@ -115,6 +115,7 @@ def lay_out(root: Path, wanted: ClusterOptions, registry: Registry, environ: Map
         _move_ports(directories, wanted, registry)
     else:
         directories = _create_cluster(root, wanted, registry)
+
     added = _added_addresses(directories, registry, environ)
     nodes = []
     for number, directory in enumerate(directories):
@@ -140,6 +141,7 @@ def wipe(root: Path) -> None:
     found = sorted(path for path in root.glob("node*") if re.fullmatch(r"node\d+", path.name))
     for path in found:
         _check_ours(path)
+
     with ExitStack() as locks:
         for path in found:
             if (path / _DATA).exists():
@@ -155,14 +157,18 @@ def _check_ours(path: Path) -> None:
     remedy = f"so --fresh removed nothing in {path.parent}; move it away or choose another --data-dir"
     if path.is_symlink() or not path.is_dir():
         raise DataDirectoryError(f"{path} is not a folder that raftkv up created, {remedy}")
+
     names = _names(path)
-    if foreign := sorted(names - _OURS):
+    foreign = sorted(names - _OURS)
+    if foreign:
         raise DataDirectoryError(f"{path} holds {foreign[0]!r}, which raftkv up did not create, {remedy}")
     if names - {SECRET_FILE} and _CONFIG not in names:
         raise DataDirectoryError(f"{path} holds no {_CONFIG}, {remedy}")
+
     data = Layout(path / _DATA)
     known = {each.name for each in vars(data).values() if each.parent == data.path}
-    if data.path.exists() and (foreign := sorted(_names(data.path) - known)):
+    foreign = sorted(_names(data.path) - known) if data.path.exists() else []
+    if foreign:
         raise DataDirectoryError(f"{data.path} holds {foreign[0]!r}, which raftkv did not create, {remedy}")
 
 
@@ -174,8 +180,11 @@ def _names(folder: Path) -> set[str]:
 def _node_directories(root: Path) -> list[Path]:
     """Return the node folders in order, or [] for a new cluster. Raise DataDirectoryError for an incomplete one."""
     directories: list[Path] = []
-    while (path := root / f"node{len(directories) + 1}").joinpath(_CONFIG).exists():
+    path = root / "node1"
+    while (path / _CONFIG).exists():
         directories.append(path)
+        path = root / f"node{len(directories) + 1}"
+
     if not directories and path.exists() and _names(path) - {SECRET_FILE}:  # a crash may leave only the secret
         raise DataDirectoryError(
             f"{path} is not empty and holds no {_CONFIG}; move it away, or choose another --data-dir"
@@ -187,6 +196,7 @@ def _node_directories(root: Path) -> list[Path]:
 
 
 def _create_cluster(root: Path, wanted: ClusterOptions, registry: Registry) -> list[Path]:
+    """Write a folder with a configuration for each node of a new cluster, and return the folders."""
     count, consensus = _size(wanted, registry)
     names = [f"node{number}" for number in range(1, count + (wanted.observers or 0) + 1)]
     shared: dict[str, Any] = {
@@ -200,6 +210,7 @@ def _create_cluster(root: Path, wanted: ClusterOptions, registry: Registry) -> l
         shared["storage.use"] = wanted.storage
     if len(names) > 1:
         shared |= {"cluster.members": names[:count], "cluster.secret_file": SECRET_FILE}
+
     texts = []
     for number, name in enumerate(names):
         values = {**shared, "node.id": name, "node.data_dir": _DATA, "node.bootstrap": number == 0}
@@ -207,12 +218,14 @@ def _create_cluster(root: Path, wanted: ClusterOptions, registry: Registry) -> l
             values[_OBSERVER] = True
         values |= _addresses(values, wanted, number, registry)
         texts.append(_text(root / name, len(names), values, registry))
+
     secret = fresh_secret()
     for name, text in reversed(list(zip(names, texts, strict=True))):  # node1 last: it marks the cluster complete
         make_folder(root / name)
         if len(names) > 1:
             write_file(root / name / SECRET_FILE, secret)
         write_file(root / name / _CONFIG, text.encode())
+
     return [root / name for name in names]
 
 
@@ -229,6 +242,7 @@ def _size(wanted: ClusterOptions, registry: Registry) -> tuple[int, str]:
             remedy = f"use --consensus {able[0]}" if able else "`raftkv plugins` shows why sidecar is missing"
             raise ConfigError(f"--observers needs a consensus engine that has observers; {remedy}")
         return wanted.nodes or 3, wanted.consensus or able[0]
+
     if wanted.consensus is not None:
         registry.consensus(wanted.consensus)
         count = wanted.nodes or (3 if wanted.consensus in replicated else 1)
@@ -236,12 +250,14 @@ def _size(wanted: ClusterOptions, registry: Registry) -> tuple[int, str]:
     else:
         count = wanted.nodes or (3 if replicated else 1)
         consensus = replicated[0] if replicated and count > 1 else "solo"
+
     if count > 1 and consensus not in replicated:
         remedy = f"--consensus {replicated[0]}" if replicated else "install an engine that does"
         raise ConfigError(
             f"--nodes {count}: consensus {consensus!r} does not replicate, so it runs one node; "
             f"use --nodes 1, or {remedy}"
         )
+
     return count, consensus
 
 
@@ -257,11 +273,14 @@ def _text(directory: Path, count: int, values: Mapping[str, Any], registry: Regi
 def _conflict(directories: list[Path], wanted: ClusterOptions) -> str:
     """Return an error message if the options ask for a different cluster than the existing one, or ""."""
     first = _values(directories[-1])  # after a restore, the first node's file lists only that node
-    root, members = directories[0].parent, list(first.get("cluster.members", ())) or [first.get("node.id")]
+    root = directories[0].parent
+    members = list(first.get("cluster.members", ())) or [first.get("node.id")]
     observing = [each.name for each in directories if _values(each).get(_OBSERVER)]
-    members, observers = [each for each in members if each not in observing], len(observing)
+    members = [each for each in members if each not in observing]
+    observers = len(observing)
     if wanted.restored:
         return f"--restore starts a new cluster, but {root} holds one; choose another --data-dir, or pass --fresh"
+
     for asked, what, there in (
         (wanted.nodes, "--nodes", len(members)),
         (wanted.observers, "--observers", observers),
@@ -279,11 +298,13 @@ def _conflict(directories: list[Path], wanted: ClusterOptions) -> str:
                     f'use = "{asked}" in each {_CONFIG}'
                 )
             return remedy
+
     if len(directories) - observers != len(members):
         return (
             f"{root} holds {len(directories)} of the {len(members)} nodes {', '.join(members)}; restore the missing "
             "folders, or start over with --fresh, which removes the data of all nodes"
         )
+
     return ""
 
 
@@ -353,15 +374,19 @@ def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, number: int, r
         for key, default in _binds(registry.transport(name).settings, ("transport", name)):
             if key != _ETCD:  # etcd's clients expect their own port, wherever the others are
                 found[key] = _shifted(default, offset)
+
     if wanted.etcd_port is not None:
         found[_ETCD] = f"127.0.0.1:{wanted.etcd_port + number}"
     if wanted.management_port is not None and _MANAGEMENT in found:
         found[_MANAGEMENT] = f"127.0.0.1:{wanted.management_port + number}"
+
     consensus = values.get("consensus.use", "solo")
     own = _binds(registry.consensus(consensus).settings, ("consensus", consensus))
     for key, default in own:
         found[key] = _moved(default, offset * len(own))  # its default ports may be adjacent
-    if members := values.get("cluster.members"):
+
+    members = values.get("cluster.members")
+    if members:
         found["cluster.members"] = {
             name: _shifted(_RAFT, wanted.offset + place) for place, name in enumerate(members)
         }
@@ -377,11 +402,14 @@ def _added_addresses(directories: list[Path], registry: Registry, environ: Mappi
     """
     if len(directories) == 1 or variable(("transport", "use")) not in environ:
         return {}
-    first, files = _load(directories[0], registry, environ).config, [*map(_values, directories)]
+
+    first = _load(directories[0], registry, environ).config
+    files = [*map(_values, directories)]
     binds = [(key, value) for values in files for key, value in values.items() if _is_bind(key) and value]
     names = [each.name for each in first.transports if each.name not in files[0].get("transport.use", ())]
     taken = {str(address).rpartition(":")[2] for _key, address in binds}
     offset = Address.parse(first.node.raft_bind).port - Address.parse(_RAFT).port
+
     found = {}
     for name in names:
         for key, default in _binds(registry.transport(name).settings, ("transport", name)):
@@ -394,6 +422,7 @@ def _added_addresses(directories: list[Path], registry: Registry, environ: Mappi
                 address = _shifted(address, 100)
             taken.update(_ports_from(address, len(directories)))
             found[source] = address
+
     return found
 
 

@@ -61,6 +61,7 @@ class LocalMember:
         self._supervisor = NodeSupervisor(
             self._launch, LineLogger(node.config.logging, self._log, node=node.name), restart=restart
         )
+
         self._probe: StatusProbe | None = None
         """Set while the node runs."""
         self._status: dict[str, Any] | None = None
@@ -137,33 +138,41 @@ class LocalMember:
             if self._will_restart and now >= self._ended_at + RESTART_S:
                 self.start()
             return
+
         supervisor = self._supervisor
         supervisor.step()
         if supervisor.exit_code and not self._stopping:
             self.down = True
+
         if supervisor.state is Phase.RUNNING:
             self._poll(now)
         else:
             self._forget()
+
         if supervisor.state is Phase.ENDED:
             self._ended_at = now
             if self.down and not self._stopping:
                 self.failures += _last_lines(self.node)
 
     def _poll(self, now: float) -> None:
+        """Request the node's status when that is due, and record a response that has arrived."""
         if self._probe is None:
             from raftkv_ops.up.status_polling import StatusProbe  # noqa: PLC0415  (slow, and by now the nodes run)
 
             self._probe = StatusProbe(Layout(self.node.config.node.data_dir), self.node.name)
             self._answered_at = now
+
         if now >= self._ask_at:
             self._listening = self._listening or all(accepts(each.address) for each in self._bound)
             self._probe.ask()
             ready = self._listening and (self._status or {}).get("ready")
             self._ask_at = next_round(now) if ready else now + STARTING_S
-        if (answer := self._probe.step()) is not None:
+
+        answer = self._probe.step()
+        if answer is not None:
             self._warn_of_low_space(answer["space"])
-            self._status, self._answered_at = answer, now
+            self._status = answer
+            self._answered_at = now
             self.samples.take(answer, now)
 
     def _warn_of_low_space(self, space: dict[str, Any]) -> None:
@@ -203,6 +212,7 @@ class LocalMember:
             return "not answering" if silent else "starting", ""
         if status["ready"]:
             return "ready", ""
+
         reason = str(status["reasons"][0])
         what, _, detail = reason.partition(": ")
         return (what, detail) if what == "catching up" else ("waiting", reason)

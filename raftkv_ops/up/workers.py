@@ -30,17 +30,21 @@ def with_one_worker(node: Node, registry: Registry) -> Node:
 
 
 def _merge_workers(transport: Selected, registry: Registry) -> Selected:
+    """Return the transport with one worker that has the limits of all its workers, if that is possible."""
     plugin = registry.transport(transport.name)
     settings = registry.settings(plugin, transport.settings)
     if not isinstance(settings, ListenerSettings) or settings.workers:
         return transport
+
     settings.fit_to_cpu_limit()
     if not _fits_file_limit(settings.connections_max * settings.workers):
         return transport
+
     table = {**transport.settings, "workers": 1}
     for name in (*settings.scaled_limits, *_MEMORY_LIMITS):
         if hasattr(settings, name):
             table[name] = getattr(settings, name) * settings.workers
+
     try:
         registry.settings(plugin, table)
     except ConfigError:  # the user's limits add up to more than one worker may have

@@ -38,7 +38,8 @@ class Deadlines:
 
     def _add(self, entry: Watched) -> None:
         self._watched.append(entry)
-        if is_busy := len(self._watched) > QUIET_FUTURES_MAX:
+        is_busy = len(self._watched) > QUIET_FUTURES_MAX
+        if is_busy:
             self.watch = self._watched.append
         due = min(entry[0], self._loop.time() + (SWEEP_S if is_busy else QUIET_SWEEP_S))
         if due < self._due:
@@ -56,6 +57,7 @@ class Deadlines:
                 future.set_exception(error(future))
             else:
                 left.append(entry)
+
         self._watched[:] = left
         if left:
             self.watch = self._add
@@ -66,7 +68,8 @@ class Deadlines:
     def close(self) -> None:
         """Forget all watched futures. New ones can be added afterwards."""
         self._watched.clear()
-        self.watch, self._due = self._add, inf
+        self.watch = self._add
+        self._due = inf
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -74,4 +77,5 @@ class Deadlines:
     def _arm(self, due: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._due = self._loop.call_at(due, self._sweep), due
+        self._timer = self._loop.call_at(due, self._sweep)
+        self._due = due

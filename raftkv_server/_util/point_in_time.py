@@ -59,7 +59,8 @@ def find_point_in_time(records: Iterable[_Record], time_ms: float, now_ms: float
     """
     outliers: list[_Record] = []
     plausible = _drop_outliers(_level_skew(each for each in records if each[1] <= now_ms), outliers)
-    chosen, is_ambiguous = None, False
+    chosen = None
+    is_ambiguous = False
     for stretch in _find_stretches(plausible, time_ms):
         is_continuation = chosen is None or stretch.first_ms >= chosen.latest[1]
         spans_time = not stretch.ends_with_correction
@@ -67,6 +68,7 @@ def find_point_in_time(records: Iterable[_Record], time_ms: float, now_ms: float
             is_ambiguous = True
         if is_continuation and spans_time:
             chosen = stretch
+
     if chosen is None:
         return None
     position, found_ms = chosen.latest
@@ -98,11 +100,14 @@ def _drop_outliers(records: Iterable[_Record], outliers: list[_Record]) -> Itera
             outliers.append(window.pop(1))
         else:
             yield window.pop(0)
+
     yield from window
 
 
 def _find_stretches(records: Iterable[_Record], time_ms: float) -> Iterator[_Stretch]:
-    stretch, previous_ms = None, -inf
+    """Yield each run of consecutive records that are dated at or before `time_ms`."""
+    stretch = None
+    previous_ms = -inf
     for record in records:
         dated_ms = record[1]
         if dated_ms <= time_ms:
@@ -114,6 +119,8 @@ def _find_stretches(records: Iterable[_Record], time_ms: float) -> Iterator[_Str
             stretch.after_ms = dated_ms
             yield stretch
             stretch = None
+
         previous_ms = dated_ms
+
     if stretch:
         yield stretch

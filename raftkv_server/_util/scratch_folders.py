@@ -34,13 +34,16 @@ def scratch_folder(parent: Path | None = None) -> Iterator[Path]:
                     system.lock(descriptor)
                     shutil.rmtree(other / _CONTENT)
                 shutil.rmtree(other)
+
     with (
         TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=parent) as name,
         _lock_file(Path(name), os.O_CREAT) as descriptor,
     ):
         with suppress(OSError):  # a share without locks; then no other run removes the folder either
             system.lock(descriptor)
-        (content := Path(name, _CONTENT)).mkdir(mode=0o700)
+
+        content = Path(name, _CONTENT)
+        content.mkdir(mode=0o700)
         try:
             yield content
         finally:

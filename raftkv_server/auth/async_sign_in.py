@@ -56,15 +56,18 @@ class WaitingSignIn:
 
         Raises SignInPending until the plugin has delivered a result.
         """
-        digest, now = digest_of(credential), boottime()
+        digest = digest_of(credential)
+        now = boottime()
         result = self._accepted.get(digest) or self._others.get(digest) or _CachedResult()
         has_capacity = len(self.asking) < PENDING_QUERIES_MAX * (2 if result.identity else 1)
         if now >= result.ask_at and digest not in self.asking and has_capacity:
             self.asking[digest] = asyncio.ensure_future(self._query_plugin(credential, digest))
+
         if now < result.until:
             if result.error is not None:
                 raise result.error[0](result.error[1])
             return result.identity
+
         if digest not in self.asking:
             raise Unavailable(f"sign-in plugin {self._name} is checking too many tokens; retry")
         pending = SignInPending(f"sign-in plugin {self._name} is checking the token; retry")
@@ -72,6 +75,7 @@ class WaitingSignIn:
         raise pending
 
     async def _query_plugin(self, credential: bytes, digest: bytes) -> None:
+        """Ask the plugin about a credential, and cache its identity or the error."""
         began = boottime()
         result = _CachedResult(began + REVALIDATE_S, began + KEEP_S)
         try:
@@ -85,6 +89,7 @@ class WaitingSignIn:
             result = self._failure(digest, why)
         finally:
             del self.asking[digest]
+
         self._accepted.pop(digest, None)
         self._others.pop(digest, None)
         kept = self._accepted if result.identity else self._others

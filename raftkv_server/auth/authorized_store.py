@@ -147,14 +147,17 @@ class LimitedStore:
             return self._by_address[address]
         except KeyError:
             pass
+
         if len(self._by_address) >= ADDRESSES_MAX and boottime() > self._addresses_until:
             self._by_address.clear()
         if not address or len(self._by_address) >= ADDRESSES_MAX:
             return self
         if not self._by_address:
             self._addresses_until = boottime() + ADDRESSES_KEEP_S
+
         store = type(self)(self._store, self._users, self._claims, self._find, meter=self._meter, address=address)
-        store.common, self._by_address[address] = self, store
+        store.common = self
+        self._by_address[address] = store
         return store
 
     def _current_caller(self) -> Caller:
@@ -277,7 +280,8 @@ class LimitedStore:
         for key in keys:
             self.require("read", key)
         found = await self._metered.get_many(keys, **options)
-        if reads := reads_of_values(found[0]):
+        reads = reads_of_values(found[0])
+        if reads:
             self._metered.charge(keys[0], reads=reads)
         await self._refresh_permissions()
         for key in keys:
@@ -291,14 +295,16 @@ class LimitedStore:
             return found
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        caller, decoded = self._current_caller(), Command(command)
+        caller = self._current_caller()
+        decoded = Command(command)
         self._check_query(caller, decoded)
         try:
             outcome = await self._metered.query(decoded, timeout_s)
             await self._refresh_permissions()
             return outcome
         finally:  # errors may reveal data too
-            if (now := self._current_caller()).head != caller.head:
+            now = self._current_caller()
+            if now.head != caller.head:
                 self._check_query(now, decoded)
 
     def _check_query(self, caller: Caller, command: Command) -> None:
@@ -419,16 +425,22 @@ class LimitedStore:
         while True:
             if boottime() > self.trust.until:
                 await self._await_caller()
-            caller, tally = self._caller, self._metered.tally
+            caller = self._caller
+            tally = self._metered.tally
             if not caller.writable.bounds:  # it may only read, so it never reaches the log
                 return await self._propose_as_reader(caller, command, timeout_s)
+
             began = self._failures.now()
             try:
-                if not self.is_limited and (
-                    command.startswith(_PUT_HEADS)
-                    if caller.is_admin
-                    else (key := key_of_put(command)) and bisect_right(caller.writable.bounds, key) & 1
-                ):  # fast path: a permitted put without rate limits is decoded only if a write check covers it
+                if self.is_limited:
+                    is_permitted_put = False
+                elif caller.is_admin:
+                    is_permitted_put = command.startswith(_PUT_HEADS)
+                else:
+                    key = key_of_put(command)
+                    is_permitted_put = bisect_right(caller.writable.bounds, key) % 2 == 1 if key else False
+
+                if is_permitted_put:  # fast path: it is decoded only if a write check covers it
                     tally.puts += 1
                     tally.put_bytes += len(command)
                     if tally.puts >= tally.gap:
@@ -443,19 +455,22 @@ class LimitedStore:
                     self._count_if_refused(error.code)
                 self._failures.add_error(error, self._failures.now() - began, timeout_s)
                 raise
+
             if not outcome.status:
                 self._failures.state.count = 0
                 return outcome
+
             if outcome.status == Status.DEDUPE_FULL:
                 self._failures.add(str(outcome.payload))
             if outcome.status == Status.FORBIDDEN and caller.name:
                 raise self._refusal(caller.lacks("lease", outcome.payload))
+
             if outcome.status != Status.RIGHTS_CHANGED or not caller.name:
                 self._count_if_refused(outcome.status)
                 return outcome
-            await await_new_rights(
-                caller, self._current_caller
-            )  # nothing was applied: recheck with the new permissions
+
+            # Nothing was applied: check again with the new permissions.
+            await await_new_rights(caller, self._current_caller)
 
     def _count_if_refused(self, why: str | int) -> None:
         if why in ("check_refused", "check_failed", Status.QUOTA_EXCEEDED):
@@ -466,7 +481,8 @@ class LimitedStore:
         if not caller.is_admin:
             check_command(caller, command)
         cost = cost_of(command)
-        if earlier := await self._metered.admit(command, cost):
+        earlier = await self._metered.admit(command, cost)
+        if earlier:
             return earlier
         outcome = await self._checks.submit(command, timeout_s)
         await self._metered.settle(cost, outcome)
@@ -531,9 +547,9 @@ class LimitedStore:
 
     def _visible(self, status: dict[str, Any]) -> dict[str, Any]:
         caller = self._current_caller()
-        audience = (
-            Audience.ADMINS if caller.is_admin else Audience.MONITORS if caller.sees_metrics else Audience.USERS
-        )
+        if caller.is_admin:
+            return visible_to(Audience.ADMINS, status)
+        audience = Audience.MONITORS if caller.sees_metrics else Audience.USERS
         return visible_to(audience, status)
 
     def standing(self) -> Standing:

@@ -42,7 +42,8 @@ class Passwords:
     """Verifies and hashes passwords, and throttles guessing. Each process has one instance."""
 
     def __init__(self, store: Store, users: UserCache) -> None:
-        self._store, self._users = store, users
+        self._store = store
+        self._users = users
         self._key = secrets.token_bytes(32)
         self._thread = ThreadPoolExecutor(1, "passwords")
         self._hashing_thread = ThreadPoolExecutor(1, "new passwords")
@@ -57,9 +58,11 @@ class Passwords:
     async def log_in(self, name: str, password: bytes, address: str) -> bytes | None:
         """Return a session token; None if the user has no password or `password` is wrong. Raises RequestError."""
         while (caller := self._users.with_password(name)) is not None:
-            if (secret := await self._check(caller, password, address)) is None:
+            secret = await self._check(caller, password, address)
+            if secret is None:
                 return None
-            if token := await self._find_token(name, caller.password_hash, secret):
+            token = await self._find_token(name, caller.password_hash, secret)
+            if token:
                 return token
         return None
 
@@ -81,21 +84,26 @@ class Passwords:
 
     async def _find_token(self, name: str, password_hash: str, secret: bytes) -> bytes | None:
         """Return the user's session token, storing it if necessary. None if the password has changed meanwhile."""
-        if (caller := self._users.with_password(name)) and (token := find_login(caller, secret)):
+        caller = self._users.with_password(name)
+        token = find_login(caller, secret) if caller else None
+        if token:
             return token
+
         async with self._issuing:
             while True:
                 await self._users.catch_up()  # another process may just have stored it
                 caller = self._users.with_password(name)
                 if caller is None or caller.password_hash != password_hash:
                     return None
-                if token := find_login(caller, secret):
+                token = find_login(caller, secret)
+                if token:
                     return token
                 await store_login(self._store, self._users, caller, secret)
 
     async def _check(self, caller: Caller, password: bytes, address: str) -> bytes | None:
         """Verify a password with throttling; return the secret derived from it, or None if it is wrong."""
-        loop, stored = asyncio.get_running_loop(), caller.password_hash.encode()
+        loop = asyncio.get_running_loop()
+        stored = caller.password_hash.encode()
         fingerprint = hmac.digest(self._key, stored + password, "sha256")
 
         def recall() -> bytes | None:
@@ -124,6 +132,7 @@ class Passwords:
             secret = recall() or await loop.run_in_executor(self._thread, compute)
             if secret is not None:
                 throttle.not_before = 0.0
+
         return secret
 
     def _find_throttle(self, name: str, address: str) -> _LoginThrottle:

@@ -85,7 +85,8 @@ class SignIns:
                 if identity is None:
                     continue
                 person = str(identity.person)[:PERSON_CHARACTERS_MAX].encode(errors="replace").decode()
-                expires_s, exchange_s = min(identity.expires_s, EXPIRES_MAX_S), max(0, identity.exchange_s)
+                expires_s = min(identity.expires_s, EXPIRES_MAX_S)
+                exchange_s = max(0, identity.exchange_s)
                 issuer = identity.issuer if identity.issuer in self._issuers[name] else name
                 return SignedIn(str(identity.name), expires_s, person=person, exchange_s=exchange_s, issuer=issuer)
             except Unavailable:
@@ -94,6 +95,7 @@ class SignIns:
                 raise Unauthorized(str(error)) from None
             except Exception as error:
                 raise Unauthorized(self.log_fault(name)) from error
+
         raise self.unknown()
 
     def log_fault(self, name: str) -> str:
@@ -130,6 +132,7 @@ class SignIns:
         return [self._keep_running(name, sign_in) for name, sign_in in self._sign_ins.items()]
 
     async def _keep_running(self, name: str, sign_in: SignIn) -> None:
+        """Run a plugin's background task. After a failure, report a finding and restart it with backoff."""
         delay_s = RETRY_FIRST_S
         while True:
             recovery = asyncio.ensure_future(self._recover(name))
@@ -144,6 +147,7 @@ class SignIns:
             finally:
                 delay_s = RETRY_FIRST_S if recovery.done() else delay_s
                 recovery.cancel()
+
             remedy = f"It retries by itself, and may refuse valid tokens meanwhile. Check [sign_in.{name}]"
             summary = f"sign-in plugin {name} failed: {why}"
             await self._report_findings(name, [Finding("sign_in_failed", "warning", summary, remedy)])

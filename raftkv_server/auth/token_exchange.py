@@ -56,25 +56,32 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
     has_expired = identity.expires_s <= time()
     if not (identity.exchange_s or has_expired):
         return None
-    caller, salt = users.signed_in(identity), users.number % SALTS
+
+    caller = users.signed_in(identity)
+    salt = users.number % SALTS
     for stored in sorted(caller.tokens, key=lambda each: each.expires_s != expires_s):
         # An expired credential gets no new token, so look for one from before a change of exchange_s too.
         if stored.expires_s > time() and (stored.expires_s == expires_s or has_expired):
-            if token := _derive_again(credential, stored.person or identity.person, stored):
+            token = _derive_again(credential, stored.person or identity.person, stored)
+            if token:
                 return Exchanged(caller.name, token, stored.expires_s)
             await asyncio.sleep(0)
+
     require_unexpired(identity)
     if sum(not 0 < each.expires_s <= time() for each in caller.tokens) >= TOKENS_MAX:
         raise Refused(
             f"{caller.name} has {TOKENS_MAX} tokens already; ask an admin to shorten their lifetime (exchange_s)",
             code="too_many_tokens",
         )
-    now_s, status = int(time()), await store.status()
+
+    now_s = int(time())
+    status = await store.status()
     is_mixed = status["format"] < _FORMAT and bool(status.get("members_to_upgrade"))
     if is_mixed:  # the job may log in again at a member of 0.1.5
         token = derive_token(credential, expires_s, identity.person)
     else:
         [token] = derive_tokens(credential, now_s, expires_s, identity.person, [salt])
+
     with_origin = partial(commands.name_add_exchanged, issuer=identity.issuer, person=identity.person)
     add = with_origin if status["format"] >= _FORMAT else commands.name_add
     command = add(caller.name, digest=digest_of(token), now_s=now_s, expires_s=expires_s)
@@ -83,6 +90,7 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
     if outcome.status == Status.RIGHTS_CHANGED:  # also when another job's token has just expired
         await await_new_rights(caller, lambda: users.signed_in(identity))
         return await exchange(store, users, credential, identity)
+
     number = raise_for_status(outcome).payload
     if is_mixed:
         await await_reachable(store, number, OLDER_MEMBERS_TIMEOUT_S)

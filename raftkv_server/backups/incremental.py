@@ -108,8 +108,11 @@ class Follower:
                 now = await self._read(PageRequest(position.epoch, None))
                 if now.end is not None and (now.epoch, now.contents) == (position.epoch, contents_of(meta)):
                     position = msgspec.structs.replace(position, rows_digest=now.end.position.rows_digest)
-                self._full, self._known = position, set()
+
+                self._full = position
+                self._known = set()
                 self.position = self.position or position
+
             yield _without_history(FullBackup(position, stream.length_bytes, first, rest), rows)
 
     async def has_diverged(self, position: BackupPosition) -> bool:
@@ -135,7 +138,8 @@ class Follower:
         assert after is not None, "call open_backup first: there is no full backup to continue from"
         loop = asyncio.get_running_loop()
         due_at = loop.time() + interval_s
-        cursor, end = change_key(after.revision + 1, 0), None
+        cursor = change_key(after.revision + 1, 0)
+        end = None
         has_begun = has_waited = self.has_reset = False
         while end is None:
             request = PageRequest(after.epoch, cursor)
@@ -149,18 +153,23 @@ class Follower:
                 has_waited = True
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
+
             _raise_for_gap(request, page)
-            cursor, end = page.cursor, page.end
+            cursor = page.cursor
+            end = page.end
             if page.frame:
                 if not has_begun:
                     yield begin_increment(after)
                 has_begun = True
                 yield page.frame
+
             if end is None and not page.has_more:
                 await asyncio.sleep(max(0.0, min(POLL_INTERVAL_S, due_at - loop.time())))
+
         if not end.rows:
             self.position = msgspec.structs.replace(after, complete_s=end.position.complete_s)
             return
+
         yield (b"" if has_begun else begin_increment(after)) + encode_frame(end)
         self.position = end.position
         self._members = [key for table, key, _row in end.rows if table == "members"]
@@ -171,13 +180,18 @@ class Follower:
         If the returned page has `end` set but no rows, nothing has changed.
         """
         async with self._cutting:
-            after, full = self.position, self._full
+            after = self.position
+            full = self._full
             assert after is not None
             # A change that was undone since the last cut may be in the full backup.
             is_like_full = full is None or (full.revision, full.rows_digest) == (after.revision, after.rows_digest)
-            request.cut, request.known, request.times_from = True, self._known, after.revision
+
+            request.cut = True
+            request.known = self._known
+            request.times_from = after.revision
             request.members = self._members
             request.idle_digest = after.rows_digest if is_like_full and not has_begun else ""
+
             began_s = time.time()
             page = await self._read(request)
             self.has_reset = self.has_reset or not self._known
@@ -191,6 +205,7 @@ class Follower:
                         self._full = None
                     else:  # a restore from that backup begins with the next increment
                         self._known = set()
+
             return page
 
     async def _read(self, request: PageRequest) -> Page:
@@ -201,7 +216,8 @@ class Follower:
 
 async def _read_meta(chunks: AsyncIterator[bytes]) -> tuple[list[bytes], dict[bytes, bytes]]:
     """Read a snapshot up to its state row. Returns the chunks consumed, and the rows of `meta` so far."""
-    reader, taken = SnapshotReader(), []
+    reader = SnapshotReader()
+    taken = []
     found: dict[bytes, bytes] = {}
     while STATE_KEY not in found:
         taken.append(await anext(chunks))
@@ -223,7 +239,8 @@ def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBa
     header = encode_header(meta, length_bytes)
 
     async def rest() -> AsyncIterator[bytes]:
-        reader, checksum = SnapshotReader(), xxhash.xxh3_64(header)
+        reader = SnapshotReader()
+        checksum = xxhash.xxh3_64(header)
         async for chunk in whole.chunks():
             for table, rows in reader.rows(chunk):
                 if table != "changes":
@@ -232,6 +249,7 @@ def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBa
                     data = b"".join([ROW.pack(number, len(key), len(row)) + key + row for key, row in kept])
                     checksum.update(data)
                     yield data
+
         reader.finish()
         yield END.pack(END_MARK, checksum.intdigest())
 
@@ -239,6 +257,7 @@ def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBa
 
 
 def _raise_for_gap(request: PageRequest, page: Page) -> None:
+    """Raise BackupGap if the page cannot continue the last backup."""
     if page.epoch != request.epoch:
         raise BackupGap(
             f"the store was restored, recovered or migrated since the last backup: its epoch is {page.epoch}, not "
@@ -247,6 +266,7 @@ def _raise_for_gap(request: PageRequest, page: Page) -> None:
         )
     if not page.cursor and page.is_moving:
         raise BackupGap("`raftkv etcd move` has imported keys, which incremental backups cannot capture", "compacted")
+
     if not page.cursor:
         assert request.cursor is not None
         raise BackupGap(

@@ -78,13 +78,18 @@ def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], t
                 increments_chain.add(chunks)
             except StreamInvalid as error:
                 raise StreamInvalid(f"increment {number}: {error}") from error
+
         head, full = _peek(full)
-        header, first, end = read_header(head), increments_chain.first, increments_chain.end
+        header = read_header(head)
+        first = increments_chain.first
+        end = increments_chain.end
         if first is not None and first.epoch != header.history_id.hex():
             raise StreamInvalid("the full and incremental backups are from different clusters or restores")
+
         if first is None or end is None or end.position.index <= header.position.index:
             label = read_label(head)
             return _copy(full, file, (label and label.complete_s) or 0.0)
+
         if first.revision > header.revision or not increments_chain.has_reset:
             raise StreamInvalid(
                 f"an increment is missing between the full backup (revision {header.revision}) and increment 1"
@@ -104,7 +109,9 @@ class _Chain:
 
     def add(self, chunks: Iterable[bytes]) -> None:
         frames = read_frames(chunks)
-        begin, is_reset, last = next(frames), False, self.end.position if self.end else None
+        begin = next(frames)
+        is_reset = False
+        last = self.end.position if self.end else None
         assert isinstance(begin, Begin)
         after = begin.after
         self.first = self.first or after
@@ -115,6 +122,7 @@ class _Chain:
             elif isinstance(frame, End):
                 self._scratch.keep(row for row in frame.rows if _is_time(*row[:2]))
                 self.end = frame
+
         self.has_reset = self.has_reset or is_reset
         if last is None or self.end is None:
             return
@@ -158,10 +166,13 @@ class _Merge:
 
         Returns the file offset of the state row, whose counters are filled in at the end.
         """
-        scratch, meta = self._scratch, self._meta
+        scratch = self._scratch
+        meta = self._meta
         scratch.keep(("meta", key, row) for key, row in old if _is_time("meta", key))
-        if names := dict(scratch.kept("meta", USERS_KEY, USERS_KEY + b"\0")).get(USERS_KEY):
+        names = dict(scratch.kept("meta", USERS_KEY, USERS_KEY + b"\0")).get(USERS_KEY)
+        if names:
             scratch.keep([("meta", USERS_KEY, join_names(names, [row for _name, row in scratch.kept(NAMES)]))])
+
         time_s = int(self._cut.complete_s)
         scratch.keep([("meta", LABEL_KEY, encode_label(meta.identity.history_id, Label(time_s, time_s)))])
         self._write("meta", scratch.kept("meta", end=STATE_KEY))
@@ -173,13 +184,15 @@ class _Merge:
 
     def _recording_leases(self, records: Iterable[Row]) -> Iterator[Row]:
         for key, record in records:
-            if (lease := record[LEASE_OF_RECORD]) != NO_LEASE:
+            lease = record[LEASE_OF_RECORD]
+            if lease != NO_LEASE:
                 self._scratch.keep([("lease_keys", lease + user_key(key), _EMPTY_ROW)])
             yield key, record
 
     def _leases(self, old: Iterable[Row]) -> Iterator[Row]:
         """Yield the lease rows of the merged backup, with each expiry set as if the lease had just been renewed."""
-        scratch, meta = self._scratch, self._meta
+        scratch = self._scratch
+        meta = self._meta
         scratch.keep_own_leases()
         scratch.keep_used_leases((key, row) for key, row in old if is_own(row))
         for key, row in scratch.kept("lease"):
@@ -187,25 +200,36 @@ class _Merge:
             yield key, with_expiry(row, expiry_ms(meta.state, ttl_ms, meta.settings["tick_ms"]))
 
     def _write(self, table: str, rows: Iterable[Row]) -> None:
-        rows, number, pack = iter(rows), TABLES.index(table), ROW.pack
+        rows = iter(rows)
+        number = TABLES.index(table)
+        pack = ROW.pack
         while some := [*islice(rows, ROWS_AT_ONCE)]:
             self._recount.add(table, some)
             self._file.write(b"".join([pack(number, len(key), len(row)) + key + row for key, row in some]))
 
     def _finish(self, state_at: int) -> None:
-        file, meta, counted = self._file, self._meta, self._recount.counted
+        """Verify the merged rows, rewrite the state and the header in place, and append the checksum."""
+        file = self._file
+        meta = self._meta
+        counted = self._recount.counted
         state = meta.state
-        state.compacted, state.dedupe_keys, state.dedupe_bytes = state.revision, 0, 0
-        state.aux_rows, state.aux_bytes = counted.aux_rows, counted.aux_bytes
+        state.compacted = state.revision
+        state.dedupe_keys = 0
+        state.dedupe_bytes = 0
+        state.aux_rows = counted.aux_rows
+        state.aux_bytes = counted.aux_bytes
         state.local_digest = counted.local_digest & DIGEST_MASK
+
         _check(self._recount, meta)
         if position_of(meta, add_ids(self._scratch.ids()), self._cut.complete_s) != self._cut:
             raise StreamInvalid("the restored users, leases and settings do not match the digest in the last backup")
+
         length_bytes = file.tell() + END.size
         file.seek(state_at)
         file.write(state.encode())
         file.seek(0)
         file.write(encode_header(meta, length_bytes))
+
         file.seek(0)
         checksum = xxhash.xxh3_64()
         while chunk := file.read(1 << 20):
@@ -240,7 +264,8 @@ def _copy(full: Iterable[bytes], file: BinaryIO, complete_s: float) -> BackupPos
             file.write(chunk)
             yield chunk
 
-    recount, ids_sum = Recount(), 0
+    recount = Recount()
+    ids_sum = 0
     found: dict[bytes, bytes] = {}
     for table, rows in _read_full(written()):
         if table != "changes":
@@ -248,7 +273,9 @@ def _copy(full: Iterable[bytes], file: BinaryIO, complete_s: float) -> BackupPos
         if table == "meta":
             found.update(row for row in rows if row[0] < TIMES_START)
         ids_sum += add_ids(map(row_id, unversioned_in(table, rows)))
-    _check(recount, meta := meta_from(found))
+
+    meta = meta_from(found)
+    _check(recount, meta)
     return position_of(meta, ids_sum, complete_s)
 
 
@@ -272,7 +299,8 @@ def _read_full(chunks: Iterable[bytes]) -> Iterator[tuple[str, list[Row]]]:
 
 
 def _check(recount: Recount, meta: Meta) -> None:
-    if difference := next(recount.differences(meta.state), None):
+    difference = next(recount.differences(meta.state), None)
+    if difference:
         raise StreamInvalid(
             f"the merged backup does not match the store at revision {meta.state.revision}: {difference}"
         )
@@ -280,9 +308,12 @@ def _check(recount: Recount, meta: Meta) -> None:
 
 def _peek(chunks: Iterable[bytes]) -> tuple[bytes, Iterator[bytes]]:
     """Return a backup's first bytes (header and timestamps), and an iterator that still yields the whole backup."""
-    chunks, head = iter(chunks), b""
-    while len(head) < LABEL_BYTES_MAX and (chunk := next(chunks, None)) is not None:
+    chunks = iter(chunks)
+    head = b""
+    for chunk in chunks:
         head += chunk
+        if len(head) >= LABEL_BYTES_MAX:
+            break
     return head, chain([head], chunks)
 
 

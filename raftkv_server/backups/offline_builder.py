@@ -33,7 +33,8 @@ def build_backup(filling: Iterable[bytes], to: Path) -> None:
     The call blocks. Memory use is constant; the directory of `to` needs space for that store too. Raises Refused for
     a command that fails, StorageError or OSError.
     """
-    registry, history_id = Registry.discover(), os.urandom(16)
+    registry = Registry.discover()
+    history_id = os.urandom(16)
     plugin = registry.storage(STORAGE)
     with (
         scratch_folder(to.parent) as folder,
@@ -48,18 +49,21 @@ def build_backup(filling: Iterable[bytes], to: Path) -> None:
                 if machine.pending_bytes >= _PENDING_BYTES_MAX:
                     _commit(machine)
             _commit(machine)
+
         with storage.read() as txn, saving(to) as file:
             file.writelines(SnapshotSource(txn).chunks())
 
 
 def _with_limits(filling: Iterable[bytes], machine: StateMachine) -> Iterator[bytes]:
     for command in filling:
-        if lacking := required_sizes(decode_command(command)) & ~machine.state.sizes:
+        lacking = required_sizes(decode_command(command)) & ~machine.state.sizes
+        if lacking:
             yield commands.raise_limits(lacking)
         yield command
 
 
 def _commit(machine: StateMachine) -> None:
-    if (layer := machine.begin_commit()) is not None:
+    layer = machine.begin_commit()
+    if layer is not None:
         machine.write_commit(layer, sync=False)
         machine.end_commit(layer, synced=False)

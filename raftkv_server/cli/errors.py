@@ -46,7 +46,8 @@ class ExitCode(IntEnum):
 
 def exit_code_of(error: BaseException) -> int:
     """Return the exit code for an error that ends a command."""
-    if failures := _client_failures(error):
+    failures = _client_failures(error)
+    if failures:
         return int(failures.exit_code_of(error))
     if isinstance(error, InvalidRequest):
         return ExitCode.CONFIGURATION
@@ -59,18 +60,23 @@ def exit_code_of(error: BaseException) -> int:
 
 def report(error: BaseException) -> int:
     """Print an error in one line and return the exit code."""
-    if failures := _client_failures(error):
+    failures = _client_failures(error)
+    if failures:
         return int(failures.report(error))
-    if not isinstance(error, RaftkvError) and (code := _report_click(error)) is not None:
+    code = None if isinstance(error, RaftkvError) else _report_click(error)
+    if code is not None:
         return code
+
     if debugging():
         traceback.print_exception(type(error), error, error.__traceback__)
+
     if isinstance(error, RaftkvError):
         text = str(error)
     elif isinstance(error, OSError) and error.strerror:
         text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
     else:
         text = f"unexpected {type(error).__name__}: {error}; run `raftkv --debug …` for a traceback"
+
     print(f"raftkv: {' '.join(text.split())}", file=sys.stderr)  # noqa: T201
     return exit_code_of(error)
 
@@ -100,12 +106,14 @@ def _report_click(error: Any) -> int | None:
         return ExitCode.INTERRUPTED if isinstance(error.__cause__, KeyboardInterrupt) else ExitCode.ERROR
     if not hasattr(error, "format_message"):
         return None
+
     usage = error.exit_code == ExitCode.CONFIGURATION
     path = error.ctx.command_path if getattr(error, "ctx", None) else "raftkv"
     text = error.format_message()
     if name != "NoArgsIsHelpError":  # its text is the help itself
         text = f"{path}: {_with_hint(' '.join(text.split()), error)}"
         text = f"{text}{'' if text[-1] in '.?' else '.'} Try '{path} --help'." if usage else text
+
     print(text, file=sys.stderr)  # noqa: T201
     return ExitCode.CONFIGURATION if usage else ExitCode.ERROR
 

@@ -18,7 +18,8 @@ __all__ = ["version"]
 def version(*, as_json: Annotated[bool, typer.Option("--json", help="JSON, for programs.")] = False) -> None:
     """Show the versions of raftkv, its plugin API and Python; after an installation from a git URL, also the
     commit."""
-    commit, python = installed_commit(), this_python()
+    commit = installed_commit()
+    python = this_python()
     if as_json:
         summary = {
             "version": __version__,
@@ -28,5 +29,6 @@ def version(*, as_json: Annotated[bool, typer.Option("--json", help="JSON, for p
         }
         typer.echo(json.dumps(summary))
         return
+
     source = f", commit {commit}" if commit else ""
     typer.echo(f"raftkv {__version__} (plugin API v{API_VERSION}, {python}{source})")

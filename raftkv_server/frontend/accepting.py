@@ -116,6 +116,7 @@ class Acceptor:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _listen(self, listener: socket.socket) -> None:
+        """Accept connections in batches. A worker without free slots waits briefly first."""
         is_readable = asyncio.Event()
         while True:
             self._loop.add_reader(listener, is_readable.set)
@@ -123,9 +124,11 @@ class Acceptor:
                 await is_readable.wait()
             finally:
                 self._loop.remove_reader(listener)
+
             is_readable.clear()
             if not self._free_slots():
                 await asyncio.sleep(DISCONNECT_DELAY_S)
+
             free = self.connections_max - len(self._connections) - len(self.opening)
             batch = min(ACCEPT_BATCH_MAX, max(free, FULL_BATCH_MAX))
             try:
@@ -153,13 +156,16 @@ class Acceptor:
         task.add_done_callback(self._opened)
 
     async def _open(self, client: socket.socket) -> None:
+        """Complete the TLS handshake, if any, and pass the connection to the protocol."""
         if self._tls is None:
             await self._loop.connect_accepted_socket(partial(self._connect, silent_s(client) > PAUSE_MIN_S), client)
             return
+
         current = self._tls.current()
         assert current is not None
         if self._alpn:
             current.set_alpn_protocols(self._alpn)
+
         context = ReportingContext(current, partial(self._report, client, client.getpeername()))
         try:
             await self._loop.connect_accepted_socket(
@@ -188,6 +194,9 @@ class Acceptor:
         client = self.opening.pop(task)
         if task.cancelled():
             client.close()
-        elif (error := task.exception()) is not None:  # not TLS, too slow, or gone
+            return
+
+        error = task.exception()
+        if error is not None:  # not TLS, too slow, or gone
             _logger.debug("a connection closed before its first request: %r", error)
             client.close()

@@ -87,13 +87,20 @@ async def read_page(
     page = await read(start, end, limit=limit, bytes_max=piece_bytes, reverse=reverse, count=count, **options)
     options.setdefault("revision", page.info.revision)
     options.update(level="stale", min_revision=page.info.revision)  # the first batch was fresh enough
-    piece, rows = page, [*page.rows]
-    while piece.more and len(rows) < limit and (bytes_max := bytes_max - _size(piece.rows)) > 0:
+
+    piece = page
+    rows = [*page.rows]
+    while piece.more and len(rows) < limit:
+        bytes_max -= _size(piece.rows)
+        if bytes_max <= 0:
+            break
+
         rest = continued(start, end, rows[-1][0], reverse=reverse)
         assert rest is not None, "there are more rows"
         piece_bytes = min(bytes_max, PIECE_BYTES)
         piece = await read(*rest, limit=limit - len(rows), bytes_max=piece_bytes, reverse=reverse, **options)
         rows += piece.rows
+
     return page._replace(rows=rows, more=piece.more)
 
 
@@ -158,14 +165,17 @@ class Pages:
         Iterating over this object afterwards continues with the following page.
         """
         if self._limit == 0:
-            self.count, self.is_over = await self._count_rest(), True
+            self.count = await self._count_rest()
+            self.is_over = True
             return []
+
         in_thread = self._revision is not None  # then a count costs no second trip to a thread
         size = ROWS_MAX if in_thread else QUICK_ROWS  # most ranges fit, and need no thread
         left = sys.maxsize if self._limit is None else self._limit - self.count
         page = await self._read(min(size, left), count=in_thread and left <= size and self._total is None)
         if page.count is not None:
             self._total = self.count + page.count
+
         self.count += len(page.rows)
         self.is_over = not page.more or self.count == self._limit
         if page.more:
@@ -191,8 +201,10 @@ class Pages:
             reverse=self._reverse,
             bytes_max=PAGE_BYTES,
         )
+
         self.revision = self.revision or page.info.revision
-        self._level, self._revision = "stale", self._revision or self.revision  # this node has that revision now
+        self._revision = self._revision or self.revision
+        self._level = "stale"  # this node has that revision now
         return page
 
     def _advance_past(self, key: bytes) -> None:

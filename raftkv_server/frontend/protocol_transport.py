@@ -35,7 +35,8 @@ class ProtocolTransport(SecuredTransport):
         counts. Raises RequestError, for a bad credential with the code `unauthorized`.
         """
         self.figures["requests_total"] += 1
-        if (client := self._by_transport.get(connection)) is None:
+        client = self._by_transport.get(connection)
+        if client is None:
             raise NotApplied("the connection is closed, or is not an asyncio transport of this listener")
         if asyncio.get_running_loop().time() < client.stale_until:
             raise PauseDetector.refusal()
@@ -77,7 +78,8 @@ class _Connection:
     activity = Activity.READING  # only the library knows better
 
     def __init__(self, owner: ProtocolTransport, protocol: asyncio.BaseProtocol, is_stale: bool) -> None:
-        self._owner, self._protocol = owner, protocol
+        self._owner = owner
+        self._protocol = protocol
         now = asyncio.get_running_loop().time()
         self.stale_until = now + DISTRUST_S if is_stale else -inf
         self.deadline = now + owner.settings.keepalive_s
@@ -87,7 +89,8 @@ class _Connection:
         return getattr(self._protocol, name)
 
     def connection_made(self, transport: asyncio.Transport) -> None:
-        self.transport, self._socket = transport, transport.get_extra_info("socket")
+        self.transport = transport
+        self._socket = transport.get_extra_info("socket")
         self.subject = subject_of(transport.get_extra_info("peercert"))
         self.address = (transport.get_extra_info("peername") or ("",))[0]
         self._owner._register(self)

@@ -124,37 +124,45 @@ class _Rows:
 async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
     """Diff the two revisions into `part`, stopping before the first key that does not fit one transaction."""
     examined = examined_bytes = written_bytes = replaced_bytes = 0
-    gap_start, is_in_gap = part.start, False
+    gap_start = part.start
+    is_in_gap = False
     while keys := [key for key in (await current.next_key(), await older.next_key()) if key is not None]:
         key = min(keys)
-        now, old = current.take(key), older.take(key)
-        differs, is_leased = _content(now) != _content(old), any(record and record.lease for record in (now, old))
+        now = current.take(key)
+        old = older.take(key)
+        differs = _content(now) != _content(old)
+        is_leased = any(record and record.lease for record in (now, old))
         is_changed = differs and not is_leased
         examined += 1
         examined_bytes += _size(now) + _size(old)
         if is_changed:  # the space reserved for compares assumes short keys
             written_bytes += len(key) + max(0, len(key) - KEY_BYTES_MAX) + _size(old) + _ENCODING_BYTES
             replaced_bytes += _size(now)
-        if (
-            len(part.changes) + is_changed > _GUARDS_MAX
-            or (is_changed and part.changes and written_bytes > _WRITTEN_BYTES_MAX)
-            or replaced_bytes > _REPLACED_BYTES_MAX
-            or examined > _EXAMINED_KEYS_MAX
-            or examined_bytes > _EXAMINED_BYTES_MAX
-        ):
-            part.end, part.more = key, True
+
+        changes = len(part.changes) + 1 if is_changed else len(part.changes)
+        writes_too_much = is_changed and part.changes and written_bytes > _WRITTEN_BYTES_MAX
+        is_too_large = changes > _GUARDS_MAX or writes_too_much or replaced_bytes > _REPLACED_BYTES_MAX
+        if is_too_large or examined > _EXAMINED_KEYS_MAX or examined_bytes > _EXAMINED_BYTES_MAX:
+            part.end = key
+            part.more = True
             break
+
         if is_leased:
-            part.leased += [key] * differs
+            if differs:
+                part.leased.append(key)
         else:
-            part.gaps += [(gap_start, key)] * is_in_gap
+            if is_in_gap:
+                part.gaps.append((gap_start, key))
             gap_start = key + b"\0"
             if is_changed:
                 part.changes.append((key, now, old))
             elif now is not None and len(part.untouched) < _GUARDS_MAX:
                 part.untouched.append((key, now.mod_revision))
+
         is_in_gap = is_leased
-    part.gaps += [(gap_start, part.end)] * is_in_gap
+
+    if is_in_gap:
+        part.gaps.append((gap_start, part.end))
 
 
 def _content(record: Record | None) -> tuple[bytes, Mapping[str, str]] | None:
@@ -231,8 +239,11 @@ def _transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: 
         guarded = [(key, now.mod_revision if now else 0) for key, now, _old in part.changes]
     else:
         guarded = [(key, now.mod_revision) for key, now, _old in part.changes if now is not None and not is_strict]
-    ranges = _ranges_between_gaps(part, [] if is_strict else part.untouched)[: TXN_OPERATIONS_MAX - len(guarded)]
-    guarded += [] if is_strict else part.untouched[: TXN_OPERATIONS_MAX - len(guarded) - len(ranges)]
+
+    untouched = [] if is_strict else part.untouched
+    ranges = _ranges_between_gaps(part, untouched)[: TXN_OPERATIONS_MAX - len(guarded)]
+    guarded += untouched[: TXN_OPERATIONS_MAX - len(guarded) - len(ranges)]
+
     compares = [compare_key(key, mod) for key, mod in guarded]
     compares += [
         commands.compare(start or b"\0", Target.MOD, Operator.LESS, part.revision + 1, end=end or b"")
@@ -258,7 +269,9 @@ def _ranges_between_gaps(part: RevertPart, untouched: list[tuple[bytes, int]]) -
     ranges = []
     for start, end in zip(bounds[::2], bounds[1::2], strict=True):
         if start is not None and start != end:
-            if (left_bytes := left_bytes - len(start) - len(end or b"") - _ENCODING_BYTES) < 0:
+            left_bytes = left_bytes - len(start) - len(end or b"") - _ENCODING_BYTES
+            if left_bytes < 0:
                 break
             ranges.append((start, end))
+
     return ranges

@@ -44,7 +44,8 @@ class SecuredTransport(InProcessTransport):
         self._tasks: list[asyncio.Task[None]] = []
 
     async def _start_accepting(self, connect: Callable[[bool], Any], *, protocol_refuses: bool) -> None:
-        settings, loop = self.settings, asyncio.get_running_loop()
+        settings = self.settings
+        loop = asyncio.get_running_loop()
         self._acceptor = Acceptor(
             settings,
             connect,
@@ -57,10 +58,12 @@ class SecuredTransport(InProcessTransport):
         )
         if self.listener is None:
             (self.listener,) = listen(f"transport.{settings.transport}.bind", settings.bind)
+
         self._connections_max = self._acceptor.connections_max
         self.figures["connections"] = 0
         if not self._authenticator.is_open:
             await self._access.start()
+
         self._acceptor.start(self.listener)
         self._tasks = [loop.create_task(self._check_deadlines()), loop.create_task(self._report_metrics())]
 
@@ -81,7 +84,8 @@ class SecuredTransport(InProcessTransport):
 
     async def _check_deadlines(self) -> None:
         """Close connections at their deadlines, with one timer for all: one each would cost more than a request."""
-        settings, loop = self.settings, asyncio.get_running_loop()
+        settings = self.settings
+        loop = asyncio.get_running_loop()
         shortest = min(settings.keepalive_s, settings.request_timeout_s, settings.write_timeout_s)
         while True:
             await asyncio.sleep(min(CHECK_INTERVAL_S, shortest / 4))

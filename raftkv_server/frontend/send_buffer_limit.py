@@ -47,7 +47,8 @@ class UnreadBudget:
         return piece
 
     def release(self, piece: bytes) -> None:
-        if uses := self._pieces.pop(piece)[1] - 1:
+        uses = self._pieces.pop(piece)[1] - 1
+        if uses:
             self._pieces[piece] = piece, uses
         else:
             self.held_bytes -= len(piece)
@@ -107,14 +108,18 @@ class Backlog:
 
     def add(self, data: bytes) -> None:
         """Queue `data`. If that exceeds the worker's budget, any connection may be closed, including this one."""
-        pieces, unread, length = self._pieces, self._account.unread, len(data)
+        pieces = self._pieces
+        unread = self._account.unread
+        length = len(data)
         own = length
         if length >= PIECE_BYTES and unread.held_bytes + length > unread.bytes_max * SHARED_ABOVE:
             own %= PIECE_BYTES  # split from the end: responses to different clients begin differently
+
         if pieces and isinstance(pieces[-1], bytearray):
             pieces[-1] += data[:own]
         elif own:
             pieces.append(bytearray(data[:own]))
+
         if own < length:
             pieces += [unread.share(data[at : at + PIECE_BYTES]) for at in range(own, length, PIECE_BYTES)]
         self.size += length
@@ -122,15 +127,19 @@ class Backlog:
 
     def take(self, bytes_max: int) -> bytearray:
         """Dequeue and return between 1 and `bytes_max` bytes of response data. The queue must not be empty."""
-        first, unshared = self._pieces.popleft(), 0
+        first = self._pieces.popleft()
+        unshared = 0
         if isinstance(first, bytes):
             self._account.unread.release(first)
-            first, unshared = bytearray(first), len(first)
+            unshared = len(first)
+            first = bytearray(first)
+
         taken = first
         if len(first) > bytes_max:
             taken = first[:bytes_max]
             del first[:bytes_max]
             self._pieces.appendleft(first)
+
         self.size -= len(taken)
         self._account.count(-len(taken), unshared - len(taken))
         return taken

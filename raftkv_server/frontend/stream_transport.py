@@ -64,7 +64,9 @@ class Client(asyncio.StreamReader):
 
     @property
     def activity(self) -> Activity:
-        return Activity.WRITING if self.busy else Activity.READING if self.watches else Activity.IDLE
+        if self.busy:
+            return Activity.WRITING
+        return Activity.READING if self.watches else Activity.IDLE
 
     def abort(self) -> None:
         self.writer.transport.abort()
@@ -76,7 +78,8 @@ class Client(asyncio.StreamReader):
 
     def wait(self) -> None:
         """Mark the connection as idle, until the next request."""
-        self.busy, self._idle = False, True
+        self.busy = False
+        self._idle = True
         self.deadline = self._time() + self._settings.keepalive_s
 
     def feed_data(self, data: Any) -> None:
@@ -148,7 +151,8 @@ class StreamTransport(SecuredTransport):
     # ---------------------------------------------------------------- called by the node or a worker
 
     async def start(self) -> None:
-        settings, loop = self.settings, asyncio.get_running_loop()
+        settings = self.settings
+        loop = asyncio.get_running_loop()
 
         def connection(is_stale: bool) -> asyncio.StreamReaderProtocol:
             client = Client(settings, self.request_bytes_max, loop)
@@ -163,10 +167,12 @@ class StreamTransport(SecuredTransport):
         others = [*self._tasks, *(client.task for client in self._clients if not client.busy)]
         for task in others:
             task.cancel()
+
         if busy:
             await asyncio.wait(busy, timeout=deadline_s)
         for task in busy:
             task.cancel()
+
         await asyncio.gather(*busy, *others, return_exceptions=True)
         for client in self._clients:  # their tasks were cancelled before they began
             client.writer.transport.abort()
@@ -175,18 +181,23 @@ class StreamTransport(SecuredTransport):
     # ---------------------------------------------------------------- connections
 
     def _accept(self, client: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_stale: bool) -> None:
+        """Refuse a new connection, or start the task that serves it."""
         assert isinstance(client, Client)
-        client.writer, client.forget = writer, self._forget
+        client.writer = writer
+        client.forget = self._forget
         if self._stopping:  # the kernel had accepted it before the listener was closed
             writer.transport.abort()
             return
+
         if len(self._clients) >= self._connections_max:
             self.figures.count_refused()
             self._refuse(writer, Overloaded(f"too many clients ({self._connections_max}); retry later"))
             return
+
         if is_stale:  # only the protocol knows which requests are writes
             self._refuse(writer, PauseDetector.refusal())
             return
+
         client.subject = subject_of(writer.get_extra_info("peercert"))
         client.address = (writer.get_extra_info("peername") or ("",))[0]
         client.task = asyncio.get_running_loop().create_task(self._serve(client))
@@ -200,6 +211,7 @@ class StreamTransport(SecuredTransport):
             asyncio.get_running_loop().call_later(LINGER_S, writer.transport.abort)
 
     async def _serve(self, client: Client) -> None:
+        """Read and serve a client's requests one after another, until it leaves or the transport stops."""
         try:
             while not self._stopping:
                 client.wait()
@@ -210,9 +222,11 @@ class StreamTransport(SecuredTransport):
                 except Exception as error:  # noqa: BLE001 - a protocol may raise anything for malformed data
                     await client.send(self.failure(self._malformed_request_error(error)))
                     break
+
                 if request is None:
                     break
                 await self._respond(client, request)
+
             client.writer.close()
             client.deadline = asyncio.get_running_loop().time() + self.settings.write_timeout_s
             with suppress(OSError):
@@ -227,21 +241,28 @@ class StreamTransport(SecuredTransport):
         return InvalidRequest(f"malformed request, or more than {self.request_bytes_max} bytes", code="malformed")
 
     async def _respond(self, client: Client, request: Any) -> None:
-        client.busy, client.deadline = True, None
+        """Authenticate one request, and send its response or error. A stream is authenticated for each part."""
+        client.busy = True
+        client.deadline = None
         self.figures["requests_total"] += 1
         try:
-            if (shown := self.token(request)) is not None:
-                client.token = shown
+            token = self.token(request)
+            if token is not None:
+                client.token = token
+
             await self._admit(client)
             client.store.begin_request()
-            answer = await self.answer(request)
-            if isinstance(answer, bytes):
-                await client.send(answer)
+            response = await self.answer(request)
+            if isinstance(response, bytes):
+                await client.send(response)
                 return
             if client.has_left:
                 return
-            client.busy, client.watches = False, True
-            async for part in answer:
+
+            # The response is a stream, so the connection now counts as a watch.
+            client.busy = False
+            client.watches = True
+            async for part in response:
                 await self._admit(client)
                 await client.send(part)
         except Exception as error:

@@ -43,10 +43,12 @@ class ReportingContext:
                 except (ssl.SSLWantReadError, ssl.SSLSyscallError):
                     raise
                 except ssl.SSLError as error:
-                    report, self._report = self._report, None
+                    report = self._report
+                    self._report = None
                     report(error, outgoing.read())
                 else:
                     return
+
             incoming.read()
             raise ssl.SSLWantReadError
 

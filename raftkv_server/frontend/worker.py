@@ -119,6 +119,7 @@ async def local_store(config: Config) -> AsyncIterator[Store]:
         registry = Registry.discover(config.disabled)
         registry.add_files(config.plugin_files)
         make_checks = selected_checks(config, registry)
+
     store = SocketStore(config, Layout(config.node.data_dir), make_checks)
     await store.start()
     try:
@@ -135,11 +136,14 @@ async def administration(config: Config) -> AsyncIterator[Administration]:
 
 
 def _open(config: Config, registry: Registry) -> SharedStore | SocketStore:
-    layout, make_checks = Layout(config.node.data_dir), selected_checks(config, registry)
+    """Return a store that reads storage itself if the engine allows that, and otherwise through the node."""
+    layout = Layout(config.node.data_dir)
+    make_checks = selected_checks(config, registry)
     plugin = registry.storage(config.storage.name)
     settings = registry.settings(plugin, config.storage.settings)
     if "shared_readers" not in plugin.capabilities(settings):
         return SocketStore(config, layout, make_checks)
+
     engine = registry.load(plugin)
     return SharedStore(
         config,
@@ -184,7 +188,8 @@ class SharedReader:
 
     def close(self) -> None:
         """Close the reader until the next read. If a thread still uses it, that thread closes it."""
-        retired, self._open = self._open, None
+        retired = self._open
+        self._open = None
         if retired is not None and not retired.users:
             retired.reader.close()
 
@@ -532,6 +537,7 @@ class _GetBatcher:
         if batch is None:
             batch = self._batches[kind] = []
             self._loop.call_soon(self._send, kind)
+
         future: asyncio.Future[tuple[Record | None, ReadInfo]] = self._loop.create_future()
         batch.append((key, future))
         return future
@@ -542,6 +548,7 @@ class _GetBatcher:
         task.add_done_callback(self._tasks.discard)
 
     async def _fetch(self, level: Level, timeout_s: float, pending: list[_PendingGet]) -> None:
+        """Request the rows of the pending gets from the node, and complete their futures."""
         deadline = self._loop.time() + timeout_s
         count = len(pending)
         try:

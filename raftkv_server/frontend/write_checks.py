@@ -106,19 +106,25 @@ class WriteChecks:
 
     async def submit(self, command: Command, timeout_s: float | None) -> Outcome:
         """Run the validation plugins on a command, and propose it if they accept it."""
-        began, timeout_s = boottime(), self._timeout_s if timeout_s is None else timeout_s
-        user, sent = user_of(split_user(command.head)[0]), command.head + command.data
+        began = boottime()
+        timeout_s = self._timeout_s if timeout_s is None else timeout_s
+        user = user_of(split_user(command.head)[0])
+        sent = command.head + command.data
         writes, rule_writes = self._writes_of(command)
-        refusal, changes_rules = None, False
+        refusal = None
+        changes_rules = False
         for name, its_writes in rule_writes.items():
             if user and refusal is None:
                 refusal = await self._refuse_user(name, user)
             if refusal is None and await self._changes_rules(name, its_writes):
-                refusal, changes_rules = await self._refuse_rules(name, its_writes), True
+                refusal = await self._refuse_rules(name, its_writes)
+                changes_rules = True
+
         if writes and refusal is None:
             refusal = await self._refuse_writes(user, writes, began, timeout_s)
         if refusal is not None and not (is_put_then_delete(command.operation) and await self._is_empty()):
             return await self._refuse(refusal, sent, command.idempotency_key, timeout_s)
+
         spent_s = int((boottime() - began) * 10) / 10  # only commands with equal timeouts are sent together
         outcome = await self._send(sent, timeout_s=timeout_s - spent_s)
         if outcome.status == Status.OK and changes_rules:
@@ -130,8 +136,10 @@ class WriteChecks:
 
         Raises RequestError if a plugin rejects the command.
         """
-        user, writes = user_of(split_user(command.head)[0]), self._writes_of(command)[0]
-        if refusal := await self._refuse_writes(user, writes, boottime(), timeout_s or self._timeout_s):
+        user = user_of(split_user(command.head)[0])
+        writes = self._writes_of(command)[0]
+        refusal = await self._refuse_writes(user, writes, boottime(), timeout_s or self._timeout_s)
+        if refusal:
             raise refusal
         return [*self._checks]
 
@@ -141,9 +149,11 @@ class WriteChecks:
         The second item maps each plugin's name to the writes that may change that plugin's rules.
         """
         command.check()
-        writes, rule_writes = [each for each in command.operation.key_operations() if each.writes], {}
+        writes = [each for each in command.operation.key_operations() if each.writes]
+        rule_writes = {}
         for name, prefix in self._rule_prefixes.items():
-            if found := [each for each in writes if _writes_below(prefix, each)]:
+            found = [each for each in writes if _writes_below(prefix, each)]
+            if found:
                 rule_writes[name] = found
         if not self._delete_checks:
             writes = [each for each in writes if isinstance(each, KeyWrite)]
@@ -166,10 +176,12 @@ class WriteChecks:
             raise refusal
         if outcome.status != Status.IDEMPOTENCY_MISMATCH:
             return outcome
+
         try:
             remembered = await self._recall(command)
         except RequestError:
             remembered = None
+
         if remembered is None:
             raise OutcomeUnknown(f"an earlier attempt may have been applied; this retry was refused: {refusal}")
         return remembered
@@ -188,7 +200,8 @@ class WriteChecks:
             f"only an admin may change the keys under {_quoted(self._rule_prefixes[name])}, which hold the rules of "
             f"the check {name!r}; leave them out"
         )
-        error.name, error.right = user, "admin"
+        error.name = user
+        error.right = "admin"
         return error
 
     async def _changes_rules(self, name: str, writes: Sequence[KeyOperation]) -> bool:
@@ -205,21 +218,26 @@ class WriteChecks:
         unreachable non-voter prevents nothing.
         """
         puts = [each for each in writes if isinstance(each, KeyWrite)]
-        if leased := [each.key for each in puts if each.named_lease()]:
+        leased = [each.key for each in puts if each.named_lease()]
+        if leased:
             message = f"{_quoted(leased[0])} holds a rule of a write check; put it without a lease or time to live"
             return InvalidRequest(message, code="check_refused")
+
         statuses = await self._store.statuses()
         members = {member["node_id"]: member.get("role") for member in next(iter(statuses.values()))["members"]}
         if not members:
             return Unavailable("cannot confirm yet that all members run the write check; retry")
+
         voters = [each for each, role in members.items() if role not in ("observer", "learner")]
         asked = [each for each in members if (puts and each in voters) or statuses.get(each)]
-        if lacking := [each for each in asked if name not in statuses.get(each, {}).get("write_checks", ())]:
+        lacking = [each for each in asked if name not in statuses.get(each, {}).get("write_checks", ())]
+        if lacking:
             return Refused(
                 f"the rules of the check {name!r} can change only while every member runs that check; these do not, "
                 f"or do not answer: {', '.join(lacking)}. Add {name!r} to [write_check] use there, and start them",
                 code="check_missing",
             )
+
         return None
 
     # ---------------------------------------------------------------- puts and deletes
@@ -232,28 +250,40 @@ class WriteChecks:
             await self._rules.renew(began, timeout_s)
         except asyncio.TimeoutError:
             raise Unavailable("the rules of the write checks could not be read in time; retry") from None
-        prefixes, deadline = self._rules.prefixes, began + timeout_s
-        validations = [
-            partial(self._check_put, user, each, deadline)
-            if isinstance(each, KeyWrite)
-            else partial(self._check_delete, user, each, deadline)
-            for each in writes
-            if each.is_range() or each.key.startswith(prefixes[bisect_right(prefixes, each.key) - 1])
-        ]
+
+        prefixes = self._rules.prefixes
+        deadline = began + timeout_s
+        validations = []
+        for write in writes:
+            is_covered = write.is_range() or write.key.startswith(prefixes[bisect_right(prefixes, write.key) - 1])
+            if not is_covered:
+                continue
+            if isinstance(write, KeyWrite):
+                validations.append(partial(self._check_put, user, write, deadline))
+            else:
+                validations.append(partial(self._check_delete, user, write, deadline))
+
         if len(validations) == 1:
             return await validations[0]()
+
         for at in range(0, len(validations), CONCURRENT_PUTS_MAX):
             some = [validate() for validate in validations[at : at + CONCURRENT_PUTS_MAX]]
-            if refusal := next(filter(None, await asyncio.gather(*some)), None):
+            refusal = next(filter(None, await asyncio.gather(*some)), None)
+            if refusal:
                 return refusal
+
         return None
 
     async def _check_put(self, user: str, put: KeyWrite, deadline: float) -> RequestError | None:
-        key, value, lease = put.key, put.new_value(), put.named_lease()
+        """Return the first refusal of a put by the checks that cover its key. A lock's claim needs no check."""
+        key = put.key
+        value = put.new_value()
+        lease = put.named_lease()
         if value is not None and is_bare_claim(key, value, lease):
             record, _info = await self._store.get(key, timeout_s=max(0.001, deadline - boottime()))
             if record is None or record.lease == lease:  # any other key would be emptied, and expire with the lease
                 return None
+
         for name, check in self._checks.items():
             is_its_rule = check.rules_prefix and key.startswith(check.rules_prefix)
             if not (is_its_rule or key.startswith(self._rules.keys[name])):
@@ -262,24 +292,31 @@ class WriteChecks:
                 return _refusal(name, key, put.unchecked_reason)
             if name in self._rules.broken and self._holds_only_rules(key, key + b"\0"):
                 continue
-            if refusal := await self._run_check(name, key, partial(check.check, user, key, value), deadline):
+            refusal = await self._run_check(name, key, partial(check.check, user, key, value), deadline)
+            if refusal:
                 return refusal
+
         return None
 
     async def _check_delete(self, user: str, delete: KeyOperation, deadline: float) -> RequestError | None:
+        """Return the first refusal of a delete by the checks that cover it. A lock's release needs no check."""
         start, end = delete.bounds()
         keys = self._rules.keys
         names = [name for name in self._delete_checks if any(_writes_below(each, delete) for each in keys[name])]
         if not names or self._holds_only_rules(start, end):
             return None
+
         if not delete.is_range() and _ENDS_WITH_LEASE.search(start):  # it may be the release of a lock
             record, _info = await self._store.get(start)
             if record is not None and is_bare_claim(start, record.value, record.lease):
                 return None
+
         for name in names:
             validate = partial(self._checks[name].check_delete, user, start, end)
-            if refusal := await self._run_check(name, start, validate, deadline):
+            refusal = await self._run_check(name, start, validate, deadline)
+            if refusal:
                 return refusal
+
         return None
 
     def _holds_only_rules(self, start: bytes, end: bytes | None) -> bool:
@@ -288,12 +325,14 @@ class WriteChecks:
     async def _run_check(
         self, name: str, key: bytes, validate: Callable[[], Awaitable[str]], deadline: float
     ) -> RequestError | None:
+        """Call one check. Returns its refusal, an error if it failed or timed out, or None."""
         if name in self._rules.broken:
             return Refused(
                 f"write check {name!r} cannot load its rules, so nothing was written; an admin must correct those "
                 f"under {_quoted(self._rule_prefixes[name])}",
                 code="check_failed",
             )
+
         try:
             reason = await asyncio.wait_for(validate(), deadline - boottime())
             if not isinstance(reason, str):
@@ -306,6 +345,7 @@ class WriteChecks:
             what = f"write check {name!r} failed for {_quoted(key)}"
             _logger.exception("%s", what)
             return Refused(f"{what}, so nothing was written; see the node's log", code="check_failed")
+
         return _refusal(name, key, reason) if reason else None
 
 

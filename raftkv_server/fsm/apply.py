@@ -50,11 +50,11 @@ class Applier(ApplyContext):
         self.entry_format = format_version
         idempotency = self.idempotency if format_version >= _SEQUENCES_FORMAT else None
         principals = self.users.principals if format_version >= _USERS_FORMAT else {}
-        while (done := len(outcomes)) < len(commands):
+        while len(outcomes) < len(commands):
             if self.accepts_puts:
                 outcomes += apply_put_run(
                     commands,
-                    done,
+                    len(outcomes),
                     self.buffer,
                     self.state,
                     self.history_bound,
@@ -64,15 +64,20 @@ class Applier(ApplyContext):
                     principals,
                     self.quotas,
                 )
-            if (done := len(outcomes)) == len(commands):
+
+            done = len(outcomes)
+            if done == len(commands):
                 break
             if self.is_pause_due():
                 return self._pause_and_execute(commands[done], at)
+
             outcome = self.execute(commands[done], at)
             if not isinstance(outcome, Outcome):
                 return outcome
+
             outcomes.append(outcome)
             self.work += self.keys.touched + (self.keys.touched_bytes + self.keys.compared_bytes) // ROW_BYTES
+
         return None
 
     # one return per outcome
@@ -88,22 +93,26 @@ class Applier(ApplyContext):
             check_size_limits(command, state.sizes)
         except BadCommand as error:
             return Outcome(Status.INVALID, state.revision, error.reason)
+
         operation = command.operation
         op = operation.op
         parts = len(self.users.principals) if isinstance(operation, users.UserChange) else operation.count_parts()
         self.work += parts + len(command.data) // ROW_BYTES
         if not self.history_id and op != Op.GENESIS:
             return Outcome(Status.NO_GENESIS, state.revision, "the cluster is not bootstrapped yet")
+
         self.keys.principal = principal = self.users.principals.get(principal_id)
         self.leases.begin(principal)
         if principal_id and principal is None:
             return Outcome(
                 Status.RIGHTS_CHANGED, state.revision, f"the permissions of {user_of(principal_id)} have changed"
             )
+
         if command.idempotency_key is not None:
             if principal is not None:
                 command.idempotency_key = principal.scope + command.idempotency_key
             command.sequence = command.sequence or self.idempotency.sequence_of(command.idempotency_key)
+
         if self.is_sealed:
             return self._refuse_after_seal(command)
         if command.idempotency_key is not None:
@@ -117,10 +126,12 @@ class Applier(ApplyContext):
             )
             if retry_outcome is not None:
                 return retry_outcome
+
         self.buffer.begin_command()
         quotas = self.quotas
         saved = state.copy()
         self.at = at
+
         try:
             if command.format_version > max(2, self.entry_format):
                 raise CommandRefused(Status.UNSUPPORTED, f"log format {self.entry_format} does not allow {op.name}")
@@ -137,6 +148,7 @@ class Applier(ApplyContext):
             self.buffer.roll_back()
             state.copy_from(saved)
             return Outcome(refusal.status, self.state.revision, str(refusal))
+
         return self._succeed(command, payload)
 
     def _execute_in_steps(self, command: DecodedCommand) -> Steps[Outcome]:
@@ -151,6 +163,7 @@ class Applier(ApplyContext):
             yield from self.wide.roll_back()
             self.state.copy_from(saved)
             return Outcome(refusal.status, saved.revision, str(refusal))
+
         return self._succeed(command, payload)
 
     def _pause_and_execute(self, data: bytes, at: Position) -> Steps[Outcome]:
@@ -163,18 +176,23 @@ class Applier(ApplyContext):
 
         Advances the store's revision and data format version if necessary, and records the result for retries.
         """
-        state, op, format_version = self.state, command.operation.op, command.format_version
+        state = self.state
+        op = command.operation.op
+        format_version = command.format_version
         if self.keys.changes:
             state.revision = self.keys.revision
+
         self.non_key_commands += not self.keys.changes
         if format_version > state.format_version:
             name = self.keys.principal.name if self.keys.principal else ""
             self.format_raises.append(FormatRaise(self.at, state.format_version, format_version, op, name))
             state.format_version = format_version
+
         if self.keys.changes or op in (Op.SETTINGS, Op.COMPACT):
             state.compacted = self.history_bound.compacted(state, self.settings)
         outcome = Outcome(Status.OK, state.revision, payload)
-        if (key := command.idempotency_key) is not None:
+        key = command.idempotency_key
+        if key is not None:
             self.idempotency.remember(key, command.data, outcome, self.settings, sequence=command.sequence)
         return outcome
 
@@ -183,7 +201,8 @@ class Applier(ApplyContext):
 
         A retry of a command that was applied before still gets the original outcome.
         """
-        if (key := command.idempotency_key) is not None and self.idempotency.was_applied(key, command.sequence):
+        key = command.idempotency_key
+        if key is not None and self.idempotency.was_applied(key, command.sequence):
             retry_outcome = self.idempotency.check_retry(key, command.data, self.settings, sequence=command.sequence)
             assert retry_outcome is not None
             return retry_outcome

@@ -62,9 +62,11 @@ class IdempotencyTable:
     def _put(self, key: bytes, row: bytes | None) -> None:
         """Store an idempotency record, or delete it if `row` is None, and update the usage counters."""
         state = self._state
-        rows, size = state.aux_rows, state.aux_bytes
+        rows = state.aux_rows
+        size = state.aux_bytes
         self._aux.put("dedupe", key, row)
-        rows, size = state.aux_rows - rows, state.aux_bytes - size
+        rows = state.aux_rows - rows
+        size = state.aux_bytes - size
         state.dedupe_keys += rows
         state.dedupe_bytes += size
         if not key[0]:
@@ -79,8 +81,10 @@ class IdempotencyTable:
 
     def _why_full(self, settings: Mapping[str, int], principal: Principal | None, *, is_format_1: bool) -> str:
         """Return an error message if the table or the user's share of it is full; otherwise ""."""
-        keys, size = self._state.dedupe_keys, self._state.dedupe_bytes
-        free_keys, free_bytes = settings["dedupe_keys"] - keys, settings["dedupe_bytes"] - size
+        keys = self._state.dedupe_keys
+        size = self._state.dedupe_bytes
+        free_keys = settings["dedupe_keys"] - keys
+        free_bytes = settings["dedupe_bytes"] - size
         if free_keys <= 0 or (free_bytes <= 0 and not is_format_1):
             what = f"{keys} idempotency keys are stored, in {size} bytes"
         elif principal is not None and (
@@ -89,6 +93,7 @@ class IdempotencyTable:
             what = f"{principal.name} has {self._keys_of[principal.scope]} idempotency keys, the most for one user"
         else:
             return ""
+
         return f"{what}; no more are admitted (settings dedupe_keys, dedupe_bytes); retry when some have expired"
 
     def was_applied(self, key: bytes, sequence: int = 0) -> bool:
@@ -97,7 +102,8 @@ class IdempotencyTable:
         `sequence` is its sequence number, if it has one.
         """
         row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if sequence else None
-        if row is not None and (last := _last_sequence(row)):
+        last = 0 if row is None else _last_sequence(row)
+        if last:
             return last == sequence
         return self._buffer.get("dedupe", key) is not None
 
@@ -131,14 +137,17 @@ class IdempotencyTable:
             return None
         if not last:  # it may have been sent without a sequence number, while members were older
             row = self._buffer.get("dedupe", key) or row
+
         if last > sequence or (row is None and sequence > 1):
             reason = (
                 f"a later write (turn={last}) was already applied" if last else "this idempotency key has expired"
             )
             return Outcome(Status.TURN_PASSED, state.revision, f"{reason}; use a new idempotency key and turn=1")
+
         if row is None:
             reason = self._why_full(settings, principal, is_format_1=is_format_1)
             return Outcome(Status.DEDUPE_FULL, state.revision, reason) if reason else None
+
         check_head("remembered idempotency key", row)
         if row[2:10] != _request_hash(data):
             return Outcome(
@@ -146,6 +155,7 @@ class IdempotencyTable:
                 state.revision,
                 "this idempotency key was used with another request; use a new key",
             )
+
         *_sequence, revision, payload = msgpack.unpackb(row[18:])
         return Outcome(Status.OK, revision, payload, True)
 
@@ -173,7 +183,10 @@ class IdempotencyTable:
         Returns None if there is no such record, or if its expiry must be extended.
         """
         row = self._buffer.get("dedupe", client_id) if client_id else None
-        if row is None or not (last := _last_sequence(row)) or _expiry(row) < self._expiry(settings):
+        if row is None:
+            return None
+        last = _last_sequence(row)
+        if not last or _expiry(row) < self._expiry(settings):
             return None
         return last, 0, b"", row[10:18]
 
@@ -185,7 +198,8 @@ class IdempotencyTable:
         """
         if not self.sequences:
             return
-        sequences, self.sequences = self.sequences, {}
+        sequences = self.sequences
+        self.sequences = {}
         for client_id, (number, revision, data, expiry) in sequences.items():
             answer = _SEQUENCE_HEAD + number.to_bytes(8, "big") + _pack(revision) + _NIL
             self._put(client_id, _HEAD + _request_hash(data[INNER_OFFSET:]) + expiry + answer)
@@ -200,6 +214,7 @@ class IdempotencyTable:
         packed = msgpack.packb([outcome.revision, outcome.payload])
         if len(packed) > settings["dedupe_outcome_bytes"]:
             packed = msgpack.packb([outcome.revision, None])
+
         expiry = self._expiry(settings)
         if sequence:
             packed = _SEQUENCE_HEAD + sequence.to_bytes(8, "big") + packed[1:]
@@ -215,6 +230,7 @@ class IdempotencyTable:
                 expiry = known
         else:
             self._expiries.add(expiry, key)
+
         self._put(key, _HEAD + _request_hash(data) + expiry.to_bytes(8, "big") + packed)
 
     def forget_expired(self) -> None:

@@ -167,13 +167,15 @@ class Leases:
             return [self._keep_alive(lease, tick_ms) for lease in leases]
         lost = set()
         for lease in dict.fromkeys(leases):
-            if not self._may_take_over(row := self._row(lease), lease):
+            row = self._row(lease)
+            if not self._may_take_over(row, lease):
                 if self._has_lost_permission(lease, row):
                     lost.add(lease)
             elif len(leases) > 1 and self._is_at_limit(self.principal):
                 lost.add(lease)
             else:
                 self._take_over(lease)
+
         if lost and len(leases) == 1:
             self._check_permissions(*leases)
         return [0 if lease in lost else self._keep_alive(lease, tick_ms) for lease in leases]
@@ -182,7 +184,8 @@ class Leases:
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return 0
-        user, owner = self.principal, row.principal_id
+        user = self.principal
+        owner = row.principal_id
         if user is not None and owner != user.encoded and user_of(owner) == user.name and not is_label(owner):
             row = row._replace(principal_id=user.encoded)
         self._set_expiry(lease, row, expiry_ms(self._state, effective_ttl_ms(row.ttl_ms), tick_ms))
@@ -212,11 +215,13 @@ class Leases:
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return False
+
         if principal is not None and not principal.is_admin:
             if user_of(row.principal_id) != principal.name:
                 return False
             if self._has_unwritable_key(lease, principal):
                 return row.principal_id == principal.encoded
+
         if self.weight(lease) < COMMAND_WEIGHT_MAX:
             return False
         size = 0
@@ -227,8 +232,11 @@ class Leases:
         return False
 
     def _may_take_over(self, row: LeaseRow | None, lease: int) -> bool:
+        """Whether the lease's owner is gone, and the current user may write all its keys."""
         user = self.principal
-        if user is None or user.is_admin or row is None or row.principal_id in (user.encoded, _ANYONE):
+        if user is None or user.is_admin:
+            return False
+        if row is None or row.principal_id in (user.encoded, _ANYONE):
             return False
         if self._state.format_version < _TAKEOVER_FORMAT or user_of(row.principal_id) in self._users.by_name:
             return False
@@ -238,7 +246,8 @@ class Leases:
         return user.leases_max is not None and self.counts[user.name] >= user.leases_max
 
     def _take_over(self, lease: int) -> None:
-        user, row = self.principal, self._row(lease)
+        user = self.principal
+        row = self._row(lease)
         assert user is not None
         assert row is not None
         self._count(row.principal_id, -1)
@@ -257,7 +266,9 @@ class Leases:
         Raises CommandRefused if the lease belongs to another user.
         """
         principal = self.principal
-        if principal is None or principal.is_admin or row is None or row.principal_id == principal.encoded:
+        if principal is None or principal.is_admin:
+            return False
+        if row is None or row.principal_id == principal.encoded:
             return False
         if row.principal_id != _ANYONE:
             self._check_owner(lease, row)
@@ -265,7 +276,10 @@ class Leases:
 
     def _has_unwritable_key(self, lease: int, principal: Principal) -> bool:
         at = None if principal.is_admin else b""
-        while at is not None and (key := next(self.keys(lease, at), None)) is not None:
+        while at is not None:
+            key = next(self.keys(lease, at), None)
+            if key is None:
+                break
             if key not in principal.writable:
                 return True
             at = principal.writable.first_refused(key)
@@ -284,12 +298,14 @@ class Leases:
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: expired, revoked or unknown")
+
         if row.principal_id == _ANYONE:
             self._check_permissions(lease)
         elif self._may_take_over(row, lease):
             self._take_over(lease)
         else:
             self._check_owner(lease, row)
+
         if row.own and self._buffer.get("lease_keys", lease_key(lease) + key) is None:
             raise CommandRefused(
                 Status.LEASE_NOT_FOUND, f"lease {lease} is another key's own TTL; grant a lease to share"

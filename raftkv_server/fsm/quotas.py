@@ -82,6 +82,7 @@ class Quotas:
                 ends.pop()
                 self._bounds.append(end)
                 self._slots.append(self._slots[-1][:-1])
+
             if prefix is not None:
                 ends.append(above_prefix(prefix))
                 self._bounds.append(prefix)
@@ -90,6 +91,7 @@ class Quotas:
                 if len(ends) > 1:
                     self._innermost.pop(self.prefixes[self._slots[-1][-2] // 2], None)
                 self._innermost[prefix] = self._slots[-1]
+
         self._slash_min = min(map(len, self._innermost), default=1) - 1
         """Most quotas are on prefixes of the same path depth.
 
@@ -114,22 +116,30 @@ class Quotas:
         exceed a quota. This runs for each plain put, so it inlines the logic of `note` and `commit_usage`.
         """
         if old is None:
-            keys, size = 1, len(key) + value_bytes
+            keys = 1
+            size = len(key) + value_bytes
         else:
-            keys, size = 0, value_bytes - len(old) + (value_start(old) if old[1] else _RECORD_HEAD_BYTES)
+            keys = 0
+            size = value_bytes - len(old) + (value_start(old) if old[1] else _RECORD_HEAD_BYTES)
             if not size:
                 return True
+
         slots: Sequence[int] | None
         if self.uncounted:
             slots = self._slots_for_key(key)
-        elif (slots := self._innermost.get(key[: key.find(_SLASH, self._slash_min) + 1])) is None:
-            slots = self._slots[bisect_right(self._bounds, key)]
+        else:
+            likely_prefix = key[: key.find(_SLASH, self._slash_min) + 1]
+            slots = self._innermost.get(likely_prefix)
+            if slots is None:
+                slots = self._slots[bisect_right(self._bounds, key)]
+
         used = self._used
         if size > 0:  # as with every new key
             most = self._limits
             for slot in slots:
                 if used[slot + 1] + size > most[slot + 1] or (keys and used[slot] >= most[slot]):
                     return False
+
         for slot in slots:
             used[slot + 1] += size
             if keys:
@@ -138,10 +148,19 @@ class Quotas:
 
     def note(self, key: bytes, old: bytes | None, value: bytes | None) -> None:
         """Record the pending usage change of replacing record `old` by `value`. None means a missing key."""
-        keys = (value is not None) - (old is not None)
-        size = keys * len(key) + len(value or b"") - (0 if old is None else len(old) - value_start(old))
+        keys = 0
+        size = 0
+        if value is not None:
+            keys += 1
+            size += len(key) + len(value)
+        if old is not None:
+            keys -= 1
+            size -= len(key) + len(old) - value_start(old)
+        if not keys and not size:
+            return
+
         changes = self._changes
-        for slot in self._slots_for_key(key) if keys or size else ():
+        for slot in self._slots_for_key(key):
             changes[slot] = changes.get(slot, 0) + keys
             changes[slot + 1] = changes.get(slot + 1, 0) + size
 
@@ -150,8 +169,11 @@ class Quotas:
 
         A new quota that is still counting its existing keys is included only once that count has passed `key`.
         """
-        slots, uncounted = self._slots[bisect_right(self._bounds, key)], self.uncounted
-        return [slot for slot in slots if slot not in uncounted or key < uncounted[slot]] if uncounted else slots
+        slots = self._slots[bisect_right(self._bounds, key)]
+        uncounted = self.uncounted
+        if not uncounted:
+            return slots
+        return [slot for slot in slots if slot not in uncounted or key < uncounted[slot]]
 
     def commit_usage(self) -> None:
         """Commit the current command's usage changes. Raises CommandRefused if they exceed a quota."""
@@ -165,6 +187,7 @@ class Quotas:
                     f"{self._limits[slot]} {_UNITS[slot % 2]} are used, and this write adds {added}. Delete keys "
                     "there, or ask an admin to raise it (raftkv quota set)",
                 )
+
         for slot, added in self._changes.items():
             self._used[slot] += added
         self.forget()
@@ -195,8 +218,10 @@ class Quotas:
         if old is None:
             if len(self.prefixes) >= QUOTAS_MAX:
                 raise CommandRefused(Status.TOO_LARGE, f"a store may have at most {QUOTAS_MAX} quotas; remove some")
-            old, first = _Definition(uncounted=prefix), self._first_slot(prefix)
+            old = _Definition(uncounted=prefix)
+            first = self._first_slot(prefix)
             self._used[first:first] = array("q", (0, 0))
+
         keys = old.keys_max if keys_max is None else keys_max
         self._define(prefix, _Definition(keys, old.bytes_max if bytes_max is None else bytes_max, old.uncounted))
         self._index()
@@ -223,13 +248,17 @@ class Quotas:
         definition = self._definitions.get(prefix)
         if definition is None or definition.uncounted is None:
             return 0
-        keys, size, uncounted = 0, 0, None
+
+        keys = 0
+        size = 0
+        uncounted = None
         for tkey, row in self._buffer.scan("kv", KEY_PREFIX + definition.uncounted, range_of(prefix)[1]):
             if keys == STEP_KEYS or size >= STEP_BYTES:
                 uncounted = user_key(tkey)
                 break
             keys += 1
             size += len(tkey) - len(KEY_PREFIX) + len(row) - value_start(row)
+
         first = self._first_slot(prefix)
         self._used[first] += keys
         self._used[first + 1] += size

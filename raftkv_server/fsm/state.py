@@ -123,6 +123,7 @@ class StateMachine(Applier):
             self.durable = self.visible
 
     def _load(self) -> None:
+        """Read the state from storage, and reset all positions to it."""
         meta = read_meta(self.buffer.txn)
         super().__init__(self.buffer, meta, held_by(self._storage))
         self._engine_state = meta.engine_state
@@ -239,7 +240,8 @@ class StateMachine(Applier):
     def changes_at(self, revision: int) -> Iterator[tuple[bytes, bool]]:
         """Iterate over the keys that a revision of the current entry changed, with True for a put."""
         for sub in count():
-            if (row := self.buffer.get("changes", change_key(revision, sub))) is None:
+            row = self.buffer.get("changes", change_key(revision, sub))
+            if row is None:
                 return
             change = decode_change(row)
             yield change.key, change.op == CHANGE_PUT
@@ -302,12 +304,14 @@ class StateMachine(Applier):
         done = self.applied.index
         if prev_index > done:
             raise MachineFault(f"log gap: got entries after index {prev_index}, but the applied index is {done}")
+
         results: list[AppliedEntry] = []
         for entry in entries:
             if entry.index <= done:
                 continue
             if entry.index != done + 1:
                 raise MachineFault(f"log gap: got entry {entry.index} after entry {done}")
+
             at = new(Position, (entry.index, entry.term))
             proposal = None
             outcomes: list[Outcome] = []
@@ -315,6 +319,7 @@ class StateMachine(Applier):
                 format_version, history_id, proposal, commands = decoded = decode_entry(entry.data)
                 if history_id != self.history_id:
                     self._check_epoch(history_id, commands)
+
                 is_reported = format_version > self.state.format_version or (
                     self.on_executed is not None and self.is_reported(commands)
                 )
@@ -326,6 +331,7 @@ class StateMachine(Applier):
                     results.append(applied)
                     done = at.index
                     continue
+
                 try:
                     while (steps := self.execute_all(commands, at, format_version, outcomes)) is not None:
                         outcomes.append(_finish(steps))
@@ -333,9 +339,11 @@ class StateMachine(Applier):
                     self._abort_entry(at, error)
             elif entry.kind not in (EntryKind.CONFIG, EntryKind.NOOP):
                 raise MachineFault(f"log entry {entry.index} has the unknown type {entry.kind}; upgrade raftkv")
+
             self._set_applied(at)
             results.append(new(AppliedEntry, (proposal, outcomes)))
             done = at.index
+
         return results
 
     def resume(self, before_completion: Callable[[], Steps[None]] | None = None) -> AppliedEntry | None:
@@ -355,6 +363,7 @@ class StateMachine(Applier):
         return None
 
     def _apply_in_steps(self, entry: DecodedEntry, at: Position, is_reported: bool) -> Steps[AppliedEntry]:
+        """Apply one entry, and yield wherever it may pause. It becomes readable only at its end."""
         format_version, _history_id, proposal, commands = entry
         self.idempotency.write_sequences()
         self._completed_state = self.state.copy()
@@ -370,10 +379,12 @@ class StateMachine(Applier):
                 yield from self.on_executed(at.index, entry, outcomes, self._completed_state.revision)
         except Exception as error:  # noqa: BLE001 - raised again
             self._abort_entry(at, error)
+
         if self._before_completion is not None:
             yield from self._before_completion()
         if self.buffer.pending_bytes > self.buffer_bytes_max or (self.trims_first and self.is_trimming):
             yield
+
         self._completed_state = self.state
         self._set_applied(at)
         return AppliedEntry(proposal, outcomes)
@@ -415,13 +426,16 @@ class StateMachine(Applier):
             self._set_applied(Position(index, term))
 
     def _set_applied(self, at: Position) -> None:
+        """Record that the entry at `at` is complete, with the engine's state and a digest if either is due."""
         state = self.state
         index = at.index
         is_digest_due = index % DIGEST_EVERY_INDEXES == 0 and index > state.index
-        state.index, state.term = self.applied = at
+        state.index, state.term = at
+        self.applied = at
         while self._engine_pending and self._engine_pending[0][1].index <= index:
             self._engine_state, _at = self._engine_pending.popleft()
             self.buffer.put("meta", ENGINE_KEY, bytes((FORMAT, 0)) + self._engine_state)
+
         if is_digest_due:
             self.quotas.write_usage()
             meta = self._meta()
@@ -479,6 +493,7 @@ class StateMachine(Applier):
                     _write_rows(txn, table, rows)
             more = trim_rows(txn, state.compacted, trim_rows_max or max(TRIM_ROWS_MIN, 2 * written))
             txn.commit()
+
         self.trim_pending = more
         if sync:
             self._storage.sync()
@@ -494,6 +509,7 @@ class StateMachine(Applier):
         if not self._storage_durable:
             commits.clear()
             return
+
         at_risk = self._storage.commits_at_risk
         if synced:
             self.durable = self.visible
@@ -516,7 +532,8 @@ class StateMachine(Applier):
         No commit may be running. Pending changes belonged to the old store and are dropped.
         """
         assert not self.buffer.committing
-        old, had_data = self.state.format_version, bool(self.history_id)
+        old = self.state.format_version
+        had_data = bool(self.history_id)
         self.buffer.reload()
         self._engine_pending.clear()
         self._load()

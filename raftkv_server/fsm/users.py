@@ -89,7 +89,7 @@ class Users:
         self.principals = {principal_id.encoded: principal_id for principal_id in principals}
         """The current principals, by their encoded form."""
         self._expiring = _first_expiries(self.by_name)
-        self.limits = {name: limits for name, known in self.by_name.items() if (limits := known.limits)}
+        self.limits = {name: known.limits for name, known in self.by_name.items() if known.limits}
         """The limits of each user that has some."""
 
     def first_to_expire(self, after_s: float = 0) -> tuple[str, Token] | None:
@@ -108,24 +108,30 @@ class Users:
         if not self._expiring:
             return None
         admins = [known for known in self.by_name.values() if known.admin]
+        if any(known.subject for known in admins):
+            return None
+
         ends = [token.expires_s for known in admins for token in known.tokens]
-        return max(ends) if ends and all(ends) and not any(known.subject for known in admins) else None
+        return max(ends) if ends and all(ends) else None
 
     def add(self, change: NameAdd) -> int:
         """Create a user, or add permissions or credentials.
 
         A certificate subject replaces the previous one. Returns the new version of the user list.
         """
-        name, subject = change.name, change.subject
+        name = change.name
+        subject = change.subject
         old = self.by_name.get(name) or User(self.number + 1)
         for other, known in self.by_name.items():
             if subject and known.subject == subject and other != name:
                 raise CommandRefused(
                     Status.INVALID, f"certificate subject {subject!r} belongs to {other}; remove it there first"
                 )
+
         is_new_token = change.digest and all(token.digest != change.digest for token in old.tokens)
+        replaces_subject = subject and old.subject not in ("", subject)
         new = old._replace(
-            rights_version=self.number + 1 if subject and old.subject not in ("", subject) else old.rights_version,
+            rights_version=self.number + 1 if replaces_subject else old.rights_version,
             read=tuple(sorted({*old.read, *change.read})),
             write=tuple(sorted({*old.write, *change.write})),
             admin=old.admin or change.admin,
@@ -144,22 +150,34 @@ class Users:
         Removing something that the user does not have is refused, so that a typing error cannot pass for a revoked
         permission.
         """
-        name, read, write, subject, token_id = change.name, change.read, change.write, change.subject, change.token_id
+        name = change.name
+        read = change.read
+        write = change.write
+        subject = change.subject
+        token_id = change.token_id
         old = self.existing(name)
-        if not (read or write or change.admin or change.metrics or change.backup or subject or token_id):
+        if not any((read, write, change.admin, change.metrics, change.backup, subject, token_id)):
             return self.save({name: None})
+
         tokens = tuple(token for token in old.token_rows if token[0][:TOKEN_ID_BYTES] != token_id)
         missing = [f"read permission {rule!r}" for rule in read if rule not in old.read]
         missing += [f"write permission {rule!r}" for rule in write if rule not in old.write]
-        missing += ["permission admin"] * (change.admin and not old.admin)
-        missing += ["permission metrics"] * (change.metrics and not old.metrics)
-        missing += ["permission backup"] * (change.backup and not old.backup)
-        missing += ["subject"] * (subject and not old.subject)
-        missing += [f"token {token_id.hex()}"] * (bool(token_id) and tokens == old.token_rows)
+        if change.admin and not old.admin:
+            missing.append("permission admin")
+        if change.metrics and not old.metrics:
+            missing.append("permission metrics")
+        if change.backup and not old.backup:
+            missing.append("permission backup")
+        if subject and not old.subject:
+            missing.append("subject")
+        if token_id and tokens == old.token_rows:
+            missing.append(f"token {token_id.hex()}")
+
         if missing:
             raise CommandRefused(
                 Status.NOT_GRANTED, f"{name} has no {missing[0]}; `raftkv token list` shows what it has"
             )
+
         new = old._replace(
             rights_version=self.number + 1,
             read=tuple(sorted({*old.read} - {*read})),
@@ -186,6 +204,7 @@ class Users:
             )
             if kept != old.token_rows:
                 changes[name] = old._replace(rights_version=self.number + 1, token_rows=kept).without_stale_logins()
+
         if not changes:
             raise CommandRefused(Status.NOT_GRANTED, "no such token; `raftkv token list` shows issuers and persons")
         return self.save(changes)
@@ -239,6 +258,7 @@ class Users:
                 kept = tuple(role for role in known.roles if role not in deleted)
                 version = known.rights_version if narrowed.isdisjoint(known.roles) else self.number + 1
                 holders[name] = known._replace(rights_version=version, roles=kept)
+
         return holders
 
     def _has_space(self, row: bytes, users: Mapping[str, User], *, is_login: bool) -> bool:
@@ -268,12 +288,14 @@ class Users:
         for name, new in changes.items():
             if new is not None:
                 _check_rule_count(name, new, roles)
+
         row = encode_users(self.number + 1, users, roles)
         if grows and not self._has_space(row, users, is_login=is_login):
             raise CommandRefused(
                 Status.TOO_LARGE,
                 f"users, permissions and tokens would take over {USERS_BYTES_MAX} bytes; remove some",
             )
+
         digest = self._state.local_digest + row_hash(USERS_KEY, row)
         self._state.local_digest = (digest - (row_hash(USERS_KEY, self.row) if self.row else 0)) & DIGEST_MASK
         self._buffer.put("meta", USERS_KEY, row)
@@ -287,5 +309,9 @@ class Users:
                 self._expiring.update(_first_expiries({name: new}))
                 if new.limits:
                     self.limits[name] = new.limits
-        self.row, self.number, self.by_name, self.roles = row, self.number + 1, users, roles
+
+        self.row = row
+        self.number += 1
+        self.by_name = users
+        self.roles = roles
         return self.number

@@ -118,6 +118,7 @@ class NodeClient:
         self.on_store_replaced: Callable[[], None] = lambda: None
         """Called for the first store and whenever the node replaces its store, before messages about that store are
         handled."""
+
         self._generation = 0
         self._deadlines = Deadlines(self._loop)
         self._pause_detector = PauseDetector()
@@ -127,6 +128,7 @@ class NodeClient:
         self._is_node_stuck = False
         self._changed = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
+
         self._next_id = 1
         self._gathered: list[_Gathered] = []
         self._commands: dict[int, asyncio.Future[Outcome]] = {}
@@ -257,16 +259,23 @@ class NodeClient:
         self._generation = 0  # after a repair, another store may have the same number
         self.index_reader.end()
         self.leader_monitor.update(LeaderState.PRESENT)  # requests now fail with `node_away`
-        gathered, self._gathered = self._gathered, []
+        gathered = self._gathered
+        self._gathered = []
         for *_request, future in gathered:
             _fail(future, self.unavailable())
-        commands, self._commands = self._commands, {}
+
+        commands = self._commands
+        self._commands = {}
         for future in commands.values():
             _fail(future, _disconnected())
-        requests, self._requests = self._requests, {}
+
+        requests = self._requests
+        self._requests = {}
         for request_id, (request, changes) in requests.items():
             _fail(request, _disconnected() if changes and request_id not in unsent else self.unavailable())
-        streams, self._streams = self._streams, {}
+
+        streams = self._streams
+        self._streams = {}
         for stream in streams.values():
             stream.put(self.unavailable())
         self._fail_waiters()
@@ -289,9 +298,11 @@ class NodeClient:
             raise Overloaded(f"this worker already has {self._pending_max} commands waiting; retry later")
         if timeout_s is None:
             timeout_s = self._timeout_s
+
         future: asyncio.Future[Outcome] = self._loop.create_future()
         if not self._gathered:
             self._loop.call_soon(self.flush)
+
         began = self._loop.time()
         self._gathered.append((command, max(1, int(timeout_s * 1_000)), began, future))
         self._deadlines.watch((began + timeout_s + GRACE_S, future, self._fail_timed_out))
@@ -338,6 +349,7 @@ class NodeClient:
         except BaseException:
             await stream.close()
             raise
+
         stream.label = Position(index, term)
         return stream
 
@@ -351,12 +363,15 @@ class NodeClient:
             return
         if protocol.has_ended():  # `lost` follows, and fails them as not applied; once written, they would be unknown
             return
-        gathered, self._gathered = self._gathered, []
+
+        gathered = self._gathered
+        self._gathered = []
         now = self._pause_detector.check()
         if now < self._pause_detector.distrusted_until:
             for *_request, future in gathered:
                 _fail(future, self._pause_detector.refusal())
             return
+
         messages: list[WorkerMessage] = []
         batch: list[bytes] = []
         size = large_bytes = 0
@@ -372,14 +387,19 @@ class NodeClient:
                     continue
                 large_bytes += len(command)
                 wanted_ms = max(1, allowed_ms - int((self._loop.time() - began) * 1_000))
+
             if batch and (wanted_ms != timeout_ms or size + len(command) > FRAME_BYTES_TARGET):
                 messages.append(Propose(first_id, timeout_ms, batch, now))
-                batch, size, first_id = [], 0, self._next_id
+                batch = []
+                size = 0
+                first_id = self._next_id
+
             timeout_ms = wanted_ms
             batch.append(command)
             size += len(command)
             self._commands[self._next_id] = future
             self._next_id += 1
+
         if batch:
             messages.append(Propose(first_id, timeout_ms, batch, now))
         protocol.flush(*messages)
@@ -391,6 +411,7 @@ class NodeClient:
             raise self.unavailable()
         if len(self._requests) >= self._pending_max:
             raise Overloaded(f"this worker already has {self._pending_max} requests waiting; retry later")
+
         future: asyncio.Future[Any] = self._loop.create_future()
         request_id = self._next_id
         self._next_id += 1
@@ -422,9 +443,11 @@ class NodeClient:
         self.leader_monitor.impairment = frame.impairment
         if frame.leader_state is not self.leader_monitor.state:
             self.leader_monitor.update(frame.leader_state)
+
         if frame.generation != self._generation:
             self._generation = frame.generation
             self.on_store_replaced()
+
         for message in frame.messages:
             if isinstance(message, Outcomes):
                 for request_id, outcome in enumerate(message.outcomes, message.first_id):
@@ -497,6 +520,7 @@ class _NodeProtocol(FrameProtocol[NodeFrame, WorkerMessage]):
                 reason = first.reason if isinstance(first, Refusal) else "the node did not respond to the handshake"
                 self._welcome.set_exception(Unavailable(reason))
                 return
+
         self._client.received(frame)
 
     def disconnected(self, reason: str) -> None:

@@ -92,16 +92,21 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
 
     def flush(self, *last: MessageT) -> None:
         """Send the queued messages now, followed by `last`."""
-        messages, self._outbox = [*self._outbox, *last], []
+        messages = [*self._outbox, *last]
+        self._outbox = []
         if not messages or self._transport is None:
             return
+
         frame = bytearray(_HEAD)
         self._encoder.encode_into(self.frame_of(messages) if self.frame_of else messages, frame, _HEAD)
-        if len(frame) > FRAME_BYTES_TARGET and (parts := _halves(messages)) is not None:
-            self.frame_dropped()
-            for part in parts:
-                self.flush(*part)
-            return
+        if len(frame) > FRAME_BYTES_TARGET:
+            halves = _halves(messages)
+            if halves is not None:
+                self.frame_dropped()
+                for half in halves:
+                    self.flush(*half)
+                return
+
         _LENGTH.pack_into(frame, 0, len(frame) - _HEAD)
         self._transport.write(frame)
 
@@ -171,6 +176,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         if self._buffer:
             self._buffer += data
             buffer = self._buffer
+
         at = 0
         end = len(buffer)
         view = memoryview(buffer)
@@ -189,6 +195,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         except (FrameError, *UNDECODABLE) as error:
             self.refuse(f"malformed IPC frame: {error}")
             return
+
         if buffer is data and at == end:
             return  # only whole frames, as usual
         is_first = buffer is data or at > 0
@@ -209,6 +216,7 @@ def _halves(messages: list[Any]) -> tuple[list[Any], list[Any]] | None:
     if len(messages) > 1:
         middle = len(messages) // 2
         return messages[:middle], messages[middle:]
+
     message = messages[0]
     if isinstance(message, Outcomes) and len(message.outcomes) > 1:
         middle = len(message.outcomes) // 2
@@ -216,4 +224,5 @@ def _halves(messages: list[Any]) -> tuple[list[Any], list[Any]] | None:
             [Outcomes(message.first_id, message.outcomes[:middle])],
             [Outcomes(message.first_id + middle, message.outcomes[middle:])],
         )
+
     return None

@@ -79,7 +79,9 @@ class Claims:
         `update_rights` runs after a shared read, so that `guard` checks permissions that are as recent as the data.
         """
         limited = copy.copy(self)
-        limited._store, limited._guard, limited._refresh_permissions = store, guard, update_rights
+        limited._store = store
+        limited._guard = guard
+        limited._refresh_permissions = update_rights
         return limited
 
     async def standing(self, name: str) -> list[Claim]:
@@ -121,11 +123,13 @@ class Claims:
         with guard:
             if not wait_s:
                 await self._check_free(name, prefix, who, lease)
+
         lease = lease or LeaseIdGenerator()()
         key = prefix + b"%x" % lease
         mine = msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
         command = put_and_list(commands.op_put(key, msgspec.json.encode(mine), lease=lease, ttl_ms=ttl_ms), prefix)
         put = asyncio.ensure_future(self._store.propose(command))
+
         try:
             with self._changes.of(prefix) as waiter:
                 claim, claims, revision = await self._find_claim(prefix, key, lease, mine, await asyncio.shield(put))
@@ -195,8 +199,10 @@ class Claims:
                 raise _claim_lost_error()
             claims, revision = await self._read(prefix)
             return await self._record_holder(claims[_queue_position(claims, key)], who), claims, revision
+
         claim = Claim(key, lease, raise_for_status(outcome).revision, who)
-        if (rows := listed_claims(outcome)) is None:
+        rows = listed_claims(outcome)
+        if rows is None:
             return claim, *await self._read(prefix, level="stale", min_revision=claim.token)
         return claim, _claims_of(prefix, rows), claim.token
 
@@ -228,16 +234,20 @@ class Claims:
         keepalive = asyncio.ensure_future(self._keep_alive(claim.lease, ttl_ms))
         try:
             while not keepalive.done():
-                if (since := self._changes.watch_from(revision)) > revision:
+                since = self._changes.watch_from(revision)
+                if since > revision:
                     claims, revision = await self._read(
                         prefix_of(self._kind, name), level="stale", min_revision=since
                     )
                     continue
+
                 claims = waiter.remaining(claims)
-                if not (ahead := _count_blockers(claims, claim)):
+                ahead = _count_blockers(claims, claim)
+                if not ahead:
                     return
                 if not await self._wait_until(until, waiter.changes(revision, ahead), keepalive):
                     raise _held_error(name, holding(waiter.remaining(claims) or claims))
+
             raise _claim_lost_error()
         finally:
             keepalive.cancel()
@@ -347,6 +357,7 @@ class Claims:
                         return
                 elif is_known:
                     return
+
             await asyncio.sleep(RETRY_INTERVAL_S)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:

@@ -84,9 +84,11 @@ class AuditLog:
             self._logged = _last_entry(self._path) if self._path else _Logged()
         except OSError as error:
             raise ConfigError(f"security.audit_file: {error}; choose a file that this user may write") from error
+
         machine.on_format_raised = self._log_raise
         if self._path:
-            machine.on_executed, machine.is_reported = self.executed, self._may_log
+            machine.on_executed = self.executed
+            machine.is_reported = self._may_log
 
     def metrics(self) -> dict[str, int]:
         return {"lines_lost": self.lines_lost}
@@ -141,6 +143,7 @@ class AuditLog:
             yield Finding("audit_log", "critical", summary, "Make security.audit_file writable, or free disk space")
 
     def _append(self, events: Sequence[Event]) -> bool:
+        """Write the events as lines, after rotating a full file. Returns whether that succeeded."""
         now = timestamp()
         lines = "".join(json.dumps({"time": now, "node": self._node_id, **event}) + "\n" for event in events)
         try:
@@ -154,6 +157,7 @@ class AuditLog:
             self._failure = str(error)
         else:
             self._failure = ""
+
         return not self._failure
 
     def executed(self, index: int, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Steps[None]:
@@ -162,7 +166,8 @@ class AuditLog:
         Implements `StateMachine.on_executed`.
         """
         history = entry.history_id.hex()
-        logged, self._logged = self._logged, _Logged(history, index)
+        logged = self._logged
+        self._logged = _Logged(history, index)
         raises = (each for each in self._machine.format_raises if each.at.index == index)
         events: Iterator[Event] = chain(map(self._describe, raises), self._events(entry, outcomes, revision))
         if history == logged.history and index <= logged.index:
@@ -170,6 +175,7 @@ class AuditLog:
                 self._logged = logged
                 return
             events = _after(logged.last_event, events)  # a crash may have come between two parts
+
         source = {"via": entry.proposal.node_id, "history": history, "index": index}
         while True:
             part = [*islice(events, PART_EVENTS)]
@@ -188,6 +194,7 @@ class AuditLog:
         event = self._describe(raised)
         if raised.op is None:  # otherwise `executed` audits it
             self.write(event)
+
         facts = {name: fact for name, fact in event.items() if name != "event"}
         is_wanted = raised.new >= format_of(Op.FORMAT_6) or self._is_of_new_cluster(raised)
         log = self._logger.info if is_wanted else self._logger.warning
@@ -216,16 +223,24 @@ class AuditLog:
             label = self._label_of(data) if self._unlabelled and entry.proposal.node_id == self._node_id else {}
             if outcome.status or outcome.replayed:
                 continue
+
             principal_id, command = split_principal(data)
-            op, sender = operation_of(command), {"name": user_of(principal_id), **label}
-            if person := person_of(data):
+            op = operation_of(command)
+            sender = {"name": user_of(principal_id), **label}
+            person = person_of(data)
+            if person:
                 sender["person"] = person
+
             if outcome.revision > revision and self._keys.bounds:
                 revision = outcome.revision
+                is_expiry = op in (Op.EXPIRE, Op.EXPIRE_PART)
                 for key, is_put in self._machine.changes_at(revision):
-                    event = "expire" if op in (Op.EXPIRE, Op.EXPIRE_PART) else "put" if is_put else "delete"
+                    event = "put" if is_put else "delete"
+                    if is_expiry:
+                        event = "expire"
                     is_logged = key in self._keys
                     yield {"event": event, **sender, **_key(key), "revision": revision} if is_logged else {}
+
             if op in _LOGGED:
                 operation, _idempotency_key = parse_command(command)
                 line = {"event": operation.audit_name, **sender}
@@ -280,6 +295,7 @@ def _last_entry(path: str) -> _Logged:
         tail = file.read(TAIL_BYTES)
         if tail and not tail.endswith(b"\n"):  # a crash tore the last line
             file.write(b"\n")
+
     for line in reversed(tail.splitlines()):
         with suppress(ValueError, KeyError, TypeError):
             event = json.loads(line)

@@ -77,7 +77,9 @@ class _Trend:
         steps = self._steps
         if not steps or steps[-1].at < max(steps[0].at + TREND_S, now - GAP_S):
             return None
-        first, middle, last = steps[0], steps[len(steps) // 2], steps[-1]
+        first = steps[0]
+        middle = steps[len(steps) // 2]
+        last = steps[-1]
         if not first.written - first.taken < middle.written - middle.taken < last.written - last.taken:
             return None
         share = (last.taken - first.taken) / (last.written - first.written)
@@ -117,6 +119,7 @@ class CatchUpMonitor:
         for each in members:
             if each.match_index and each.lag is not None:
                 self._note(each.node_id, "log", each.match_index, each.match_index + each.lag)
+
         stuck = [each for each in stuck if each.reachable is not False]
         answers = [*zip(stuck, await asyncio.gather(*(self._ask(each.node_id) for each in stuck)), strict=True)]
         self.copies = [
@@ -144,14 +147,16 @@ class CatchUpMonitor:
             return _PeerStatus()
 
     def _find_failures(self, node_id: str, peer_status: _PeerStatus) -> Iterator[Finding]:
-        if too_old := self._explain_too_old(node_id, peer_status):
+        too_old = self._explain_too_old(node_id, peer_status)
+        if too_old:
             yield Finding("copy_failed", "warning", too_old, "Upgrade it, and add it again")
         for each in peer_status.findings:
             if each["check"] == "copy_failed":
                 yield Finding("copy_failed", "warning", f"{node_id}: {each['summary']}", each["remedy"])
 
     def _explain_too_old(self, node_id: str, peer_status: _PeerStatus) -> str:
-        if not peer_status.version or peer_status.format_max >= (format_version := self._store_format()):
+        format_version = self._store_format()
+        if not peer_status.version or peer_status.format_max >= format_version:
             return ""
         return f"{node_id} runs release {peer_status.version}, which cannot read this store's format {format_version}"
 
@@ -169,6 +174,7 @@ class CatchUpMonitor:
             adding.cancel()
             too_old.cancel()
             await asyncio.gather(adding, too_old, return_exceptions=True)
+
         if adding not in done:
             raise Refused(f"{too_old.result()}, so it was not added: upgrade it first", code="upgrade_first")
         adding.result()
@@ -176,13 +182,19 @@ class CatchUpMonitor:
     async def _wait_until_too_old(self, node_id: str) -> str:
         while True:
             await self._clock.sleep(POLL_INTERVAL_S)
-            if too_old := self._explain_too_old(node_id, await self._ask(node_id)):
+            too_old = self._explain_too_old(node_id, await self._ask(node_id))
+            if too_old:
                 return too_old
 
     def findings(self) -> Iterator[Finding]:
         yield from self._failures
         now = self._clock.monotonic()
-        shares = {node_id: share for (node_id, _), trend in self._trends.items() if (share := trend.share(now))}
+        shares = {}
+        for (node_id, _), trend in self._trends.items():
+            share = trend.share(now)
+            if share:
+                shares[node_id] = share
+
         for node_id, share in shares.items():
             yield Finding(
                 "slow_member",

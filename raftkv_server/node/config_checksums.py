@@ -40,6 +40,7 @@ def shared_options(config: Config, registry: Registry) -> dict[str, dict[str, st
                 **_without_paths(registry, kind, each),
                 "the version": _version(config, registry, kind, each.name),
             }
+
     return {name: dict(_checksums(table)) for name, table in tables.items()}
 
 
@@ -70,7 +71,8 @@ def _checksums(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 def _version(config: Config, registry: Registry, kind: str, name: str) -> str | bytes:
     """Return a plugin's version: "" for a built-in plugin, and the source text for a single-file plugin."""
-    if (row := registry.find(kind, name)) is None or row.distribution == CORE:
+    row = registry.find(kind, name)
+    if row is None or row.distribution == CORE:
         return ""
     for path in map(Path, config.plugin_files):
         if path.stem == row.entry_point:

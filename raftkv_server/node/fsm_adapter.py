@@ -79,6 +79,7 @@ class NodeMachine:
         self._on_role = on_role
         self._fatal = fatal
         self._blame = blame
+
         self._dead = False
         self.applied = machine.applied
         """The last entry that was applied or is in the backlog."""
@@ -95,6 +96,7 @@ class NodeMachine:
         self._redo: list[Callable[[], object]] | None = None
         """Changes made to the old store while a snapshot replaces it, to be repeated on the new one; otherwise
         None."""
+
         self.on_applied: list[Callable[[], None]] = []
         """Called after entries that may have changed more than keys, and once `committer.check_at_bytes` have been
         logged."""
@@ -159,9 +161,12 @@ class NodeMachine:
             self.applied = max(self.applied, Position(entries[-1].index, entries[-1].term))
 
     def _apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
+        """Apply entries, send their outcomes, notify watches, and schedule a storage commit."""
         if self._dead:
             return
-        machine, committer, watched = self._machine, self._committer, self._watched
+        machine = self._machine
+        committer = self._committer
+        watched = self._watched
         revision = machine.state.revision
         try:
             results = machine.apply(prev_index, entries, may_pause=True)
@@ -173,15 +178,18 @@ class NodeMachine:
         except Exception as error:  # noqa: BLE001 - reported or raised again
             self._fail(error)
             return
+
         if self.is_alone:
             self.on_acknowledged(machine.applied.index)
         self._proposer.applied(results, machine.applied)
         if machine.steps is not None:
             self._pause(prev_index, entries, revision)
             return
+
         self.applied = max(self.applied, machine.applied)
         if watched.ranges and machine.state.revision != revision:
             watched.changed(revision, machine.changed_since, machine.change)
+
         committer.applied(sum([len(entry.data) for entry in entries]))
         if (
             machine.non_key_commands != self._non_key_commands
@@ -216,13 +224,15 @@ class NodeMachine:
     # ---------------------------------------------------------------- entries that take long
 
     def _pause(self, prev_index: int, entries: Sequence[Entry], revision: int) -> None:
-        self._paused_at_revision, self._listed_changes = revision, []
+        self._paused_at_revision = revision
+        self._listed_changes = []
         self._backlog.appendleft(partial(self._apply, prev_index, entries))
         self.applied = max(self.applied, Position(entries[-1].index, entries[-1].term))
         if self._working is None:
             self._working = asyncio.get_running_loop().create_task(self._work())
 
     async def _work(self) -> None:
+        """Finish a paused entry step by step, and then the calls that have queued behind it."""
         try:
             while self._backlog and not self._dead:
                 if self._machine.steps is not None:
@@ -239,12 +249,17 @@ class NodeMachine:
             self._working = None
 
     def _resume(self) -> None:
+        """Run one step of the paused entry. If that completes it, send its outcomes and notify watches."""
         machine = self._machine
-        if (applied := machine.resume(self._list_changes)) is None:
+        applied = machine.resume(self._list_changes)
+        if applied is None:
             return
-        listed, self._listed_changes = self._listed_changes, []
+
+        listed = self._listed_changes
+        self._listed_changes = []
         if self.is_alone:
             self.on_acknowledged(machine.applied.index)
+
         self._proposer.applied((applied,), machine.applied)
         if self._watched.ranges:
             if machine.revision != self._paused_at_revision:
@@ -252,6 +267,7 @@ class NodeMachine:
                     self._paused_at_revision, lambda after: listed or machine.changed_since(after), machine.change
                 )
             self._committer.commit_soon()  # a commit for earlier changes could not begin during the pause
+
         self._committer.applied(0)
 
     def _list_changes(self) -> Steps[None]:
@@ -272,7 +288,8 @@ class NodeMachine:
     # ---------------------------------------------------------------- after entries
 
     def _notify(self) -> None:
-        self._non_key_commands, self._digest_index = self._machine.non_key_commands, self._machine.digest_index
+        self._non_key_commands = self._machine.non_key_commands
+        self._digest_index = self._machine.digest_index
         for listener in self.on_applied:
             listener()
 
@@ -322,10 +339,12 @@ class NodeMachine:
             await self._backlog_done()
 
     async def _restore(self, chunks: AsyncIterator[bytes]) -> Position:
+        """Build a new store from the snapshot, and switch to it unless this node is already as far."""
         with self._thread("raftkv-restore") as thread:
             run = partial(asyncio.get_running_loop().run_in_executor, thread)
             with self._blame.failing("begin_restore"):
                 restore = await run(self._storage.begin_restore)
+
             try:
                 with self._blame.failing("restore"):
                     meta = await self._fill(run, restore, chunks)
@@ -335,10 +354,12 @@ class NodeMachine:
                 if isinstance(error, StorageTooSmall):  # another attempt would fail too
                     self.fatal(str(error), error)
                 raise
+
         if meta.state.position <= self.applied:
             restore.discard()
         else:
             await self._switch(meta, restore)
+
         position = self.applied
         await self._committer.make_durable(position.index)
         return position
@@ -361,7 +382,8 @@ class NodeMachine:
         return meta
 
     def _check_snapshot(self, meta: Meta) -> None:
-        mine, theirs = self._machine.identity, meta.identity
+        mine = self._machine.identity
+        theirs = meta.identity
         for what, here, there in (
             ("cluster", mine.cluster_id, theirs.cluster_id),
             ("epoch", mine.history_id, theirs.history_id),
@@ -397,14 +419,17 @@ class NodeMachine:
             raise
         finally:
             self._redo = None
+
         self._proposer.restored(self._machine.applied)
         self._proposer.set_history(self._history_id)
         self._notify()
 
     async def _activate(self, identity: EpochIdentity, restore: Restore) -> None:
+        """Record the snapshot's epoch, make its store the current one, and reload the state machine."""
         if identity.history_id != self._history_id:
             self._on_epoch(identity.cluster_id, identity.history_id)
             self._history_id = identity.history_id
+
         activating = asyncio.get_running_loop().run_in_executor(None, restore.activate)
         try:
             await asyncio.shield(activating)
@@ -413,6 +438,7 @@ class NodeMachine:
                 with suppress(asyncio.CancelledError):
                     await asyncio.wait([activating])
             raise
+
         self._machine.reload()
 
     # ---------------------------------------------------------------- the engine's own state
@@ -427,13 +453,16 @@ class NodeMachine:
             self._redo.append(partial(self._machine.set_engine_state, state, at))
 
     def on_role(self, role: Role, term: int, leader: str | None) -> None:
-        before, self.role = self.role, (role, term, leader)
-        if before == self.role:
+        if self.role == (role, term, leader):
             return
-        self.leader_changes += leader not in (None, before[2])
+        _old_role, old_term, old_leader = self.role
+        self.role = (role, term, leader)
+
+        if leader not in (None, old_leader):
+            self.leader_changes += 1
         if role != "leader":
             self.on_alone(False)
-        if before[1] != term:
+        if old_term != term:
             self._proposer.on_term_changed()
         self._on_role(role, term, leader)
 

@@ -187,11 +187,13 @@ class NodeServer:
         connections = list(self.connections)
         for connection in connections:
             connection.close()
+
         if connections:
             await asyncio.wait([connection.gone for connection in connections], timeout=CLOSE_S)
         for connection in connections:
             connection.abort()
             await connection.ended()
+
         if self._acknowledged is not None:
             self._acknowledged.close()
             self._acknowledged = None
@@ -215,7 +217,8 @@ class NodeServer:
         If the store was replaced (`generation` has changed), all workers are notified at once, because they must
         reopen the store.
         """
-        before, self.visible = self.visible, (index, term, generation)
+        before = self.visible
+        self.visible = (index, term, generation)
         if generation == before[2]:
             return False
         for connection in self.connections:
@@ -270,6 +273,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             Cancel: self._cancel,
             Hello: self._hello,
         }
+
         self.gone: asyncio.Future[None] = self._loop.create_future()
         self.greeted = False
         self._hello_timer: asyncio.TimerHandle | None = None
@@ -329,11 +333,13 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._hello_timer.cancel()
         if self._unsubscribe is not None:
             self._unsubscribe()
+
         self._stop_announcing()
         self._services.watched.leave(self)
         for task in self._tasks.values():
             if task.get_name() in ("backup", "names"):
                 task.cancel()
+
         if self.greeted:
             self._services.logger.debug("a worker disconnected", reason=reason)
             self._services.worker_gone()
@@ -358,6 +364,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     # ---------------------------------------------------------------- requests
 
     def _hello(self, hello: Hello) -> None:
+        """Welcome a worker, or refuse one of another release or node."""
         mine = self._services.node_id
         reason = ""
         if hello.protocol not in (CALLS_PROTOCOL, PROTOCOL):
@@ -367,13 +374,16 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             )
         elif hello.node_id != mine:
             reason = f"this is node {mine}, not {hello.node_id}: correct node.id"
+
         if reason:
             self.send(Refusal(reason))
             self.close()
             return
+
         self.greeted = True
         if self._hello_timer is not None:
             self._hello_timer.cancel()
+
         acknowledged = self._acknowledged
         self.send(Welcome(mine, os.getpid(), __version__, acknowledged.place, acknowledged.token))
 
@@ -393,6 +403,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self.send(from_error(batch.token, len(batch.commands), error))
 
     def _barrier(self, message: BarrierRequest) -> None:
+        """Reply when the worker's reads may proceed: with an index, or with buffered rows."""
         if not self._admit(message.id):
             return
         level: Level = "lease" if message.lease else "linearizable"
@@ -460,7 +471,8 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self.send(Watching(revision, applied))
 
     def _send_held_changes(self) -> None:
-        revision, self._held_revision = self._held_revision, None
+        revision = self._held_revision
+        self._held_revision = None
         if revision is not None:
             self._send_changes(revision, self._held_spans.take(revision))
 
@@ -507,6 +519,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self._streams.pop(request_id, None)
 
     async def _answer(self, call: Call) -> None:
+        """Run a worker's call, and send its result. A failed call that may change state has an unknown outcome."""
         failed = OutcomeUnknown if call.method in CHANGES else Unavailable
         try:
             if call.method == "backup":

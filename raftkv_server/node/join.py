@@ -112,6 +112,7 @@ class Joiner:
                 asking.result()
         finally:
             asking.cancel()
+
         self._logger.info("this node is a member now")
         self.refusal = ""
         self._data.end_joining()
@@ -122,7 +123,8 @@ class Joiner:
         remedy = {"remedy": AUTO_JOIN_REMEDY} if self._node.auto_join else {}
         while True:
             for address in self._node.join_addresses:
-                if not (why_not := await self._ask(address)):
+                why_not = await self._ask(address)
+                if not why_not:
                     return
                 if why_not != reasons.get(address):
                     self._logger.warning("join request failed, retrying", at=address, reason=why_not, **remedy)
@@ -142,13 +144,16 @@ class Joiner:
             )
         except (OSError, EOFError, asyncio.TimeoutError, ValueError, ConfigError) as error:
             return self._explained(error)
+
         if answer.status == NOT_FOUND:
             return "this is not a management address; use a member's [transport.http] management_bind"
         if answer.text == _LACKS_OBSERVERS:
             return "that member is too old for observers; upgrade the members, and run `raftkv finish-upgrade`"
         if answer.status != DONE:
             return _refusal(answer)
-        if cluster_id := answer.headers.get(CLUSTER_ID, ""):
+
+        cluster_id = answer.headers.get(CLUSTER_ID, "")
+        if cluster_id:
             self._data.adopt_cluster_id(cluster_id)
         return ""
 
@@ -184,10 +189,12 @@ async def find_member(node: NodeSettings) -> str:
             raise ConfigError(f"cannot tell whether a cluster runs at {address}: {error}") from error
         except (OSError, EOFError, asyncio.TimeoutError, ValueError):
             continue
+
         if answer.status in _DENIED:
             raise ConfigError(f"cannot tell whether a cluster runs at {address}: {_refusal(answer)}")
         if any(each["node_id"] != node.id for each in members):
             return address
+
     return ""
 
 
@@ -221,25 +228,33 @@ async def _request_members(node: NodeSettings, address: str) -> _Response:
             if answer.status == DONE or _NODE_AWAY not in answer.text:
                 return answer
         await asyncio.sleep(RETRY_INTERVAL_S)
+
     raise ConfigError(f"cannot tell whether a cluster runs at {address}: its node does not answer; retry, or stop it")
 
 
 async def _request(node: NodeSettings, address: str, path: str, *more_headers: str) -> _Response:
+    """Send one GET to a member's management listener, and return the response."""
     host, port = Address.parse(address)
     lines = [f"GET {path} HTTP/1.1", f"Host: {address}", "Connection: close", *more_headers]
-    if token := join_token(node):  # read each time, because the token file may have been replaced
+    token = join_token(node)
+    if token:  # read each time, because the token file may have been replaced
         lines.append(f"Authorization: Bearer {token}")
+
     tls = join_tls(node)  # and so may the certificates
     reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port, ssl=tls), CONNECT_S)
     try:
         if writer.is_closing():  # writing would make uvloop raise an error that looks like a bug
             raise ConnectionResetError("the server closed the connection at once")
         writer.write("\r\n".join([*lines, "", ""]).encode())
-        head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
-        headers = {name.lower(): text.strip() for name, _, text in (line.partition(":") for line in head[1:])}
+
+        head = await reader.readuntil(b"\r\n\r\n")
+        status_line, *header_lines = head.decode("latin-1").split("\r\n")
+        fields = [line.partition(":") for line in header_lines]
+        headers = {name.lower(): text.strip() for name, _, text in fields}
+
         length = min(int(headers.get("content-length", "0")), ANSWER_BYTES_MAX)
         body = await reader.readexactly(length)
-        return _Response(int(head[0].split(" ")[1]), headers, body.decode(errors="replace"))
+        return _Response(int(status_line.split(" ")[1]), headers, body.decode(errors="replace"))
     except IndexError as error:
         raise ValueError("the server at this address does not speak HTTP") from error
     except asyncio.LimitOverrunError as error:

@@ -79,6 +79,7 @@ def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowne
     if reason == "hung_storage":
         successor = _best(eligible or {member: report for member, report in known.items() if _has_slow_disk(report)})
         return Move(successor) if successor or len(known) < len(reports) else None
+
     if reason in ("cannot_commit", "unreachable"):
         # A follower that is still receiving, syncing or applying entries would delay the next leader too.
         waiting = sum(reason == "unreachable" or report.idle_s >= IDLE_S for report in known.values())
@@ -90,6 +91,7 @@ def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowne
         if is_overdue and not needs_busy_voter:
             waiting += len(reports) - len(responses)
         return Move(steps_down=True) if is_majority(waiting) else None
+
     if reason != "slow_disk" or tolerates_slowness or any(report.leader_held_s for report in known.values()):
         return None
     own_s = min(facts.fsyncs_s[-SLOW_POLLS:])
@@ -156,6 +158,7 @@ class Leadership:
         if transfer_file.exists():
             age_s = max(0, now_s - transfer_file.stat().st_mtime)
             self._held_until = clock.monotonic() + HOLD_S - age_s
+
         self._stable_s = STABLE_S
         self._seen: object = None
         self._seen_at = 0.0
@@ -164,7 +167,8 @@ class Leadership:
 
     async def transfer_for_operator(self, node_id: str | None, timeout_s: float) -> None:
         """Transfer leadership. Unless the transfer is refused, the operator's choice stays in force for `HOLD_S`."""
-        previous, self._held_until = self._held_until, self._clock.monotonic() + HOLD_S
+        previous = self._held_until
+        self._held_until = self._clock.monotonic() + HOLD_S
         try:
             await self._engine.transfer_leadership(node_id, timeout_s)
         except RequestError as error:
@@ -198,8 +202,11 @@ class Leadership:
 
         `is_sending_snapshot` includes backups. `note` records a finding for `raftkv doctor`.
         """
-        backoff_s, impaired_at, next_move_at = BACKOFF_S, -inf, -inf
-        sending_at, recent = -inf, _RecentReports()
+        backoff_s = BACKOFF_S
+        impaired_at = -inf
+        next_move_at = -inf
+        sending_at = -inf
+        recent = _RecentReports()
         while self._is_enabled:
             await self._clock.sleep(IMPAIRED_POLL_INTERVAL_S)
             now = self._clock.monotonic()
@@ -207,27 +214,35 @@ class Leadership:
                 sending_at = now
             if not health.reason:
                 continue
+
             if now - impaired_at >= RECOVERED_S:
-                backoff_s, next_move_at = BACKOFF_S, -inf
-            impaired_at, term = now, self._led_term()
+                backoff_s = BACKOFF_S
+                next_move_at = -inf
+
+            impaired_at = now
+            term = self._led_term()
             if term is None or now < next_move_at:
                 continue
+
             reports = await ask_reports()
             if health.impairment is None or self._led_term() != term:
                 continue
             if health.reason == "cannot_commit":
                 reports = recent.fill_gaps(reports, now)
+
             tolerates_slowness = self.held_s() > 0 or now - sending_at < AFTER_SNAPSHOT_S
             move = choose_move(health.reason, health.collector.facts, reports, tolerates_slowness=tolerates_slowness)
             if move is not None:
                 await self._leave(move, health.impairment, note)
-                next_move_at, backoff_s = self._clock.monotonic() + backoff_s, min(2 * backoff_s, BACKOFF_S_MAX)
+                next_move_at = self._clock.monotonic() + backoff_s
+                backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
 
     def _led_term(self) -> int | None:
         status = self._engine.status()
         return status.term if status.role == "leader" else None
 
     async def _leave(self, move: Move, impairment: Impairment, note: Callable[[Finding], None]) -> None:
+        """Give up leadership because of an impairment: transfer it, or step down."""
         self._logger.warning("this member gives up leadership: a health check failed", **impairment._asdict())
         can_step_down = type(self._engine).step_down is not Consensus.step_down
         try:
@@ -238,6 +253,7 @@ class Leadership:
         except RequestError as error:
             self._logger.warning("leadership transfer may have failed", reason=str(error))
             return
+
         if impairment.reason in ("cannot_commit", "unreachable"):  # as a follower it may show no symptom
             self._stable_s = max(self._stable_s, HOLD_S)
             finding = impairment.finding("it recently stepped down, for this reason:")
@@ -255,7 +271,9 @@ class Leadership:
                 await self._check_priority(own())
 
     async def _check_priority(self, own: NodeFacts) -> None:
-        me, members = own["node_id"], [member.node_id for member in self._engine.members()]
+        """Request leadership if this member has the highest priority, and the cluster has been stable."""
+        me = own["node_id"]
+        members = [member.node_id for member in self._engine.members()]
         statuses: dict[str, Mapping[str, Any]] = {
             **await query_peer_statuses(self._engine, [each for each in members if each != me]),
             me: own,
@@ -270,23 +288,25 @@ class Leadership:
         if priorities.get(own["leader"] or "", 0) >= self._priority:
             self._settled_term = own["term"]
             return
-        stable_s = min(
-            [self._stable_for_s((own["term"], priorities)), *(each["uptime_s"] for each in healthy.values())]
-        )
-        if (
-            stable_s >= max(self._stable_s, 0 if len(healthy) == len(members) else HOLD_S)
-            and now >= self._others_hold_until
-            and max(priorities, key=priorities.__getitem__, default=None) == me
-        ):
+
+        unchanged_s = self._stable_for_s((own["term"], priorities))
+        uptimes_s = [each["uptime_s"] for each in healthy.values()]
+        stable_s = min([unchanged_s, *uptimes_s])
+        required_s = self._stable_s if len(healthy) == len(members) else max(self._stable_s, HOLD_S)
+
+        preferred = max(priorities, key=priorities.__getitem__, default=None)
+        if preferred == me and stable_s >= required_s and now >= self._others_hold_until:
             await self._take_over(me)
 
     def _stable_for_s(self, seen: object) -> float:
         if seen != self._seen:
-            self._seen, self._seen_at = seen, self._clock.monotonic()
+            self._seen = seen
+            self._seen_at = self._clock.monotonic()
         return self._clock.monotonic() - self._seen_at
 
     async def _take_over(self, me: str) -> None:
-        self._seen, self._stable_s = None, min(2 * self._stable_s, STABLE_S_MAX)
+        self._seen = None
+        self._stable_s = min(2 * self._stable_s, STABLE_S_MAX)
         self._logger.info("requesting leadership, as this member has the highest leader_priority")
         try:
             await self._engine.transfer_leadership(me, TRANSFER_TIMEOUT_S)

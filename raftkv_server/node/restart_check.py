@@ -72,6 +72,7 @@ class RestartCheck:
         self._context_for = context_for
         self._is_new = is_new
         self._logger = logger
+
         self.origin = Origin.inherited(config)
         self._fingerprint = self.origin.fingerprint
         self._files_refusal = ""
@@ -122,11 +123,17 @@ class RestartCheck:
         """
         self._runs = True
         while True:
-            has_failed = self._refusal or self._unreached
-            pause_s = WAITING_INTERVAL_S if self._is_waiting() else CACHE_S if has_failed else INTERVAL_S
+            if self._is_waiting():
+                pause_s = WAITING_INTERVAL_S
+            elif self._refusal or self._unreached:
+                pause_s = CACHE_S
+            else:
+                pause_s = INTERVAL_S
+
             timer = asyncio.get_running_loop().call_later(pause_s, self._is_due.set)
             await self._is_due.wait()
             timer.cancel()
+
             began = time.monotonic()
             try:
                 await self._check()
@@ -134,6 +141,7 @@ class RestartCheck:
                 self._logger.exception("could not check whether this node can restart")
                 summary = f"could not check whether the node can restart: {error!r}"
                 self._gap = Finding("not_checked", "warning", summary, "See the node's log")
+
             now = time.monotonic()
             is_quick_failure = self._unreached and now - began < FAILURE_CACHE_S
             self._valid_until = now + (FAILURE_CACHE_S if is_quick_failure else CACHE_S)
@@ -149,9 +157,11 @@ class RestartCheck:
         yield from self.origin.findings(self._running)
         if self._gap is not None:
             yield self._gap
+
         if self._refusal:
             remedy = "Correct that on the node's machine before you restart it"
             yield Finding("restart", "warning", f"the node would not start again: {self._refusal}", remedy)
+
         for member in self.waiting_for():
             remedy = (
                 "A new cluster starts once all of cluster.members respond. Start them, and make their ports "
@@ -159,6 +169,7 @@ class RestartCheck:
                 "nodes"
             )
             yield Finding("waiting", "critical", f"bootstrap waits for {member} ({self._unreached[member]})", remedy)
+
         if not self._was_waiting:
             yield from self._member_findings()
 
@@ -167,9 +178,11 @@ class RestartCheck:
         if len(voters) > 1 and self._config.node.bootstrap and len(self._config.cluster.members) == 1:
             summary = "the node would bootstrap a second cluster if it lost its data while the other members are down"
             yield Finding("bootstrap", "note", summary, "Delete `bootstrap` from its file; that needs no restart")
+
         for member in sorted(self._unreached.keys() & member_ids(self._engine)):
             reason = self._unreached[member]
-            if other := re.search(r"refused: this is node ([\w.-]+)", reason):
+            other = re.search(r"refused: this is node ([\w.-]+)", reason)
+            if other:
                 yield _other_node(member, other[1], self._engine)
             if member in voters:  # no restart needs an observer
                 summary = f"a new connection to {member} fails ({reason})"
@@ -184,10 +197,13 @@ class RestartCheck:
         return fingerprint(self._config, self.origin.file) != self._fingerprint
 
     async def _check(self) -> None:
+        """Check the node's files, its data directory, and new connections to the other members."""
         if self._have_changed() or time.monotonic() >= self._files_valid_until:
             await self._check_files()
-        is_waiting, self._gap = self._is_waiting(), None
-        refusal, unreached = self._files_refusal, None
+        is_waiting = self._is_waiting()
+        self._gap = None
+        refusal = self._files_refusal
+        unreached = None
         if not refusal:
             try:
                 await asyncio.to_thread(
@@ -196,7 +212,9 @@ class RestartCheck:
                 unreached = await self._try_connections()
             except RaftkvError as error:
                 refusal = str(error)
-        self._refusal, self._was_waiting = refusal, is_waiting
+
+        self._refusal = refusal
+        self._was_waiting = is_waiting
         self._unreached = {member: "; ".join(why.splitlines()) for member, why in (unreached or {}).items()}
 
     async def _check_files(self) -> None:
@@ -212,7 +230,9 @@ class RestartCheck:
                 self._config = msgspec.convert(verdict.config, Config)
             if fingerprint(self._config, file) == before or verdict.refusal:
                 break
-        self._fingerprint, self._files_refusal = before, verdict.refusal
+
+        self._fingerprint = before
+        self._files_refusal = verdict.refusal
         self._files_valid_until = time.monotonic() + (INTERVAL_S if verdict.refusal else FILES_TRUSTED_S)
 
     async def _try_connections(self) -> Mapping[str, str] | None:
@@ -227,10 +247,12 @@ class RestartCheck:
             self._gap = Finding(
                 "links", "note", summary, "After a change of secrets or certificates, restart one node"
             )
+
         return unreached
 
 
 def _other_node(member: str, other: str, engine: Consensus) -> Finding:
+    """Return the finding that the node `other` responds at the address of `member`."""
     summary = f"{other} answers at the address of {member}"
     if other in member_ids(engine):
         remedy = "Unless it is replacing that member, give each node its own volume, or correct cluster.members"
@@ -246,6 +268,7 @@ def _other_node(member: str, other: str, engine: Consensus) -> Finding:
             f"Give that node the volume of {member}. If that is lost, give it an empty data directory, and replace "
             f"{member} (node.auto_join does that itself)"
         )
+
     return Finding("other_node", "warning", summary, remedy, member=member)
 
 
@@ -271,6 +294,7 @@ async def _run_preflight(origin: Origin, config: Config) -> Verdict:
     if origin.file:
         environ.pop(FILES, None)
         environ |= {} if origin.files_variable is None else {FILES: origin.files_variable}
+
     command = without_current_folder((sys.executable, "-m", preflight.__name__, origin.file))
     pipe = subprocess.PIPE
     process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environ)  # noqa: S603, ASYNC220
@@ -278,6 +302,7 @@ async def _run_preflight(origin: Origin, config: Config) -> Verdict:
         output, errors = await asyncio.to_thread(process.communicate, config.to_json(), PREFLIGHT_TIMEOUT_S)
     finally:
         process.kill()
+
     with suppress(msgspec.DecodeError):
         return msgspec.json.decode(output.rpartition(b"\n")[2], type=Verdict)
     last_line = errors.decode(errors="replace").strip().rpartition("\n")[2]
@@ -297,17 +322,22 @@ def _check_directory(config: Config, running: Config, filled: list[Path], engine
         raise ConfigError(
             f"node.data_dir is now {layout.path}, which is empty; its data is in {running.node.data_dir}"
         )
+
     try:
         identify(layout, config)
     except OSError as error:
         raise ConfigError(f"{error}; make it readable for the node's user") from error
+
     if not layout.holds_data():
         raise ConfigError(f"the data directory {layout.path} is gone; make a backup now, and replace the node")
     for folder in (*filled, *engine_folders):
         if not (_has_files(folder) if folder in filled else folder.is_dir()):
             raise ConfigError(f"the data files in {folder} are gone; make a backup now, and replace the node")
-    if (audit_file := config.security.audit_file) and Path(audit_file).is_dir():
+
+    audit_file = config.security.audit_file
+    if audit_file and Path(audit_file).is_dir():
         raise ConfigError(f"security.audit_file {audit_file} is a directory, not a file")
+
     for key, name in (("node.data_dir", config.node.data_dir), ("security.audit_file", config.security.audit_file)):
         path = Path(name)
         if name and not os.access(path if path.exists() else path.parent, os.W_OK):

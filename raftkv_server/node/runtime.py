@@ -170,11 +170,14 @@ class NodeRuntime:
         self._failed.clear()
 
     async def _start_parts(self) -> None:
-        self._read_only, self._restart = False, asyncio.get_running_loop().create_future()
+        """Open the store, start the background tasks and the transports, and wait until the node has settled."""
+        self._read_only = False
+        self._restart = asyncio.get_running_loop().create_future()
         try:
             await select_store(self._env)
             await self._start_or_read_only()
             self._check_failure()
+
             self._spawn(self._poll(), "poll")
             self._spawn(self._housekeeping(), "housekeeping")
             self._spawn(self.parts.reads.lag_monitor.run(), "catching up")
@@ -190,6 +193,7 @@ class NodeRuntime:
             self._spawn(self.parts.leave_leadership_when_impaired(), "impaired leader")
             if self.parts.closed_time is not None:
                 await self.parts.closed_time.catch_up(self.parts.engine.status().term)
+
             await self._start_transports()
             await self._settle()
             self._check_failure()
@@ -213,6 +217,7 @@ class NodeRuntime:
                 await self._start_read_only(self._failure)
 
     async def _start(self, make_engine: EngineFactory | None) -> None:
+        """Assemble the node's parts, bootstrap or join if configured, start the engine, and replay the log."""
         socket = None if self._env.is_embedded else self._env.data.prepare_socket()
         parts = self._parts = Assembly(
             self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine, triage=self._triage
@@ -224,13 +229,17 @@ class NodeRuntime:
         if socket is not None:
             await self._listen(parts, socket)
             self._spawn(parts.status.restart_check.run(self._on_waiting), "check for a restart")
+
         if self._triage.is_repairing:
             await self._start_for_repair(parts)
             return
+
         # A `raftkv begin` from here on is left to the joiner, and a start without space leaves it to the next start.
-        if is_to_begin := make_engine is None and self._env.data.bootstrap_request_file.exists():
+        is_to_begin = make_engine is None and self._env.data.bootstrap_request_file.exists()
+        if is_to_begin:
             self._on_waiting()
             await self._env.clock.sleep(ANNOUNCE_S)
+
         with parts.consensus.blame.refusing("start"):
             await parts.consensus.bootstrap_if_configured()
             if make_engine is None and await parts.surviving_log() is None:
@@ -240,9 +249,11 @@ class NodeRuntime:
             if is_to_begin:
                 self._env.data.clear_bootstrap_request()
             parts.reads.digest_check.begin()
+
         await self._wait_for_replay_commit(parts)
         if make_engine is None:
             self._join_if_configured(parts)
+
         parts.writes.space.measure()
         parts.status.restart_check.record_data_directories()
         parts.consensus.started = True
@@ -274,7 +285,8 @@ class NodeRuntime:
 
         A learner that already has the data requests again, because a new leader does not know about it.
         """
-        config, data = self._env.config, self._env.data
+        config = self._env.config
+        data = self._env.data
         named_by: float = inf
 
         def is_member() -> bool:
@@ -294,9 +306,11 @@ class NodeRuntime:
 
         if is_member():
             data.end_joining()
-        elif config.node.join_addr and (
-            data.joining_file.exists() or (parts.consensus.is_new and not parts.engine.members())
-        ):
+            return
+        if not config.node.join_addr:
+            return
+
+        if data.joining_file.exists() or (parts.consensus.is_new and not parts.engine.members()):
             joiner = Joiner(config, data, self._logger, is_member=is_member, held_sizes=parts.machine.held_sizes)
             data.begin_joining()
             parts.status.why_not_joined = lambda: joiner.refusal
@@ -377,6 +391,7 @@ class NodeRuntime:
         finally:
             for wait in waits:
                 wait.cancel()
+
         if self._failure is None and not self._triage.is_repairing:
             await self.stop()
         else:
@@ -420,6 +435,7 @@ class NodeRuntime:
                 stopping.cancel()
                 name = type(transport).__qualname__
                 self._logger.warning("a transport did not stop cleanly", transport=name, error=why)
+
         self._transports.clear()
 
     async def _stop_engine(self, *, transfer: bool) -> None:
@@ -487,7 +503,8 @@ class NodeRuntime:
 
         def ended(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
-            if not task.cancelled() and (error := task.exception()) is not None:
+            error = None if task.cancelled() else task.exception()
+            if error is not None:
                 self._logger.error("a background task failed", task=name, exc_info=error)
                 self._fatal(f"{name} failed: {self._describe_fault(error, name)}", error)
 
@@ -507,6 +524,7 @@ class NodeRuntime:
                 await self.parts.writes.timekeeper.wait_for_role_change()
 
     async def _housekeeping(self) -> None:
+        """Poll all parts that have periodic work."""
         maintained = self._env.clock.monotonic()
         while True:
             parts = self.parts
@@ -519,15 +537,20 @@ class NodeRuntime:
             parts.writes.quota_monitor.poll()
             parts.state.audit.poll()
             parts.status.tls.poll(self._logger)
-            if (pipe := inherited_pipe()) is not None and (incidents := [*pipe.read()]):
+
+            pipe = inherited_pipe()
+            incidents = [] if pipe is None else [*pipe.read()]
+            if incidents:
                 parts.status.findings.take_incidents(incidents)
                 if any(each.check in SUSPICIOUS for each in incidents):
                     parts.damage.scrubber.suspect()
+
             parts.damage.scrubber.poll()
             parts.damage.repair.poll()
             await parts.damage.member_service.drop_if_abandoned()
             if self._read_only and self._has_space_to_restart(parts):
                 self._fatal("disk space is available again: restarting to replay the log")
+
             if parts.state.maintenance_due or self._env.clock.monotonic() - maintained >= MAINTAIN_S:
                 maintained = self._env.clock.monotonic()
                 await parts.state.maintain()

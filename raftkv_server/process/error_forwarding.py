@@ -72,11 +72,14 @@ class IncidentPipe:
 
     def report(self, check: str, summary: str) -> None:
         """Report an incident to the node process. `check` is its kind, a key of `REMEDIES`."""
-        now, times = self._now(), self._times.setdefault(check, deque(maxlen=REPEATS))
+        now = self._now()
+        times = self._times.setdefault(check, deque(maxlen=REPEATS))
         if check not in LASTING and times and now - times[-1] < BURST_S:
             return
+
         times.append(now)
-        summary, remedy = summary[:SUMMARY_LETTERS_MAX].encode(errors="replace").decode(), REMEDIES[check]
+        summary = summary[:SUMMARY_LETTERS_MAX].encode(errors="replace").decode()
+        remedy = REMEDIES[check]
         if check in LASTING:
             finding = Finding(check, "warning", summary, remedy)
         elif len(times) == REPEATS and now - times[0] < WINDOW_S:
@@ -84,6 +87,7 @@ class IncidentPipe:
             finding = Finding(check, "warning", f"repeatedly, {summary}", remedy)
         else:
             finding = Finding(check, "note", f"in the last ten minutes, {summary}", remedy)
+
         with suppress(OSError):  # it is full, as the node has been down for long
             os.write(self.ends[1], msgspec.json.encode(finding) + b"\n")
 
@@ -114,5 +118,6 @@ def inherited_pipe() -> IncidentPipe | None:
 
 def report(check: str, summary: str) -> None:
     """Report an incident of this process, if a supervisor started it."""
-    if (pipe := inherited_pipe()) is not None:
+    pipe = inherited_pipe()
+    if pipe is not None:
         pipe.report(check, summary)

@@ -62,8 +62,10 @@ def preload(config: Config, own_fds: Collection[int] = ()) -> bool:
     registry = keep_registry(config)
     selected = [("storage", config.storage), ("consensus", config.consensus)]
     selected += [("transport", transport) for transport in config.transports]
-    if any((row := registry.find(kind, each.name)) is None or row.distribution != CORE for kind, each in selected):
+    rows = [registry.find(kind, each.name) for kind, each in selected]
+    if any(row is None or row.distribution != CORE for row in rows):
         return False
+
     selected += [(kind, each) for kind, chosen in config.extensions.items() for each in chosen]
     try:
         _set_proc_strings()
@@ -78,6 +80,7 @@ def preload(config: Config, own_fds: Collection[int] = ()) -> bool:
                 _import_command(plugin.command(registry.settings(plugin, each.settings)))
     except Exception:  # noqa: BLE001 - the process that needs the module meets the error again, and reports it
         return False
+
     tune_gc()
     return True
 
@@ -166,7 +169,8 @@ def _run(
             os.environ.update(environ)
             _shown = _set_proc_strings(command, environ)
             _libc.prctl(_PR_SET_NAME, os.fsencode(Path(command[0]).name), 0, 0, 0)
-            sys.orig_argv, sys.argv = list(command), list(command[command.index("-m") + 1 :])
+            sys.orig_argv = list(command)
+            sys.argv = list(command[command.index("-m") + 1 :])
             exec(_main_code(sys.argv[0]), {"__name__": "__main__"})  # noqa: S102
             status = 0
         except SystemExit as end:
@@ -175,6 +179,7 @@ def _run(
                 print(end.code, file=sys.stderr)  # noqa: T201
         except BaseException:  # noqa: BLE001 - as an interpreter reports it
             traceback.print_exc()
+
         threading._shutdown()  # type: ignore[attr-defined]
         atexit._run_exitfuncs()
         sys.stdout.flush()
@@ -192,10 +197,13 @@ def _detach(pass_fds: Sequence[int], output: IO[bytes] | None) -> None:
     if output is not None:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
-    sys.stdout, sys.stderr = sys.__stdout__, sys.__stderr__
+
+    sys.stdout = sys.__stdout__
+    sys.stderr = sys.__stderr__
     for number in {*map(int, os.listdir("/proc/self/fd"))} - {0, 1, 2, *pass_fds}:  # noqa: PTH208
         with suppress(OSError):  # the descriptor of this directory listing
             os.close(number)
+
     for number in pass_fds:
         os.set_inheritable(number, True)
 
@@ -220,7 +228,8 @@ def _set_proc_strings(command: Sequence[str] = (), environ: Mapping[str, str] | 
     arguments = b"".join(os.fsencode(each) + b"\0" for each in command)
     variables = b"".join(os.fsencode(f"{name}={value}") + b"\0" for name, value in (environ or {}).items())
     strings = ctypes.create_string_buffer(arguments + variables)
-    start, middle = ctypes.addressof(strings), ctypes.addressof(strings) + len(arguments)
+    start = ctypes.addressof(strings)
+    middle = ctypes.addressof(strings) + len(arguments)
     bounds = (start, middle, middle, middle + len(variables)) if command else stat[48:52]
     heap_end = None
     while heap_end != (heap_end := _libc.sbrk(0)):  # the call sets this too, so it must be current
@@ -228,4 +237,5 @@ def _set_proc_strings(command: Sequence[str] = (), environ: Mapping[str, str] | 
         if _libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP, addresses, len(addresses), 0):
             error = ctypes.get_errno()
             raise OSError(error, f"prctl(PR_SET_MM_MAP): {os.strerror(error)}")
+
     return strings

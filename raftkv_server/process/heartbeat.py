@@ -45,20 +45,24 @@ def start_heartbeat(name: str, *, is_worker: bool = False, is_node: bool = False
     `name` is for logs and findings. A worker holds clients' connections but no state, so it is replaced in half the
     time.
     """
-    if (table := _table(os.getpid())) is not None and not table.has_joined:
+    table = _table(os.getpid())
+    if table is not None and not table.has_joined:
         faulthandler.register(STACK_SIGNAL, table.descriptor)
-        table.join(Kind.NODE if is_node else Kind.WORKER if is_worker else Kind.OTHER, name)
+        kind = Kind.WORKER if is_worker else Kind.OTHER
+        table.join(Kind.NODE if is_node else kind, name)
 
 
 def beat() -> None:
     """Send a heartbeat to show that this process's main loop is running. Never blocks."""
-    if (table := _table(os.getpid())) is not None:
+    table = _table(os.getpid())
+    if table is not None:
         table.beat()
 
 
 def set_stuck(is_stuck: bool) -> None:
     """Report whether an essential thread hangs. If so, the watchdog treats the process as hung despite heartbeats."""
-    if (table := _table(os.getpid())) is not None:
+    table = _table(os.getpid())
+    if table is not None:
         table.is_stuck = is_stuck
 
 
@@ -71,11 +75,15 @@ async def send_heartbeats(
     Each time, pass to `note_node` whether the node process is silent, and to `note_stuck` whether its storage hangs.
     A process that has not called `start_heartbeat` is watched only while this coroutine runs.
     """
-    if (table := _table(os.getpid())) is None:
+    table = _table(os.getpid())
+    if table is None:
         return
+
     ended = threading.Event()
-    if is_temporary := not table.has_joined:
+    is_temporary = not table.has_joined
+    if is_temporary:
         _join_while_loop_runs(table, ended)
+
     try:
         while True:
             table.beat()  # at once, as the watchdog takes an endless loop before the first beat for a long start
@@ -95,7 +103,8 @@ def _join_while_loop_runs(table: HeartbeatTable, ended: threading.Event) -> None
     signals it for a stack dump. Only the main thread can install the signal handler, so a loop in any other thread is
     polled instead, until `ended` is set.
     """
-    loop, is_main = asyncio.get_running_loop(), threading.current_thread() is threading.main_thread()
+    loop = asyncio.get_running_loop()
+    is_main = threading.current_thread() is threading.main_thread()
 
     def leave_if_idle(*_arguments: object) -> None:
         if not loop.is_running():
@@ -108,6 +117,7 @@ def _join_while_loop_runs(table: HeartbeatTable, ended: threading.Event) -> None
     faulthandler.unregister(STACK_SIGNAL)
     if is_main:
         signal.signal(STACK_SIGNAL, leave_if_idle)
+
     faulthandler.register(STACK_SIGNAL, table.descriptor, chain=is_main)
     table.join(Kind.WORKER, "worker of a plugin")
     if not is_main:
@@ -125,8 +135,10 @@ def liveness_failure() -> str:
 
 def hang_findings() -> list[Finding]:
     """Return a warning for each of the node's other processes that has stopped sending heartbeats."""
-    if (table := _table(os.getpid())) is None:
+    table = _table(os.getpid())
+    if table is None:
         return []
+
     return [
         Finding(
             "hung_process",
@@ -157,7 +169,8 @@ def shared_memory() -> memoryview | None:
 @cache
 def _table(_pid: int) -> HeartbeatTable | None:
     """Open the shared heartbeat table, once per process id so that a fork opens its own."""
-    if variable := os.environ.get(HEARTBEATS):
+    variable = os.environ.get(HEARTBEATS)
+    if variable:
         try:
             return HeartbeatTable.open(variable)
         except OSError as error:

@@ -43,12 +43,15 @@ def join_tls(node: NodeSettings) -> SSLContext | None:
         return None
     from raftkv_core.authorities import client_context  # noqa: PLC0415  (slow to import, and rarely needed)
 
-    key, path = "join_ca_file", node.join_ca_file
+    key = "join_ca_file"
+    path = node.join_ca_file
     try:
         context = client_context(path)
         if node.join_cert_file:
-            key, path = "join_cert_file", node.join_cert_file
+            key = "join_cert_file"
+            path = node.join_cert_file
             context.load_cert_chain(path, password="")
     except OSError as error:
         raise ConfigError(f"node.{key} {path}: {error}; expected unencrypted PEM") from error
+
     return context

@@ -46,7 +46,11 @@ def make_nonblocking(log: Callable[..., object], stream: Literal["stderr", "stdo
 
 def _with_priority(event: str) -> str:
     """Mark each line of an event with its level, as systemd's journal expects."""
-    if (found := _LEVEL.match(event)) and (priority := _PRIORITIES.get(found[1] or found[2])):
+    found = _LEVEL.match(event)
+    if not found:
+        return event
+    priority = _PRIORITIES.get(found[1] or found[2])
+    if priority:
         return re.sub(r"(?m)^(?=.)", f"<{priority}>", event)
     return event
 
@@ -95,14 +99,17 @@ class NonblockingWriter(io.TextIOBase):
         return True
 
     def _write_loop(self) -> None:
+        """In a thread, write the queued text, report dropped lines, and set the events that wait for a flush."""
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # signals belong to the main thread
         while True:
             piece = self._waiting.get()
             if isinstance(piece, str):
                 text = _with_priority(piece) if self._is_journal else piece
                 self._write_out(text.encode(errors="backslashreplace"))
+
             if self._dropped > self._reported and (isinstance(piece, Event) or self._waiting.empty()):
-                lines, self._reported = self._dropped - self._reported, self._dropped
+                lines = self._dropped - self._reported
+                self._reported = self._dropped
                 self._log("log lines were dropped, as stderr was not being read", lines=lines)
                 if isinstance(piece, Event):
                     self._waiting.put(piece)  # after that line

@@ -73,6 +73,7 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
             ],
         )
     )
+
     root = logging.getLogger()
     root.handlers[:] = [handler, _incident_handler(str(bound.get("process", "node")))]
     handler.setLevel(level)
@@ -80,6 +81,7 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
         from raftkv_server.process.dependency_logs import DependencyDebugFilter  # noqa: PLC0415 - it imports logging
 
         handler.addFilter(DependencyDebugFilter())
+
     level = min(level, logging.WARNING)  # incidents count even if they are not shown
     root.setLevel(level)
     logging.captureWarnings(True)
@@ -101,7 +103,8 @@ def _incident_handler(process: str) -> logging.Handler:
             is_fault = (
                 record.levelno >= logging.ERROR and fields.get("exc_info") and record.name not in _SELF_REPORTING
             )
-            if (check := str(fields.get("check", "errors" if is_fault else ""))) in REMEDIES:
+            check = str(fields.get("check", "errors" if is_fault else ""))
+            if check in REMEDIES:
                 text = fields.get("event") or record.getMessage()
                 why = fields.get("reason") or fields.get("error")
                 report(check, f"its {process} process logged: {text}{f' ({why})' if why else ''}")

@@ -166,10 +166,13 @@ class NodeSupervisor:
 
     def start(self) -> None:
         """Start the node and its transports. May be called again after all of them have exited."""
-        self.state, self.exit_code, self._start_crashes = Phase.STARTING, 0, 0
+        self.state = Phase.STARTING
+        self.exit_code = 0
+        self._start_crashes = 0
         if self._stop_if_upgraded():
             self._continue_stop()
             return
+
         self._start_node()
         self._transports = [_Transport(name, command) for name, command in self.launch.transports]
         self._transports += [_Transport(name, command, kind="service") for name, command in self.launch.services]
@@ -185,6 +188,7 @@ class NodeSupervisor:
             self._check_disk()
             self._check_heartbeats()
             self._check_at = self.clock() + INTERVAL_S
+
         if self._wake_at is not None and self.clock() >= self._wake_at:
             self._wake_at = None
             self._on_deadline()
@@ -216,15 +220,18 @@ class NodeSupervisor:
         self._wake_at = self.clock() + self.timeouts.still_starting
 
     def _check_ready_pipe(self) -> None:
+        """Notice that the node has become ready, and start the transports the first time."""
         if self._ready_pipe is None:
             return
         try:
             line = os.read(self._ready_pipe, 64)
         except BlockingIOError:
             return
+
         self._close_ready_pipe()
         if not line or self.state not in (Phase.STARTING, Phase.RESTARTING):
             return  # the node exited, which `_check_node` handles, or it is being stopped
+
         self._restart_delay = 0.0
         self._wake_at = None
         self.log("info", "node ready", pid=self.node_pid)
@@ -234,12 +241,18 @@ class NodeSupervisor:
             self._start_transports()
 
     def _check_node(self) -> None:
-        if self._node is None or (code := self._node.poll()) is None:
+        """If the node has exited, restart it or fail, depending on the phase and its exit code."""
+        if self._node is None:
             return
+        code = self._node.poll()
+        if code is None:
+            return
+
         has_hung = self._has_hung(self._node)
         self._check_ready_pipe()  # the node may have become ready just before it exited
         self._node = None
         self._close_ready_pipe()
+
         if self.state in (Phase.DRAINING, Phase.STOPPING):
             if code not in (0, -signal.SIGTERM):  # SIGTERM may arrive before the node has a handler
                 self._fail_with(EXIT_FAILED, "node did not stop cleanly", ended=_describe_exit(code))
@@ -329,7 +342,10 @@ class NodeSupervisor:
 
         While the node starts, do nothing: its own error may explain why a transport exited.
         """
-        for transport in list(self._transports) if self.state is not Phase.STARTING else ():
+        if self.state is Phase.STARTING:
+            return
+
+        for transport in list(self._transports):
             if transport.child is None:
                 if self._serves and self.clock() >= transport.start_at:
                     self._start_transport(transport)
@@ -351,6 +367,7 @@ class NodeSupervisor:
         return self.clock() - transport.start_at >= self.timeouts.restart_max
 
     def _on_transport_exit(self, transport: _Transport, code: int, ended: str) -> None:
+        """Schedule the restart of a transport or service, or stop the node if the transport never served."""
         if transport.kind == "service":
             transport.unreported = () if code in (0, SERVICE_FAILED) else (ended,)
         elif ended != HUNG and not (self.restart and transport.has_served):
@@ -360,6 +377,7 @@ class NodeSupervisor:
             return
         else:
             self._report_crash(f"transport {transport.name}", ended)
+
         transport.delay = self.timeouts.next_delay(0.0 if self._lived_long(transport) else transport.delay)
         transport.start_at = self.clock() + transport.delay
         self.log(
@@ -385,9 +403,11 @@ class NodeSupervisor:
         feed_watchdog(is_wanted=self._watchdog is not None)
         if self._watchdog is None or self.state in (Phase.DRAINING, Phase.STOPPING):  # a stop has its own deadlines
             return
+
         children = {each.child.pid: f"{each.kind} {each.name}" for each in self._transports if each.child}
         if self._node is not None:
             children[self._node.pid] = "node process"
+
         killed = self._watchdog.check(self.clock(), children, None if self._ready_pipe is None else self.node_pid)
         if killed and self.launch.incidents is not None:
             self.launch.incidents.report("hangs", f"its {' and its '.join(killed)} hung, and had to be killed")
@@ -404,7 +424,8 @@ class NodeSupervisor:
         self.stop()
 
     def _stop_if_upgraded(self) -> bool:
-        if is_upgraded := package_change_detection.was_replaced():
+        is_upgraded = package_change_detection.was_replaced()
+        if is_upgraded:
             self._fail_with(EXIT_FAILED, "raftkv was upgraded while running, so the node stops; start it again")
         return is_upgraded
 
@@ -472,11 +493,14 @@ def run(supervisor: NodeSupervisor) -> int:
                 else:
                     supervisor.log("warning", "stopping at once")
                     supervisor.force()
+
             if signals.reloads:
                 signals.reloads = 0
                 supervisor.log("info", "SIGHUP: new connections use the current TLS files; settings need a restart")
+
             supervisor.step()
             _reap_adopted(supervisor.pids)
+
     return supervisor.exit_code
 
 

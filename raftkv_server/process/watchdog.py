@@ -69,14 +69,16 @@ class Watchdog:
         `children` names the supervisor's direct children by pid; a child without a heartbeat hangs only if it is
         stopped. `starting` is the pid of a node that is not ready yet.
         """
-        silent = {
+        stopped = {
             pid: Silence(pid, Kind.OTHER, name, 0, None, 0.0) for pid, name in children.items() if is_stopped(pid)
-        } | {**self._table.silent, **self._table.stuck}
+        }
+        silent = {**stopped, **self._table.silent, **self._table.stuck}
         self._suspects = {
             pid: suspect
             for pid, suspect in self._suspects.items()
             if pid in silent or (suspect.was_killed and pid in children)
         }
+
         killed = []
         for each in silent.values():
             with suppress(FileNotFoundError, ProcessLookupError):  # it has exited
@@ -95,22 +97,29 @@ class Watchdog:
         suspect = self._suspects.setdefault(process.pid, new)
         if suspect.was_killed:  # it waits for a disk, or for its parent
             return False
+
         if suspect.stack_requested:
             self._kill(process, suspect, now)
             return True
-        computed_s, suspect.last = activity.processor_s - suspect.last.processor_s, activity
+
+        computed_s = activity.processor_s - suspect.last.processor_s
+        suspect.last = activity
         if suspect.at_progress.resident_bytes - activity.resident_bytes >= FREED_BYTES:
             suspect.at_progress = suspect.at_progress._replace(resident_bytes=activity.resident_bytes)
+
         has_progressed = activity.bytes_since(suspect.at_progress) >= PROGRESS_BYTES
         if process.pid in self._table.stuck:  # the work of its other threads is no progress
             suspect.hung_s += INTERVAL_S
         elif has_progressed or (is_starting and activity.is_runnable and computed_s):
-            suspect.hung_s, suspect.at_progress = 0.0, activity
+            suspect.hung_s = 0.0
+            suspect.at_progress = activity
         else:
             suspect.hung_s += min(computed_s, INTERVAL_S) if activity.is_runnable else INTERVAL_S
+
         if process.kind == Kind.WORKER and not is_starting:  # it has no long work, and an endless loop may log
             suspect.computed_s += min(computed_s, INTERVAL_S)
             suspect.hung_s = max(suspect.hung_s, suspect.computed_s)
+
         if suspect.hung_s >= self._table.timeout_s * suspect.factor / (2 if process.kind == Kind.WORKER else 1):
             self._request_stack(process, suspect)
         return False

@@ -56,6 +56,7 @@ class Waivers:
         return Waiver(None, self._recall(command), is_in_flight)
 
     def _charge_for(self, name: str, command: DecodedCommand) -> int | None:
+        """Return how many writes an exempt command is still charged, usually 0; None if it is not exempt."""
         leases = self._machine.leases
         match command.operation, command.idempotency_key:
             # the command's other leases are exempt too: clients renew all their leases together
@@ -71,7 +72,8 @@ class Waivers:
                 # The retry of a claim that was made. Apply refuses it, and the worker then continues that claim.
                 is_free = leases.ttl_ms_of(lease, name) and leases.of_key(key) == lease and self._spend((lease, None))
             case _:  # only a release that would succeed, so a put has paid for each
-                if (release := release_of(command.operation)) is None:
+                release = release_of(command.operation)
+                if release is None:
                     return None
                 key, compares = release
                 lease = leases.of_key(key, compares)

@@ -82,7 +82,10 @@ class MeteredStore:
     async def wait_for_rate(self, what: str, refresh: Callable[[], object]) -> None:
         """Wait until the caller is within its read or write rate limit. `refresh` reloads the caller's limits."""
         kinds = _WRITING if what == "writes" else _READING
-        while self.allowance is not None and (refusal := await self.allowance.check(*kinds)):
+        while self.allowance is not None:
+            refusal = await self.allowance.check(*kinds)
+            if not refusal:
+                break
             await asyncio.sleep(min(refusal.retry_after_s + YIELD_S, LIMIT_POLL_INTERVAL_S))
             refresh()
         _admitted.set({what, *_READING})
@@ -95,10 +98,13 @@ class MeteredStore:
         For a retry, may return the earlier attempt's result.
         """
         size_bytes = len(command.data)
-        if (allowance := self.allowance) is None:
+        allowance = self.allowance
+        if allowance is None:
             self.tally.add(cost.key, cost.writes, size_bytes, cost.reads)
             return None
-        admitted, sent = _admitted.get(), command.head + command.data
+
+        admitted = _admitted.get()
+        sent = command.head + command.data
         charged = (await self._accountant.waive(sent)).charged if _may_be_free(cost) else None
         if charged is None and not (admitted and "writes" in admitted):
             # The debt of the request's own reads must not refuse it: each retry would make that debt again.
@@ -107,8 +113,10 @@ class MeteredStore:
             if refusal is not None:
                 if isinstance(command.operation, LeaseKeepalive):  # a free one may be due before the debt is paid
                     refusal.retry_after_s = min(refusal.retry_after_s, YIELD_S)
-                if answer := await self._unless_retry(allowance, refusal, cost, sent):
+                answer = await self._unless_retry(allowance, refusal, cost, sent)
+                if answer:
                     return answer
+
         if admitted is not None:  # a refusal of a later call would say that nothing was applied
             admitted.update(("writes", *_READING))
         if charged is None:
@@ -117,6 +125,7 @@ class MeteredStore:
         else:
             self.tally.add(cost.key, cost.writes, size_bytes, cost.reads)
             allowance.charge(writes=charged)
+
         return None
 
     async def settle(self, cost: Cost, outcome: Outcome) -> None:
@@ -142,6 +151,7 @@ class MeteredStore:
             refusal.hold_s = allowance.choose_hold_s()
         else:
             await allowance.hold_refusal()
+
         may_be_claim = any(isinstance(each, PutLeased) for each in cost.command.operation.key_operations())
         if cost.command.idempotency_key is not None or may_be_claim or _may_be_free(cost):
             await self._store.get_many([])  # now this node knows the attempts and claims that others have applied
@@ -150,6 +160,7 @@ class MeteredStore:
                 return waiver.remembered
             if waiver.is_in_flight:
                 raise OutcomeUnknown(f"an earlier attempt is still under way; this retry was refused: {refusal}")
+
         self.tally.count_refusal()
         raise refusal
 
@@ -183,7 +194,8 @@ class MeteredStore:
         return self._store.get(key, **options)
 
     async def get_many(self, keys: Sequence[bytes], **options: Any) -> tuple[list[Record | None], ReadInfo]:
-        first, count = keys[0] if keys else b"", len(keys) or 1
+        first = keys[0] if keys else b""
+        count = len(keys) or 1
         if self.allowance is not None:
             return await self.read_keys(first, count, partial(self._store.get_many, keys, **options))
         self.tally.count_gets(first, count)
@@ -197,15 +209,14 @@ class MeteredStore:
         return await self.scan(start, partial(self._store.range, start, end, **options), reads_of_page)
 
     async def query(self, command: Command, timeout_s: float | None) -> Outcome:
-        cost, query = cost_of(command), partial(self._store.query, command.data, timeout_s=timeout_s)
+        cost = cost_of(command)
+        query = partial(self._store.query, command.data, timeout_s=timeout_s)
         if not cost.has_ranges:
             outcome = await self.read_keys(cost.key, cost.reads or 1, query)
-            if (
-                self.tally.name
-                and not outcome.status
-                and (reads := rows_examined(cost.command.operation, outcome.payload))
-            ):
-                self.charge(cost.key, reads=reads)
+            if self.tally.name and not outcome.status:
+                reads = rows_examined(cost.command.operation, outcome.payload)
+                if reads:
+                    self.charge(cost.key, reads=reads)
             return outcome
 
         async def read() -> Outcome:
@@ -241,7 +252,8 @@ class MeteredStore:
 
     async def read_keys(self, key: bytes, count: int, read: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Charge `count` reads to the rate limit, then run the read."""
-        if (allowance := self.allowance) is None:
+        allowance = self.allowance
+        if allowance is None:
             self.tally.count_gets(key, count)
         elif refusal := await _admit_read(allowance, "reads"):
             await self._refuse(allowance)
@@ -259,13 +271,16 @@ class MeteredStore:
             found = await read()
             self.charge(key, reads=max(1, rows_of(found)))
             return found
+
         kind = "reads" if key.startswith(_CLAIMS) else "scans"
         async with allowance.scanning():
-            if (refusal := await _admit_read(allowance, kind)) is None:
+            refusal = await _admit_read(allowance, kind)
+            if refusal is None:
                 self.charge(key, **{kind: 1})
                 found = await read()
                 self.charge(key, **{kind: max(1, rows_of(found)) - 1})
                 return found
+
         await self._refuse(allowance)
         raise refusal
 
@@ -275,18 +290,22 @@ class MeteredStore:
         """Count a new watch against the caller's limit, or raise Overloaded. See `LimitedStore.open_watch`."""
         allowance = self.allowance
         if allowance is not None:  # it costs a read, or a caller could begin and end watches without a limit
-            if refusal := await _admit_read(allowance, "reads"):
+            refusal = await _admit_read(allowance, "reads")
+            if refusal:
                 await self._refuse(allowance)
                 raise refusal
             allowance.charge(reads=1)
-        if (watch := await self.watches.open(allowance)) is None:
+
+        watch = await self.watches.open(allowance)
+        if watch is None:
             assert allowance is not None
             await self._refuse(allowance)
             raise self.watches.refusal()
         return watch
 
     async def watch(self, after: int, **options: Any) -> AsyncIterator[ChangesPage]:
-        close, is_poll = await self.open_watch(), not options.get("is_patient", True)
+        close = await self.open_watch()
+        is_poll = not options.get("is_patient", True)
         guard = close.guard() if self.tally.name else nullcontext()
         try:
             async with aclosing(

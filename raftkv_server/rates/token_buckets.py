@@ -45,8 +45,12 @@ class Ledger:
         known_rate, spent_until = self._buckets.get((name, kind), (0, 0.0))
         if known_rate != rate:  # a debt under the old limit must not delay the new one
             spent_until = now - 1
+
         saved = min(now - spent_until, 1.0) * rate - owed
-        granted = max(0, min(int(saved + 1e-6), max(1, rate // DRAWS_PER_S)))
+        available = max(0, int(saved + 1e-6))
+        portion = max(1, rate // DRAWS_PER_S)
+        granted = min(available, portion)
+
         self._buckets[name, kind] = rate, now - (saved - granted) / rate
         return granted, 0.0 if granted else max(WAIT_MIN_S, (1 - saved) / rate)
 
@@ -59,13 +63,15 @@ class Ledger:
         return others
 
     async def tell_use(self, worker: int, uses: list[Use]) -> None:
-        now, limits = self._prune(), self._machine.users.limits
+        now = self._prune()
+        limits = self._machine.users.limits
         self._watches[worker] = now, {(use.name, use.address): use.watches for use in uses if use.watches}
         for use in uses:
             use.watches = 0
             if use.name in limits:
                 totals = self._totals.get(use.name, [0, 0, 0, 0])
                 self._totals[use.name] = [*map(sum, zip(totals, (*use.totals, use.refusals), strict=True))]
+
         self._reports.append((now, [use for use in uses if use.prefixes or use.refusals]))
         self._totals = {name: totals for name, totals in self._totals.items() if name in limits}
         self._buckets = {key: bucket for key, bucket in self._buckets.items() if bucket[1] > now - 1}
@@ -88,7 +94,8 @@ class Ledger:
 
     def usage(self, *, with_prefixes: bool = True) -> Any:
         """Return this node's recent per-caller usage for `raftkv top`, ready for JSON."""
-        limits, leases = self._machine.users.limits, self._machine.leases.counts
+        limits = self._machine.users.limits
+        leases = self._machine.leases.counts
         rows = self._watching() + [use for _reported_at, uses in self._reports for use in uses]
         rows += [Use(name, "", leases=leases[name], limits=limits.get(name, {})) for name in {*limits, *leases}]
         rows += [
@@ -107,6 +114,7 @@ class Ledger:
         machine = self._machine
         if not machine.users.limits:
             return []
+
         watches = {use.name: use.watches for use in summed(self._watching())}
         counters = [f"{kind}_total" for kind in (*COUNTS, "refusals")]
         return [

@@ -35,7 +35,8 @@ def shortened(uses: Sequence[Use]) -> list[Use]:
 
     The remaining callers and prefixes are summed into catch-all entries.
     """
-    kept, others = [], Use("", "")
+    kept = []
+    others = Use("", "")
     free_rows = {True: NAMES_MAX, False: ADDRESSES_MAX}
     for use in sorted(
         uses, key=lambda use: (-_weight(use.totals) - use.refusals, -use.watches, use.name, use.address)
@@ -46,13 +47,18 @@ def shortened(uses: Sequence[Use]) -> list[Use]:
         else:
             leases = others.leases + use.leases
             others.add(use)
-            others.leases, others.limits = leases, {}
-    kept += [others] * (others != Use("", ""))
+            others.leases = leases
+            others.limits = {}
+
+    if others != Use("", ""):
+        kept.append(others)
+
     for use in kept:
         prefixes = _busiest(use.prefixes)
         use.prefixes = dict(prefixes[:PREFIXES_MAX])
         for _prefix, counts in prefixes[PREFIXES_MAX:]:
             add_counts(use.prefixes, "", counts)
+
     return kept
 
 
@@ -62,11 +68,13 @@ def top_of(statuses: Mapping[str, Mapping[str, Any]], only: Use | None) -> dict[
     uses = [use for usage in counted.values() for use in msgspec.convert(usage, list[Use])]
     if only is not None:
         uses = [only, *(use for use in uses if use.name == only.name)]
+
     callers = shortened(summed(uses))
     prefixes: dict[str, list[int]] = {}
     for use in uses:
         for prefix, counts in use.prefixes.items():
             add_counts(prefixes, prefix, counts)
+
     members = [member["node_id"] for member in next(iter(statuses.values()))["members"]]
     return {
         "window_s": WINDOW_S,

@@ -45,7 +45,8 @@ class Meter:
     def of(self, name: str, address: str) -> MeteredStore:
         """Return the metered store of a user, or of the client address if the caller is anonymous."""
         caller = name, "" if name else address
-        if (store := self._callers.get(caller)) is None:
+        store = self._callers.get(caller)
+        if store is None:
             store = self._callers[caller] = MeteredStore(self._store, Tally(*caller, self._note), self._id)
         return store
 
@@ -53,7 +54,8 @@ class Meter:
         """Return all members' statuses, cached for `SURVEY_KEEP_S`."""
         now = asyncio.get_running_loop().time()
         if self._survey is None or (self._survey.done() and now >= self._survey_until):
-            self._survey, self._survey_until = asyncio.ensure_future(self._store.statuses()), now + SURVEY_KEEP_S
+            self._survey = asyncio.ensure_future(self._store.statuses())
+            self._survey_until = now + SURVEY_KEEP_S
         return await asyncio.shield(self._survey)
 
     async def close(self) -> None:
@@ -62,7 +64,8 @@ class Meter:
         if self._timer is not None:
             self._timer.cancel()
         others = [self._survey, *(caller.watches.ending for caller in self._callers.values())]
-        for task in (tasks := [*self._reports, *filter(None, others)]):
+        tasks = [*self._reports, *filter(None, others)]
+        for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
@@ -74,10 +77,12 @@ class Meter:
         if self._is_closed:
             return
         loop = asyncio.get_running_loop()
-        if (due := loop.time() + delay_s) < self._due:
+        due = loop.time() + delay_s
+        if due < self._due:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer, self._due = loop.call_at(due, self._begin_report), due
+            self._timer = loop.call_at(due, self._begin_report)
+            self._due = due
 
     def _begin_report(self) -> None:
         task = asyncio.ensure_future(self._report())
@@ -87,9 +92,12 @@ class Meter:
     async def _report(self) -> None:
         """Send the usage to the node. Collects and sends without yielding, so that watch counts arrive in order."""
         uses = [tally.take() for tally in [*self._active]]
-        if len(nameless := [use for use in uses if not use.name]) > ADDRESSES_MAX:  # or `top` would stall the node
+        nameless = [use for use in uses if not use.name]
+        if len(nameless) > ADDRESSES_MAX:  # or `top` would stall the node
             uses = [use for use in uses if use.name] + shortened(nameless)
-        self._due, self._active = inf, {tally for tally in self._active if tally.watches}
+
+        self._due = inf
+        self._active = {tally for tally in self._active if tally.watches}
         if self._active:
             self._report_within(REPEAT_INTERVAL_S)
         if hasattr(self._store, "tell_use"):  # a plugin's own `Store` may lack it

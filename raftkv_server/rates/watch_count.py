@@ -64,26 +64,31 @@ class WatchCount:
 
     async def open(self, allowance: Allowance | None) -> OpenWatch | None:
         """Register a new watch; return None if the caller has reached its watch limit."""
-        if allowance is None or (most := self._limit) is None:
+        most = self._limit
+        if allowance is None or most is None:
             return self._add()
+
         for pause_s in (0.0, CLOSING_S):
             if len(self._open) >= most:
                 break
             if pause_s:
                 await asyncio.sleep(pause_s)
-            watch, is_open = self._add(), False
+
+            watch = self._add()
+            is_open = False
             try:
                 is_within_limit = len(self._open) + await self._count_elsewhere(len(self._open)) <= most
-                if (
-                    is_within_limit and allowance.is_flooding
-                ):  # not before: workers would refuse for each other's queues
+                # Only now: workers would otherwise refuse for each other's queues.
+                if is_within_limit and allowance.is_flooding:
                     await allowance.take_turn()
                 is_open = is_within_limit
             finally:
                 if not is_open:
                     watch()
+
             if is_open:
                 return watch
+
         return None
 
     def refusal(self) -> Overloaded:
@@ -122,7 +127,8 @@ class WatchCount:
         while self._open:
             with suppress(RequestError):  # the node is busy
                 total = await self._count_elsewhere(len(self._open)) + len(self._open)
-                if (most := self._limit) is None or total <= most:
+                most = self._limit
+                if most is None or total <= most:
                     return
                 part = most * len(self._open) // total
                 kept = max(part, most - await self._count_elsewhere(part))

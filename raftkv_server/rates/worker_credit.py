@@ -62,6 +62,7 @@ class Allowance:
         self._rates = {kind: limits[kind] for kind in COUNTS if kind in limits}
         if "reads" in limits:  # a credit of their own, so that their debt delays no get and no lock
             self._rates["scans"] = limits["reads"]
+
         self._credit = dict.fromkeys(self._rates, 0)
         self._closed_until = dict.fromkeys(self._credit, 0.0)
         self._refills: dict[str, asyncio.Task[None]] = {}
@@ -78,7 +79,8 @@ class Allowance:
         credit = self._credit
         while lacking := [kind for kind in kinds if credit.get(kind, 1) <= 0]:
             kind = max(lacking, key=self._closed_until.__getitem__)
-            if (wait_s := self._closed_until[kind] - asyncio.get_running_loop().time()) > 0:
+            wait_s = self._closed_until[kind] - asyncio.get_running_loop().time()
+            if wait_s > 0:
                 error = RateLimited(
                     f"{self._name} is over its limit of {self._rates[kind]:,} {_UNITS[kind]} a second at this node; "
                     f"retry in {max(wait_s, 0.1):,.1f} s, or ask an admin to raise the limit"
@@ -87,7 +89,9 @@ class Allowance:
                 if kind in ("reads", "scans"):
                     self._over_until = self._closed_until[kind] + OVER_S
                 return error
+
             await asyncio.shield(self._start_refill(kind))
+
         return None
 
     @asynccontextmanager
@@ -115,7 +119,8 @@ class Allowance:
                     self._start_refill(kind)
 
     async def hold_refusal(self) -> None:
-        if hold_s := self.choose_hold_s():
+        hold_s = self.choose_hold_s()
+        if hold_s:
             await asyncio.sleep(hold_s)
 
     def choose_hold_s(self) -> float:
@@ -150,7 +155,9 @@ class Allowance:
         return self._refills[kind]
 
     async def _refill(self, kind: str) -> None:
-        credit, now = self._credit, asyncio.get_running_loop().time
+        """Draw credit of one kind from the node, until the debt is paid."""
+        credit = self._credit
+        now = asyncio.get_running_loop().time
         try:
             while True:
                 owed = max(0, -credit[kind])

@@ -70,6 +70,7 @@ async def open_stream(
                 "copy. If etcd is lost, pass --stale to `raftkv backup` to back up that part"
             )
         label = Label(label.made_s, None)
+
     snapshot = await begin()
     try:
         async with aclosing(_with_label(snapshot, label)) as chunks:
@@ -93,16 +94,21 @@ async def _confirm(barrier: _Barrier, status: _Status, *, stale: bool) -> Label:
                 f"{known['node_id']} may lack acknowledged writes, so no backup was made ({error}). Back up a member "
                 "that reaches a majority, or pass --stale to `raftkv backup` to back up what this one has"
             ) from error
-        now_s, behind_s = int(time.time()), known.get("behind_s")
+
+        now_s = int(time.time())
+        behind_s = known.get("behind_s")
         return Label(now_s, None if behind_s is None else int(now_s - behind_s))
+
     return Label(now_s, now_s)
 
 
 async def _with_label(snapshot: Snapshot, label: Label) -> AsyncGenerator[bytes, None]:
-    writer, done = LabelWriter(label), 0
+    writer = LabelWriter(label)
+    done = 0
     async for chunk in snapshot.chunks():
         done += len(chunk)
-        if labelled := writer.feed(chunk):
+        labelled = writer.feed(chunk)
+        if labelled:
             yield labelled
     if done != snapshot.length_bytes:
         raise Unavailable(f"the node aborted the backup after {done} of {snapshot.length_bytes} bytes; retry")

@@ -81,7 +81,8 @@ class ReadingStore:
             if level == "stale":
                 await self._reading.check_data()
                 record, state = self._reading.now(newest)
-                if (seen := self._reading.stale_revision(key, state)) >= (min_revision or 1):
+                seen = self._reading.stale_revision(key, state)
+                if seen >= (min_revision or 1):
                     return record, ReadInfo(level, seen, state.index)
             elif min_revision is None:
                 began = self._failures.now()
@@ -93,9 +94,11 @@ class ReadingStore:
                     if level == "linearizable":
                         self._failures.add_error(error, self._failures.now() - began, timeout_s)
                     raise
+
                 if level == "linearizable":
                     self._failures.state.count = 0
                 return record, new(ReadInfo, (level, state.revision, state.index))
+
         read = self._reading.run(
             lambda txn: reads.get(txn, key, revision),
             level=level,
@@ -170,7 +173,8 @@ class ReadingStore:
         return Range(rows, more, total, info)
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        query, loop = Query(command), asyncio.get_running_loop()
+        query = Query(command)
+        loop = asyncio.get_running_loop()
         wait_s = self._resolve_timeout(timeout_s)
         deadline = loop.time() + wait_s
         read = self._reading.run(
@@ -183,6 +187,7 @@ class ReadingStore:
         quick, info = await self._counted(read, "linearizable", timeout_s)
         if quick is not None:
             return quick
+
         outcome, _info = await self._reading.run(
             query.answer,
             level="stale",
@@ -273,6 +278,7 @@ class ReadingStore:
             if not (min_revision and isinstance(error, asyncio.CancelledError)):  # that revision may not exist yet
                 self._failures.add_error(error, self._failures.now() - began, timeout_s)
             raise
+
         self._failures.state.count = 0
         return result
 

@@ -124,6 +124,7 @@ class Feed:
         """Calls of `progress` that have not been sent to the node yet."""
         self._unconfirmed: deque[tuple[list[KeyRange], list[asyncio.Future[int]]]] = deque()
         """Calls of `subscribe` without a confirmation, in order."""
+
         self._connections = 0
         self._connected_at = 0.0
         self._is_closed = False
@@ -153,13 +154,15 @@ class Feed:
             while True:
                 since = watch.since
                 if not watch.is_live:
-                    if (page := await self._catch_up(watch, (start, end), connections, heartbeat_s)) is None:
+                    page = await self._catch_up(watch, (start, end), connections, heartbeat_s)
+                    if page is None:
                         yield ChangesPage([], watch.after)
                         continue
                 elif watch.pages:
                     page = self._take(watch)
                 else:
                     page = _NOTHING
+
                 if page.revision > watch.after:
                     after = watch.after = page.revision
                     ready = [page]
@@ -187,7 +190,8 @@ class Feed:
         connection count when the watch started.
         """
         now = asyncio.get_running_loop().time
-        until, pause_s = now() + wait_s, RETRY_INTERVAL_S
+        until = now() + wait_s
+        pause_s = RETRY_INTERVAL_S
         while True:
             try:
                 return await self.changes(watch.after, start=wanted[0], end=wanted[1], limit=PAGE_CHANGES)
@@ -197,6 +201,7 @@ class Feed:
                 is_starting = connections != self._connections and now() < self._connected_at + STARTING_S
                 if self._is_closed or not watch.is_patient or not (is_down or is_starting):
                     raise
+
             await asyncio.sleep(min(pause_s, until - now()))
             pause_s = min(2 * pause_s, RETRY_INTERVAL_S_MAX)
             if now() >= until:
@@ -226,7 +231,9 @@ class Feed:
         return max(after, self._delivered.revision)
 
     def _join(self, after: int, wanted: KeyRange, *, is_patient: bool) -> WatchPosition:
-        if (subscription := self._subscriptions.get(wanted)) is None:
+        """Add a watch to the subscription of its range, and subscribe to the range if it is new."""
+        subscription = self._subscriptions.get(wanted)
+        if subscription is None:
             subscription = self._subscriptions[wanted] = _Subscription()
             self._ranges.add(wanted)
             self._send_soon()
@@ -234,6 +241,7 @@ class Feed:
         elif subscription.lingering is not None:
             subscription.lingering.cancel()
             subscription.lingering = None
+
         watch = WatchPosition(after, self._reported if subscription.is_confirmed else None, is_patient=is_patient)
         subscription.watches[watch] = None
         self._queue_recent(watch, wanted)
@@ -301,9 +309,12 @@ class Feed:
             asyncio.get_running_loop().call_soon(self._send_subscriptions)
 
     def _send_subscriptions(self) -> None:
-        begin, self._begin = self._begin, []
-        end, self._end = self._end, []
-        progress_requests, self._progress_requests = self._progress_requests, []
+        begin = self._begin
+        self._begin = []
+        end = self._end
+        self._end = []
+        progress_requests = self._progress_requests
+        self._progress_requests = []
         self._unconfirmed.append((begin, progress_requests))
         self._subscribe(begin, end, bool(progress_requests))
 
@@ -338,6 +349,7 @@ class Feed:
                 if watch.since is None:
                     watch.since = revision
                     watch.wake()
+
         self.changed(revision, unreported)
         for request in progress_requests:
             if not request.done():
@@ -347,10 +359,12 @@ class Feed:
         self._reported = revision
         if revision >= self._ahead:
             self._recent.clear()
+
         for span in spans:
             self._due.add(span)
         if self._reading is not None:
             return
+
         if self._due:  # also changes that could not be read while the node was down
             self._reading = asyncio.get_running_loop().create_task(self._read())
         else:
@@ -363,6 +377,7 @@ class Feed:
         if len(watches) > EARLY_WATCHES_MAX:
             self._hurry()
             return
+
         self._delivered_bytes += sum(map(bytes_of, page.changes))
         follows_on = after <= self._delivered.revision
         for watch in watches:
@@ -371,6 +386,7 @@ class Feed:
             else:
                 self._queue_recent(watch, wanted)
                 self._hurry_for(watch)
+
         self._drop_slow_watches()
 
     def _hurry_for(self, watch: WatchPosition) -> None:
@@ -402,6 +418,7 @@ class Feed:
     # ---------------------------------------------------------------- changes
 
     async def _read(self) -> None:
+        """Read and deliver the reported changes, until none are due."""
         try:
             while spans := self._due.take(revision := self._reported):
                 connections = self._connections
@@ -414,6 +431,7 @@ class Feed:
                 # a restarted node may lag, and report further changes up to `revision`
                 if connections == self._connections:
                     self._delivered.announce(revision)
+
             self._delivered.announce(self._reported)
         finally:
             self._reading = None
@@ -423,7 +441,8 @@ class Feed:
 
         Raises Unavailable.
         """
-        pacer, needed = Pacer(), []
+        pacer = Pacer()
+        needed = []
         for span in spans:
             if any(watch.needs(span.last) for watch in self._watches_of(span.wanted)):
                 needed.append(span)
@@ -431,11 +450,14 @@ class Feed:
                 self._record_change(span.wanted, span.last)
             if pacer.is_due(3):
                 await asyncio.sleep(0)
+
         if not needed:
             return
-        after, last = min([each.after for each in needed]), max([each.last for each in needed])
+        after = min([each.after for each in needed])
+        last = max([each.last for each in needed])
         ranges = {each.wanted for each in needed}
-        start, ends = min([each[0] for each in ranges]), [each[1] for each in ranges]
+        start = min([each[0] for each in ranges])
+        ends = [each[1] for each in ranges]
         end = None if None in ends else max([each for each in ends if each is not None])
         while after < last:
             try:
@@ -444,9 +466,11 @@ class Feed:
                 self._check()
                 page = ChangesPage([], (error.compacted or revision) if isinstance(error, Compacted) else revision)
                 await self._skip(needed, after, page.revision, pacer)
+
             if page.revision <= after:  # storage is being replaced
                 await asyncio.sleep(RETRY_INTERVAL_S)
                 continue
+
             reached = min(page.revision, revision)  # above `revision`, other ranges may have changed
             if not await self._distribute(page.changes, ranges, reached, pacer):
                 await self._skip(needed, after, reached, pacer)
@@ -466,23 +490,28 @@ class Feed:
             for wanted in holding:
                 if wanted in ranges:
                     found.setdefault(wanted, []).append(change)
+
             size += bytes_of(change) if holding else 0
             matches += len(holding)
             if matches > MATCHES_MAX:
                 return False
             if pacer.is_due(2 + len(holding)):
                 await asyncio.sleep(0)
+
         self._delivered_bytes += size
         for wanted, some in found.items():
-            page, last = ChangesPage(some, revision), some[-1].revision
+            page = ChangesPage(some, revision)
+            last = some[-1].revision
             self._record_change(wanted, last)
-            for watch in (watches := self._watches_of(wanted)):
+            watches = self._watches_of(wanted)
+            for watch in watches:
                 if watch.needs(last):
                     self._queue(watch, page)
                     if len(watches) <= EARLY_WATCHES_MAX:
                         self._queue_recent(watch, wanted)
                     if pacer.is_due(WAKE_COST):
                         await asyncio.sleep(0)
+
         await asyncio.sleep(0)  # prompt watches take their pages
         self._drop_slow_watches()
         return True
@@ -494,7 +523,8 @@ class Feed:
         storage themselves; other watches are unaffected.
         """
         for wanted, before, last in spans:
-            low, high = max(before, after), min(last, revision)
+            low = max(before, after)
+            high = min(last, revision)
             if low < high:
                 self._record_change(wanted, high)
                 for watch in self._watches_of(wanted):

@@ -48,12 +48,16 @@ class TlsMonitor:
         """The transports whose clients have certificates that the members trust too."""
         self._engine = f"consensus.{config.consensus.name}"
         self._logged_at: dict[str, float] = {}
-        node, engine = config.node, config.consensus.settings
+        node = config.node
+        engine = config.consensus.settings
         own = _hosts([config.cluster.members.get(node.id) or node.raft_advertise or node.raft_bind])
         self._members = "none"
         if "replicated" in capabilities(config, registry):
             has_tls = self._follow(self._engine, engine, MEMBER_KEYS, own)
-            self._members = "both" if engine.get("tls_accept_clear_text") else "tls" if has_tls else "clear"
+            self._members = "tls" if has_tls else "clear"
+            if engine.get("tls_accept_clear_text"):
+                self._members = "both"
+
         self._clients_have_tls = False
         bound = listeners(config, registry)
         for transport in config.transports:
@@ -77,9 +81,12 @@ class TlsMonitor:
         if isinstance(found, str):
             self._errors[table] = found
             return False
+
         self._errors.pop(table, None)
-        before, self._found[table] = self._found.get(table), found
-        if found is not before and (members := self._found.get(self._engine)):
+        before = self._found.get(table)
+        self._found[table] = found
+        members = self._found.get(self._engine)
+        if found is not before and members:
             self._shares_authority = [
                 name for name, each in self._found.items() if each is not members and members.trusts_peers_of(each)
             ]
@@ -91,6 +98,7 @@ class TlsMonitor:
             if self._reload(table):
                 ends = map(_date, self._found[table].ends.values())
                 logger.info("new TLS files are in use", table=table, expires=min(ends, default=""))
+
         now = self._now_s()
         errors = [f"[{table}] {error}" for table, error in self._errors.items()]
         self._logged_at = {text: at for text, at in self._logged_at.items() if now - at < LOG_INTERVAL_S}
@@ -178,11 +186,13 @@ class TlsMonitor:
                 "cluster.previous_secret_file still admits members with the old secret; once all of them have the "
                 "new one, remove it and restart them one by one"
             )
+
         return found
 
     def metrics(self) -> dict[str, int | float]:
         """Return the seconds until the first certificate expires, and how many are expiring; {} without TLS."""
-        if not (ends := [end for _, end in self._expiries()]):
+        ends = [end for _, end in self._expiries()]
+        if not ends:
             return {}
         left_s = int(min(ends) - self._now_s())
         return {"certificate_left_seconds": left_s, "certificates_ending": len([*self._expiring()])}

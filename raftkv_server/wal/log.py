@@ -1,5 +1,5 @@
 """The durable log. `raftkv_core.interfaces.log.Log` describes how consensus engines use it; this module implements
-that, and the functions that only the core uses.
+that, and the functions that only the node uses.
 
 ```python
 log = DurableLog(directory, executor=ThreadExecutor(loop), on_failed=machine.fatal)
@@ -74,6 +74,7 @@ class DurableLog(Contents):
         self.created, pointer, recovered = open_directory(
             disk, directory, self._reserve, segment_bytes, random_bytes, sync=sync
         )
+
         self.on_synced = on_synced
         self.on_sync_time: Callable[[float], None] = lambda _seconds: None
         """Called with the duration of each synced write."""
@@ -87,6 +88,7 @@ class DurableLog(Contents):
         super().__init__(recovered.frames, recovered.terms, recovered.last_index, cache_bytes)
         self.term, self.vote = recovered.at.state
         self._files = recovered.files
+
         self._writer = Writer(
             recovered.at,
             self.last,
@@ -97,6 +99,7 @@ class DurableLog(Contents):
             sync=sync,
             random_bytes=random_bytes,
         )
+
         self._recheck_s = min(STALL_RECHECK_S, stall_s / 2)
         self._suspect_s = stall_s - self._recheck_s
         self._flushed = 0
@@ -115,6 +118,7 @@ class DurableLog(Contents):
         self._closed = False
         self._ended: str | None = None
         """Why nothing more will be flushed."""
+
         self._groups = 0
         self._grouped_entries = 0
         self._sync_s_last = 0.0
@@ -142,7 +146,8 @@ class DurableLog(Contents):
             raise ValueError(f"the term cannot decrease from {self.term} to {term}")
         if vote is not None and len(vote.encode()) > VOTE_BYTES_MAX:
             raise ValueError(f"a node id must have at most {VOTE_BYTES_MAX} bytes")
-        self.term, self.vote = term, vote
+        self.term = term
+        self.vote = vote
         self._start_stall_timer()
         self._writer.hand_over(state=Ballot(term, vote))
 
@@ -195,6 +200,7 @@ class DurableLog(Contents):
             raise DataDirectoryError(self.failure)
         if self._resets:
             raise RuntimeError("cannot set the epoch id during a log reset: pass it to `reset`, or flush first")
+
         try:
             # The entry that begins the epoch must survive if its id does, with or without `sync`.
             for indexed in self._frames.segments:
@@ -204,6 +210,7 @@ class DurableLog(Contents):
             reason = f"the log's epoch id cannot be written: {error}"
             self._fail(reason)
             raise DataDirectoryError(f"{reason}; check the disk") from error
+
         self.history_id = history_id
 
     # Durability.
@@ -219,6 +226,7 @@ class DurableLog(Contents):
             return
         if self._ended is not None:
             raise DataDirectoryError(self._ended)
+
         future = asyncio.get_running_loop().create_future()
 
         def flushed() -> None:
@@ -322,10 +330,12 @@ class DurableLog(Contents):
             self._resets -= 1
             if report.reset_count == self._writer.reset_count:
                 self._frames.open_segment(report.segment, report.base)
+
         self._rechecked = False
         self._flushed = max(self._flushed, report.flushed)
         if self._flushed < self._writer.ticket:
             self._progress_at = self._executor.time()
+
         self.on_synced(self.synced_index)
         while self._waiters and self._waiters[0][0] <= self._flushed:
             self._waiters.popleft()[1]()
@@ -335,7 +345,9 @@ class DurableLog(Contents):
         self._timer = None
         if self._flushed == self._writer.ticket:
             return
-        if (left_s := round(self._suspect_s - self.waiting_s, 3)) > 0:
+
+        left_s = round(self._suspect_s - self.waiting_s, 3)
+        if left_s > 0:
             self._timer = self._executor.call_later(left_s, self._check_stall)
         elif not self._rechecked:
             self._rechecked = True
@@ -356,7 +368,8 @@ class DurableLog(Contents):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        waiters, self._waiters = self._waiters, deque()
+        waiters = self._waiters
+        self._waiters = deque()
         for _, _, future in waiters:
             if future is not None and not future.done():
                 future.set_exception(DataDirectoryError(reason))

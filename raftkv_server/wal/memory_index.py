@@ -116,7 +116,8 @@ class Terms:
     def append(self, index: int, term: int) -> None:
         if term != self.last:
             self._older.append((self.since, self.last))
-            self.since, self.last = index, term
+            self.since = index
+            self.last = term
 
     def cut(self, index: int) -> None:
         """Forget the terms from `index` on, which must be above the base."""
@@ -220,15 +221,18 @@ class Contents:
 
     def _extend(self, entries: Sequence[Entry]) -> None:
         """Append entries. Raises ValueError, and changes nothing, if they do not continue the log."""
-        index, term = self.last_index, self._terms.last
+        index = self.last_index
+        term = self._terms.last
         for entry in entries:
             index += 1
             if entry.index != index or entry.term < term:
                 raise ValueError(f"entry {entry.index} of term {entry.term} cannot follow {self.last}")
             term = entry.term
+
         if term != self._terms.last:
             for entry in entries:
                 self._terms.append(entry.index, entry.term)
+
         self._recent.append(entries)
         self.last_index = index
 
@@ -284,6 +288,7 @@ class Contents:
                     return entries
                 entries.append(entry)
             index = entries[-1].index + 1
+
         return entries
 
     def _stored(self, index: int) -> list[Entry]:
@@ -309,6 +314,7 @@ def _read_frame(segment: Segment, extent: Extent) -> list[Entry]:
         with suppress(ValueError):
             if decode_content(segment.seed, header, payload) is not None:
                 return decode_entries(header, payload)
+
     raise LogDamaged(
         f"{segment.path} at offset {offset}: the frame with the entries {first} to {last} is damaged; {REPLACE}"
     )

@@ -34,7 +34,8 @@ def segment_name(number: int) -> str:
 
 def segment_numbers(names: Iterable[str]) -> list[int]:
     """Return the segment numbers among these file names, ascending."""
-    return sorted(int(match[1]) for name in names if (match := _NAME.fullmatch(name)))
+    matches = map(_NAME.fullmatch, names)
+    return sorted(int(match[1]) for match in matches if match)
 
 
 def is_full(error: OSError) -> bool:
@@ -104,9 +105,13 @@ class SegmentFiles:
                     raise
                 self._starved = True
             return True
-        ahead = fill and (self.fill(last, offset) or (self.next is not None and self.fill(self.next, 0)))
-        self.prepared = not ahead and not self._starved
-        return ahead
+
+        has_filled = fill and self.fill(last, offset)
+        if fill and not has_filled and self.next is not None:
+            has_filled = self.fill(self.next, 0)
+
+        self.prepared = not has_filled and not self._starved
+        return has_filled
 
     def make(self, number: int) -> Segment:
         """Create an empty segment with this number. It is durably in the directory when this returns."""
@@ -116,6 +121,7 @@ class SegmentFiles:
             self._disk.rename(old.path, path)
             self._disk.sync_directory(self._directory)
             return Segment(number, path, old.file, old.size, old.size)
+
         size = self.segment_bytes  # read once, as the event loop may change it
         file = self._disk.open(path, create=True)
         try:
@@ -126,6 +132,7 @@ class SegmentFiles:
             file.close()
             self._disk.remove(path)
             raise
+
         return Segment(number, path, file, size, 0)
 
     def fill(self, segment: Segment, above: int) -> bool:

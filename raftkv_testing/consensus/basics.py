@@ -39,7 +39,7 @@ class BasicsContract(ConsensusKit):
 
     @on_cluster()
     async def test_a_position_is_where_the_entry_is_applied(self, cluster: ClusterUnderTest) -> None:
-        """`submit` returns the entry's log position, or None; the core uses it to notify waiters."""
+        """`submit` returns the entry's log position, or None; the node uses it to notify waiters."""
         for member in cluster.members.values():
             for _ in range(5):
                 await member.write()
@@ -49,7 +49,8 @@ class BasicsContract(ConsensusKit):
     async def test_a_damaged_entry_is_refused(self, cluster: ClusterUnderTest) -> None:
         """A corrupt entry is NotApplied and reaches no node, because it would be replayed forever."""
         for member in cluster.members.values():
-            small, large = cluster.new_entry(member), cluster.new_entry(member, 300_000)
+            small = cluster.new_entry(member)
+            large = cluster.new_entry(member, 300_000)
             for damaged in (_flip_last_bit(small), _flip_last_bit(large), small[:-1], b""):
                 assert member.engine.place(damaged) is None, "`place` must return None for a corrupt entry"
                 submission = await member.submit(damaged)
@@ -79,6 +80,7 @@ class BasicsContract(ConsensusKit):
         await cluster.settle()
         for member in cluster.members.values():
             member.machine.room = 0
+
         submissions = [await leader.submit() for _ in range(3)]
         await asyncio.sleep(0.1)
         submissions += [await leader.submit() for _ in range(2)]
@@ -86,6 +88,7 @@ class BasicsContract(ConsensusKit):
         cluster.referee.check()
         for member in cluster.members.values():
             member.machine.room = 1 << 30
+
         for submission in submissions:
             await leader.acknowledged(submission)
 
@@ -95,14 +98,17 @@ class BasicsContract(ConsensusKit):
         leader = await cluster.leader()
         for _ in range(5):
             await leader.write()
+
         await cluster.settle()
         for member in cluster.members.values():
             await member.stop()
+
         starting = [asyncio.ensure_future(member.start(room=0)) for member in cluster.members.values()]
         await asyncio.sleep(0.3)
         cluster.referee.check()
         for member in cluster.members.values():
             member.machine.room = 1 << 30
+
         await asyncio.gather(*starting)
         await cluster.settle()
 
@@ -116,9 +122,11 @@ class BasicsContract(ConsensusKit):
                 await cluster.settle()
                 for member in cluster.members.values():
                     member.machine.store()
+
         await cluster.settle()
         for member in cluster.members.values():
             await member.stop()
+
         await cluster.restart()
         await cluster.settle()
         await (await cluster.leader()).write()
@@ -177,6 +185,7 @@ class BasicsContract(ConsensusKit):
             assert member.machine.roles[-1][0] == "stopped", (
                 f"{member} stopped, but reported {member.machine.roles[-1]} last: call `on_role` at each change"
             )
+
         await cluster.restart()
         await cluster.leader()
         await _wait_for_roles(cluster)
@@ -188,7 +197,8 @@ class BasicsContract(ConsensusKit):
         for _ in range(4):
             leader = await cluster.leader()
             await leader.write()
-            before, term = term, leader.engine.status().term
+            before = term
+            term = leader.engine.status().term
             assert term > before, f"{leader} leads in term {term} again after a restart: a term is never used twice"
             for member in cluster.members.values():
                 await member.stop()
@@ -208,6 +218,7 @@ class BasicsContract(ConsensusKit):
             for name, value in status.figures.items():
                 assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", name), f"metric {name!r} is not in snake_case"
                 assert isinstance(value, int | float), f"metric {name} is {value!r}, which is not a number"
+
             assert set(member.engine.members()) == set(cluster.configured), (
                 f"{member} lists the members {member.engine.members()}, but they are {cluster.configured}"
             )
@@ -229,7 +240,8 @@ class BasicsContract(ConsensusKit):
         """An entry has the term of the leader that accepted it, so no position is given to two entries."""
         for _ in range(2):
             leader = await cluster.leader()
-            position, term = (await leader.write()).applied, leader.engine.status().term
+            position = (await leader.write()).applied
+            term = leader.engine.status().term
             assert position is not None
             assert position.term == term, f"the entry at {position} must have its leader's term {term}"
             await leader.stop()
@@ -245,6 +257,7 @@ class BasicsContract(ConsensusKit):
             assert submission.applied.term >= 4, (
                 f"an entry was applied in {submission.applied}, of a term before the base"
             )
+
         for member in cluster.members.values():
             await member.stop()
         await cluster.restart()
@@ -258,6 +271,7 @@ class BasicsContract(ConsensusKit):
                 await member.start()
             except ConfigError:
                 await member.abandon()
+
         if cluster.running:
             await asyncio.sleep(2.0)
         for member in cluster.running:
@@ -305,6 +319,7 @@ async def _refuses(cluster: ClusterUnderTest, member: ClusterMember, when: str) 
         pass
     else:
         raise AssertionError(f"{when} `submit` must raise NotApplied")
+
     for level in LEVELS:
         try:
             await member.read_index(level, timeout_s=0.2)

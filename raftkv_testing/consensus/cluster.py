@@ -127,6 +127,7 @@ class ClusterMember:
         )
         if room is not None:
             self.machine.room = room
+
         life = self._node.begin(
             members=self._cluster.configured,
             on_fatal=self.machine.fatal,
@@ -148,7 +149,8 @@ class ClusterMember:
 
     async def start(self, *, bootstrap: Sequence[Member] | None = None, room: int | None = None) -> None:
         """Create and start the member; `bootstrap` lists the members of a new cluster."""
-        has_run, self._has_run = self._has_run, True
+        has_run = self._has_run
+        self._has_run = True
         try:
             await self._begin(bootstrap, room)
         except SimulatedCrash:
@@ -189,7 +191,7 @@ class ClusterMember:
         await self.engine.start(self.machine)
 
     def _record_epoch(self, history_id: bytes) -> None:
-        """Record the id of the Raft log (epoch) in the log and the engine before storage has it, as the core does."""
+        """Record the id of the Raft log (epoch) in the log and the engine before storage has it, as the node does."""
         try:
             if self.life.log is not None:
                 self.life.log.set_history(history_id)
@@ -243,7 +245,7 @@ class ClusterMember:
         return self._node.member
 
     def lose_log(self) -> None:
-        """Delete the log, the core's or the engine's own, but not the store. The member must be down."""
+        """Delete the log, the node's or the engine's own, but not the store. The member must be down."""
         self._node.lose_log()
 
     def swap_store(self) -> None:
@@ -283,7 +285,7 @@ class ClusterMember:
     async def _submit(self, submission: Submission, timeout_s: float) -> None:
         complain = self._cluster.referee.complain
         try:
-            if len(self._cluster.referee.submissions) % 2:  # the core always tries `place` first
+            if len(self._cluster.referee.submissions) % 2:  # the node always tries `place` first
                 submission.position = self.engine.place(submission.data)
             if submission.position is None:
                 submission.position = await self._in_time(self.engine.submit(submission.data, timeout_s), timeout_s)
@@ -293,6 +295,7 @@ class ClusterMember:
             complain(f"submit did not end within {timeout_s:g} s: it must raise NotApplied or OutcomeUnknown in time")
         except Exception as error:  # noqa: BLE001 - whatever it is
             complain(f"submit raised {error!r}: it may raise NotApplied or OutcomeUnknown only")
+
         submission.returned = True
 
     async def write(self, *, timeout_s: float = TIMEOUT_S) -> Submission:
@@ -347,15 +350,18 @@ class ClusterMember:
                 if asyncio.get_running_loop().time() > patience:
                     break
                 await asyncio.sleep(POLL_S)
+
             for submission in tried:
                 if submission.applied is not None:
                     return submission
+
             await asyncio.sleep(0.02)
             self._cluster.referee.check()
+
         raise AssertionError(f"{self} did not apply the entries submitted to it in time: {self.where()}")
 
     async def read(self, level: Level = "linearizable", *, timeout_s: float = TIMEOUT_S) -> int:
-        """Read at this level, as the core does, and check that the read sees everything acknowledged before.
+        """Read at this level, as the node does, and check that the read sees everything acknowledged before.
 
         Raises Unavailable if the engine does.
         """
@@ -376,6 +382,7 @@ class ClusterMember:
         )
         if machine.dead:
             raise Unavailable(f"{self} died")
+
         seen = max((entry.index for entry in machine.commands if entry.index <= index), default=0)
         referee.acknowledged = max(referee.acknowledged, seen)
         return index
@@ -420,6 +427,7 @@ class ClusterMember:
         except asyncio.CancelledError:
             task.cancel()
             raise
+
         if task.cancelled():
             raise Unavailable(f"{self} died")
         return task.result()
@@ -495,6 +503,7 @@ class ClusterUnderTest:
                 f"a cluster of {len(self.members)} could not be started: {error!r}; an engine that claims "
                 "`replicated` must support several members, and every engine must support one"
             ) from error
+
         leader = await self.leader()
         if written and len(self.members) > 1:
             await leader.write()

@@ -45,6 +45,7 @@ class FaultsContract(ConsensusKit):
 
 
 async def _inject_faults(kit: ConsensusKit, cluster: ClusterUnderTest, seconds: float) -> None:
+    """Run four clients while random faults strike; then heal the cluster, and check what was applied."""
     loop = asyncio.get_running_loop()
     end = loop.time() + seconds
     choice = cluster.simulation.random
@@ -76,12 +77,14 @@ async def _inject_faults(kit: ConsensusKit, cluster: ClusterUnderTest, seconds: 
         for member in cluster.members.values():
             if not member.running and choice.random() < 0.6:
                 await member.start()
+
     cluster.network.heal()
     for member in cluster.members.values():
         member.node.disk.crash_at = None
         if member.running:
             member.node.clock.thaw()
             member.node.executor.stalled = False
+
     await asyncio.gather(*clients)  # a read may wait for its index until the fault has ended
     await cluster.restart()
     await cluster.leader()

@@ -73,7 +73,9 @@ def on_cluster(
                 self.run(partial(work, self), started=started, seed=seed, base=base)
 
         # Not functools.wraps: pytest would then look for a fixture named `cluster`.
-        test.__name__, test.__qualname__, test.__doc__ = work.__name__, work.__qualname__, work.__doc__
+        test.__name__ = work.__name__
+        test.__qualname__ = work.__qualname__
+        test.__doc__ = work.__doc__
         test.__module__ = work.__module__
         return test
 
@@ -120,7 +122,7 @@ class ConsensusKit:
         return found
 
     def make_member(self, context: ConsensusContext) -> Consensus:
-        """Create one member's engine, as the core does. Override this if the engine needs additional objects."""
+        """Create one member's engine, as the node does. Override this if the engine needs additional objects."""
         return self.engine()(context, self.checked_settings())
 
     # ---------------------------------------------------------------- running
@@ -135,6 +137,7 @@ class ConsensusKit:
             return run_virtual(
                 self._run(work, lambda: ClusterUnderTest(self, Simulation(seed), size, base), started, seed)
             )
+
         directory = Path(tempfile.mkdtemp(prefix="raftkv-test-"))
         try:
             make = partial(ClusterUnderTest, self, RealNodes(directory), size, base)
@@ -156,4 +159,5 @@ class ConsensusKit:
             raise AssertionError("\n".join([*complaints, str(error), f"(seed {seed})"])) from error
         finally:
             await cluster.abandon()
+
         return cluster

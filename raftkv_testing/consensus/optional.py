@@ -31,6 +31,7 @@ class OptionalContract(ConsensusKit):
                 listed = sorted((each.node_id, each.address) for each in statuses)
                 assert listed == voters, f"member statuses must list the voters {voters}, not {listed}"
                 assert all((each.lag or 0) >= 0 for each in statuses), f"a lag is negative: {statuses}"
+
         await cluster.until(
             lambda: all(_reports_leader(member.engine) for member in cluster.running),
             lambda: "`member_statuses` must report the role `leader` for the leader only",
@@ -63,7 +64,8 @@ class OptionalContract(ConsensusKit):
     async def test_peer_requests_reach_the_named_member(self, cluster: ClusterUnderTest) -> None:
         """`ask_description` and `ask_member` return the response of the member that they name."""
         for sender, target in permutations(cluster.running, 2):
-            engine, name = sender.engine, target.node_id.encode()
+            engine = sender.engine
+            name = target.node_id.encode()
             description = await engine.ask_description(target.node_id, LIMIT_S)
             assert description in (b"", name), f"`ask_description` of {target} returned {description!r}"
             if type(engine).ask_member is not Consensus.ask_member:
@@ -92,12 +94,14 @@ class OptionalContract(ConsensusKit):
         await member.abandon()
 
         member.make()
-        if log := await member.engine.surviving_log():
+        log = await member.engine.surviving_log()
+        if log:
             assert written[1].applied is not None
             start = max(written[1].applied.index, log.first_index)
             found = [entry async for batch in log.read(start) for entry in batch if entry.kind == EntryKind.COMMAND]
             wanted = [entry for entry in member.machine.commands if entry.index >= start]
             assert found[: len(wanted)] == wanted, f"`SurvivingLog.read({start})` must yield all entries from there"
+
         await member.abandon()
         await member.start()
 

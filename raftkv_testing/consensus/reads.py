@@ -62,7 +62,8 @@ class ReadsContract(ConsensusKit):
         """Whenever the deadline passes, a lagging member raises Unavailable instead of returning its own index."""
         leader = await cluster.leader()
         lagging = cluster.others(leader)[0]
-        room, lagging.machine.room = lagging.machine.room, 0
+        room = lagging.machine.room
+        lagging.machine.room = 0
         await leader.write()
         acknowledged = cluster.referee.acknowledged
         for timeout_s in SHORT_TIMEOUTS_S:
@@ -71,6 +72,7 @@ class ReadsContract(ConsensusKit):
                 assert index >= acknowledged, (
                     f"a read with a timeout of {timeout_s:g} s missed an acknowledged write: raise Unavailable"
                 )
+
         lagging.machine.room = room
 
     @needs("linearizable_reads", "replicated")
@@ -82,6 +84,7 @@ class ReadsContract(ConsensusKit):
             survivors = cluster.others(leader)
             for one, other in permutations(survivors, 2):
                 cluster.slow_link(one, other, (0.01, 0.02))
+
             await leader.write()
             await leader.go_down(loses_power=False)
             electing = asyncio.ensure_future(cluster.leader())
@@ -105,6 +108,7 @@ class ReadsContract(ConsensusKit):
             pass
         else:
             raise AssertionError(f"a linearizable read without a quorum must raise Unavailable; got index {index}")
+
         await _stays_fresh(cluster, old, "linearizable")
 
     @needs("lease_reads")
@@ -171,6 +175,7 @@ async def _overlap_reads_and_writes(cluster: ClusterUnderTest, level: Level) -> 
     leader = await cluster.leader()
     for follower in cluster.others(leader)[:1]:
         cluster.slow_link(leader, follower, (0.02, 0.03))
+
     reads: list[asyncio.Future[None]] = []
 
     async def read(member: ClusterMember) -> None:

@@ -5,7 +5,7 @@
         nodes = simulation.add_nodes(3)
         node = nodes["node1"]
         life = node.begin(members=simulation.members, on_fatal=machine.fatal)
-        engine = MyEngine(life.context, settings)        # as the core would
+        engine = MyEngine(life.context, settings)        # as the node would
         await engine.start(machine)
         ...
         node.disk.fail("sync")                           # see disk.py
@@ -162,7 +162,8 @@ class SimulatedNode:
 
     def _end(self, *, silently: bool) -> None:
         self.clock.thaw()
-        life, self.life = self.life, None
+        life = self.life
+        self.life = None
         if life is not None:
             life.end(silently=silently)
 
@@ -240,11 +241,13 @@ class Life:
         task = asyncio.ensure_future(work)
         if self._ended:
             task.cancel()
+
         self.tasks.add(task)
 
         def ended(task: asyncio.Task[None]) -> None:
             self.tasks.discard(task)
-            if not task.cancelled() and (error := task.exception()) is not None:
+            error = None if task.cancelled() else task.exception()
+            if error is not None:
                 self._fail(f"{name} failed: {error!r}")
 
         task.add_done_callback(ended)
@@ -258,7 +261,7 @@ class Life:
 def open_checked_log(
     stored: Stored, disk: Disk, directory: Path, open_log: Callable[[Path], DurableLog], *, begins: bool
 ) -> DurableLog:
-    """Open the core's log in `directory` as the core does, for a store with the content `stored`. `begins`: the store
+    """Open the node's log in `directory` as the node does, for a store with the content `stored`. `begins`: the store
     has data and the log is new, because the engine was changed.
 
     Raises DataDirectoryError if log and store do not belong together.

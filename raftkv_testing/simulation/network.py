@@ -169,12 +169,16 @@ class SimulatedNetwork:
         ):
             self._changed.clear()
             await self._changed.wait()
+
         await asyncio.sleep(self.delay(target, source.name))
         if address not in self._listening or target in self._refusing or source.dead:
             raise ConnectionRefusedError(errno.ECONNREFUSED, f"{os.strerror(errno.ECONNREFUSED)}: {address}")
+
         listener, accept = self._listening[address]
-        ours, theirs = _Transport(self, source), _Transport(self, listener)
-        ours.peer, theirs.peer = theirs, ours
+        ours = _Transport(self, source)
+        theirs = _Transport(self, listener)
+        ours.peer = theirs
+        theirs.peer = ours
         self._connections += (ours, theirs)
         listener.accepted(accept, *theirs.streams())
         return ours.streams()
@@ -352,11 +356,13 @@ class _Transport(asyncio.Transport):
     # ---------------------------------------------------------------- delivery
 
     def _send(self, what: bytes | str) -> None:
+        """Queue data or a control event for the peer, to arrive after the link's delay and transfer time."""
         if self._dropping:
             return
         arrives = self._loop.time() + self._network.delay(self.source.name, self.peer.source.name)
         if self._under_way:
             arrives = max(arrives, self._under_way[-1][0])
+
         was_idle = not self._under_way
         rate_bytes = self._network.rate_bytes(self.source.name, self.peer.source.name)
         if rate_bytes and isinstance(what, bytes):
@@ -366,6 +372,7 @@ class _Transport(asyncio.Transport):
                 self._under_way.append((arrives, packet))
         else:
             self._under_way.append((arrives, what))
+
         self._buffered += len(what) if isinstance(what, bytes) else 0
         if was_idle:
             self.pump()

@@ -46,6 +46,7 @@ class DurableContract(StorageKit):
                 for _number in range(rounds):
                     reported.update([writer.receive()])
                 reported.update(writer.kill())
+
             storage = self.make(directory)
             found = contents(storage)
             at_risk = storage.commits_at_risk
@@ -113,11 +114,13 @@ class DurableContract(StorageKit):
         """A reader in another process keeps all old rows until it reopens; then it sees the same as the next
         writer."""
         for report in self._activations("activation_beside_a_reader"):
-            witness, then = report["witness"], report["witness_then"]
+            witness = report["witness"]
+            then = report["witness_then"]
             for what in ("pinned", "newest"):
                 _assert_rows(
                     witness, what, OLD, f"a reader stays with the old store until it reopens, also {_when(report)}"
                 )
+
             _assert_rows(then, "pinned", OLD, "a snapshot elsewhere must survive the next opening of the storage")
             _assert_rows(
                 witness,
@@ -170,7 +173,8 @@ class DurableContract(StorageKit):
                 self.unchecked = f"Power losses, because {report['unchecked']}."
                 return
             assert "error" not in report, f"the engine fails without any fault: {report}"
-            when, found = f"a power loss after {report['after']}", report["found"]
+            when = f"a power loss after {report['after']}"
+            found = report["found"]
             assert "rows" in found, f"{when} leaves a store that cannot be read: {found}"
             is_allowed = found["rows"] in report["allowed"]
             assert is_allowed, f"{when} loses durable commits: sync every file that they are in"
@@ -191,6 +195,7 @@ class DurableContract(StorageKit):
                 f"the generation must say which store is valid, but {_when(report)} it is {generation}, with the"
                 f" {'new' if found == NEW else 'old'} rows"
             )
+
         assert seen == {"old", "new"}, (
             f"activate changes nothing on the disk: each of its crashes left the {seen} store"
         )
@@ -211,9 +216,11 @@ class DurableContract(StorageKit):
         With `shared_readers`, also check that a reader opened before that writer found the same rows.
         """
         assert not isinstance(report["where"], dict), f"the engine fails without a crash: {report['where']}"
-        storage, reader = report["storage"], report["reader"]
+        storage = report["storage"]
+        reader = report["reader"]
         if report["where"] is None:
             assert "error" not in storage, f"the engine fails without a crash, on reopening: {storage}"
+
         assert "error" not in storage, f"a crash must leave a store that can be used, but {_when(report)}: {storage}"
         if "shared_readers" in self.capabilities():
             none_yet = reader.get("error") == "StorageError" and not storage["rows"]
@@ -221,6 +228,7 @@ class DurableContract(StorageKit):
                 f"a reader must find what the next writer finds, also {_when(report)} and before that writer has run"
                 f" its recovery, but it saw: {reader}"
             )
+
         return shown_rows(storage["rows"])
 
     def _after_crash(self, report: dict[str, Any]) -> Rows:

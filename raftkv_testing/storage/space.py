@@ -36,12 +36,14 @@ class SpaceContract(StorageKit):
         """`used_bytes` grows with new rows, also if they reuse the pages of deleted ones."""
         growths = []
         for seed in range(5):  # an engine may compact its files in some of the rounds
-            rows, before = _random_rows(seed), storage.space().used_bytes
+            rows = _random_rows(seed)
+            before = storage.space().used_bytes
             fill(storage, rows)
             growths.append(storage.space().used_bytes - before)
             with storage.write() as txn:
                 txn.delete_many("kv", rows["kv"])
                 txn.commit()
+
         assert max(growths[1:]) >= DATA_BYTES // 2, (
             f"used_bytes must not count free pages, but each new MiB of rows added {growths} bytes"
         )

@@ -194,10 +194,12 @@ class TransportKit(ABC):
         if not hasattr(cls, "plugin"):
             return
         held = cls.capabilities()
-        if unknown := held - set(cls.capabilities_known):
+        unknown = held - set(cls.capabilities_known)
+        if unknown:
             raise TypeError(
                 f"{cls.__name__} declares unknown capabilities {unknown}; known: {', '.join(cls.capabilities_known)}"
             )
+
         for name in dir(cls):
             needed: frozenset[str] = getattr(getattr(cls, name, None), "needs_capabilities", frozenset())
             if not needed <= held:

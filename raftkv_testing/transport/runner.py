@@ -209,7 +209,8 @@ class InProcessHost(Host):
             raise Refused(str(error), error=error) from error
 
     def stop(self, deadline_s: float) -> None:
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         if transport is not None:
             self.loop.run(transport.stop(deadline_s))
             self.loop.run(_turns())
@@ -271,7 +272,8 @@ class ProcessHost(Host):
         wanted = {numeric(Address.parse(listener.bind)) for listener in self.listeners}
 
         def serves() -> bool:
-            if (status := process.poll()) is not None:
+            status = process.poll()
+            if status is not None:
                 raise Refused(self.output(), status)
             return wanted <= self.bound() and all(map(accepts, wanted))
 

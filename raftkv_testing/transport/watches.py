@@ -61,9 +61,11 @@ class WatchesContract(TransportKit):
         self._change(served, 5)
         for stream in streams:
             next(stream)
+
         leaver.close()
         for _ in range(20):
             served.put(b"watched-0", bytes(256 << 10))
+
         for stream in streams[2:]:
             received = _expected(served, before)[:1]
             self._assert_received(served, before, received, stream)
@@ -110,7 +112,8 @@ class WatchesContract(TransportKit):
         try:
             event = next(events, None)
         except (RequestError, OSError) as error:
-            event, end = None, error
+            event = None
+            end = error
         assert event is None, f"a watch {what} must fail, not continue with {event}"
         assert type(end) is kind, f"a watch {what} must fail with {kind.__name__}, not {end or 'a normal close'!r}"
 

@@ -56,8 +56,12 @@ class Leader:
 
         `unsaved_since_s` is the assumed time of the last backup, until the existing backups have been read.
         """
-        self._store, self._settings, self._connection = store, settings, connection
-        self._cluster, self._epoch = cluster, epoch
+        self._store = store
+        self._settings = settings
+        self._connection = connection
+        self._cluster = cluster
+        self._epoch = epoch
+
         self._recipients = parse_recipients(settings.recipients)
         self._fingerprints = frozenset(map(fingerprint, settings.recipients))
         self._chain = epoch
@@ -81,6 +85,7 @@ class Leader:
         self._seen_revision = self._requested_revision = 0
         self._began_s = self._full_began_s = time.time()
         self._unsaved_since_s = unsaved_since_s
+
         self.retention = Retention(connection, settings.keep)
         self.divergence = ""
         """Why this leader started a new backup chain; "" if it continued the old one."""
@@ -116,22 +121,29 @@ class Leader:
         """Continue the newest backup chain if it matches this store's history; otherwise start a new chain."""
         activity = "listing earlier backups"
         self._chain = newest_chain(self._epoch, await self._connection.insist(activity, Target.folders))
-        if not (found := await self._connection.insist(activity, self._find_newest)):
+        found = await self._connection.insist(activity, self._find_newest)
+        if not found:
             cuts = await self._connection.insist(activity, partial(newest_cuts, epoch=self._chain))
             if cuts and await self._is_behind(cuts[-1]):  # in this chain, a new backup would not count as the newest
                 self._start_next_chain(f"log index {cuts[-1].log_index}")
             return
+
         full, last = found
         if await self._has_diverged(last.position):
             self._start_next_chain(f"revision {last.position.revision}")
             return
-        self.full, self.saved, self._inspect_at = full.position, last.position, 0.0
+
+        self.full = full.position
+        self.saved = last.position
+        self._inspect_at = 0.0
         self._has_new_key = any(each.recipients != self._fingerprints for each in found)
-        self._follower, self._needs_full = Follower(self._store, self.saved), False
+        self._follower = Follower(self._store, self.saved)
+        self._needs_full = False
         self._has_begun.set()
 
     def _start_next_chain(self, last_position: str) -> None:
-        left, self._chain = self._chain, chain_id(self._chain, 1)
+        left = self._chain
+        self._chain = chain_id(self._chain, 1)
         self.divergence = (
             f"the store lacks changes that epoch {left[:8]} of the backups has up to {last_position}, so backups "
             f"continue as epoch {self._chain[:8]}"
@@ -169,6 +181,7 @@ class Leader:
             except Damaged as error:
                 _logger.warning("%s", error)
                 damaged.add(cut)
+
         return None
 
     async def _run_backups(self) -> None:
@@ -177,8 +190,10 @@ class Leader:
         while True:
             began = time.monotonic()
             await race(self._follow(), self._schedule())
-            self._follower, self._uploaded = Follower(self._store), None
-            self._needs_full, self._has_gap = True, False
+            self._follower = Follower(self._store)
+            self._uploaded = None
+            self._needs_full = True
+            self._has_gap = False
             self._has_begun.clear()
             if time.monotonic() - began > BACKOFF_MAX_S:
                 backoff.reset()
@@ -202,7 +217,9 @@ class Leader:
         self.gaps_total += 1
 
     async def _queue_increment(self, interval_s: float) -> None:
-        after, upload = self._follower.position, new_upload()
+        """Encrypt the changes since the last increment, and queue their parts and manifest for upload."""
+        after = self._follower.position
+        upload = new_upload()
 
         async def put(number: int, data: bytes) -> None:
             await self._queue.put(part_name(self._chain, upload, number), data)
@@ -262,7 +279,8 @@ class Leader:
         Such a request also cuts a backoff short.
         """
         before = self._requested_revision
-        if (revision := self.revision) != self._seen_revision:
+        revision = self.revision
+        if revision != self._seen_revision:
             with suppress(RequestError):  # the next poll finds the request
                 versions = (await self._store.history(REQUEST_KEY.encode(), limit=1)).versions
                 if versions and versions[0].record is None:
@@ -271,9 +289,13 @@ class Leader:
         return self._requested_revision > before
 
     def _is_full_due(self) -> bool:
-        full, now = self.full, self._follower.position
-        if self._needs_full or self._has_new_key or full is None or now is None:
+        full = self.full
+        now = self._follower.position
+        if self._needs_full or self._has_new_key:
             return True
+        if full is None or now is None:
+            return True
+
         has_changed = now.revision > full.revision or full.rows_digest not in ("", now.rows_digest)
         is_old = abs(time.time() - full.complete_s) >= self._settings.full_interval_s  # a clock may be set back
         return self._requested_revision > full.revision or (has_changed and is_old)
@@ -283,17 +305,22 @@ class Leader:
 
         Uploads are not retried: the node holds a snapshot open.
         """
-        upload, gap, gaps_before, names = new_upload(), self.gap, self.gaps_total, []
+        upload = new_upload()
+        gap = self.gap
+        gaps_before = self.gaps_total
+        names = []
 
         async def put(number: int, data: bytes) -> None:
             names.append(part_name(self._chain, upload, number))
             await self._connection.call(methodcaller("put", names[-1], data))
 
-        self.is_making_full, self._full_began_s = True, time.time()
+        self.is_making_full = True
+        self._full_began_s = time.time()
         try:
             async with self._follower.open_backup() as backup:
                 self._has_begun.set()
                 parts = await write_parts(backup.chunks(), self._recipients, put)
+
             cut, manifest = Manifest(
                 kind="full",
                 cluster=self._cluster,
@@ -312,9 +339,12 @@ class Leader:
             return False
         finally:
             self.is_making_full = False
+
         _logger.info("a full backup at revision %d is uploaded", backup.position.revision)
         self._connection.failures.pop(FULL, None)
-        self.full, self._needs_full, self._has_new_key = backup.position, False, False
+        self.full = backup.position
+        self._needs_full = False
+        self._has_new_key = False
         self._note_saved(self.full)
         self._note_saved(self._uploaded)
         if self.gaps_total == gaps_before:
@@ -331,6 +361,7 @@ class Leader:
             await asyncio.sleep(min(1.0, self._settings.interval_s))
             if time.monotonic() < self._inspect_at:
                 continue
+
             self._inspect_at = time.monotonic() + min(INSPECTION_INTERVAL_S, self._settings.full_interval_s)
             try:
                 found = await self._connection.call(self._find_newest)
@@ -346,7 +377,9 @@ class Leader:
 
     async def _inspect(self) -> None:
         """Check that the backup target still holds the uploaded backups, and delete the expired ones."""
-        saved, full, status = self.saved, self.full, await self._store.status()
+        saved = self.saved
+        full = self.full
+        status = await self._store.status()
         voters = [each for each in status["members"] if each.get("role") != "observer"]  # an observer never leads
         others = [each["node_id"] for each in voters if each["node_id"] != status["node_id"]]
         waiting_since_s = self._uploaded.complete_s if self._uploaded else self._began_s  # no queued upload is older
@@ -363,13 +396,18 @@ class Leader:
         if not (is_whole or self._needs_full) and full is self.full:
             self._needs_full = True
             self._note_gap(f"backup objects have vanished from {self._settings.target}")
+
         await self._replace_if_archived(catalog)
         await self.retention.delete_expired(catalog, dissenters, waiting_since_s - ABANDONED_S)
 
     async def _replace_if_archived(self, catalog: Catalog) -> None:
         """Start a full backup if a lifecycle rule has archived the newest one, as happens in an idle cluster."""
-        if self._needs_full or not (links := catalog.links()):
+        if self._needs_full:
             return
+        links = catalog.links()
+        if not links:
+            return
+
         path = path_to(max(links), links)
         for cut in {path[0], path[-1]} - self._archived:
             if await self._connection.call(partial(is_archived, cut=cut)):

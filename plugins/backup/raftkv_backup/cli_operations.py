@@ -43,7 +43,8 @@ __all__ = [
 
 
 def require_libraries() -> None:
-    if why := BACKUP.why_incomplete():
+    why = BACKUP.why_incomplete()
+    if why:
         raise ConfigError(why)
 
 
@@ -115,9 +116,11 @@ def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:
     numbered = {str(number): epoch for number, epoch in enumerate(epochs, 1)}
     for number, epoch in numbered.items():
         typer.echo(f"{number}) {epoch}", err=True)
-    while (answer := typer.prompt(f"Which one (1 to {len(epochs)})", err=True).strip()) not in numbered:
-        pass
-    return numbered[answer]
+
+    while True:
+        answer = typer.prompt(f"Which one (1 to {len(epochs)})", err=True).strip()
+        if answer in numbered:
+            return numbered[answer]
 
 
 def fetch(
@@ -147,9 +150,11 @@ def fetch(
         time = None if at is None else parse_time(at, datetime.now(timezone.utc))
     except InvalidRequest as error:
         raise ConfigError(str(error)) from None
+
     if isinstance(file, Path) and not file.parent.is_dir():
         raise ConfigError(f"the folder {file.parent} does not exist")
-    identities, target = read_identities(key_file), Target(address, credentials_file)
+    identities = read_identities(key_file)
+    target = Target(address, credentials_file)
     chosen = choose_epoch(read_epochs(target, epoch or ""), choose)
     with progress_bar("fetch") as progress:
         if isinstance(file, Path):
@@ -158,6 +163,7 @@ def fetch(
                 Path(folder, "backup").replace(file)
         else:
             fetched = restore.fetch(target, chosen, identities, file, progress, at=time)
+
     for warning in filter(None, (*fetched.faults, fetched.gap)):
         typer.echo(printable(f"warning: {warning}"), err=True)
     return fetched

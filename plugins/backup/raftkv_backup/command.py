@@ -85,6 +85,7 @@ def list_backups(
         ]
         print_result(msgspec.to_builtins(epochs), "", as_json=True)
         return
+
     for number, (each, rows, faults) in enumerate(found):
         typer.echo(f"{chr(10) if number else ''}{each}")
         if rows:
@@ -129,22 +130,28 @@ def verify(
         raise ConfigError("a backup file holds a single point in time; leave out --at and --epoch")
     if at and max_age:
         raise ConfigError("--max-age cannot be combined with --at")
+
     due_s = max(0.0, time.time() - parse_duration(max_age or MAX_AGE))
     own_epoch = "" if file or epoch else _ask_epoch_of_cluster(connect, context, may_skip=bool(at or max_age))
     choose = partial(verify_and_revert.choose_own, own_epoch, at) if own_epoch else cli_operations.ask_epoch
     with scratch_folder() as folder:
-        (restored := Path(folder, "restored")).mkdir()
+        restored = Path(folder, "restored")
+        restored.mkdir()
         if file:
             found = verify_backup(file, restored)
-            facts, about = {}, f"{printable(str(file))}: revision {found.revision}, {found.keys:,} keys"
+            facts = {}
+            about = f"{printable(str(file))}: revision {found.revision}, {found.keys:,} keys"
         else:
             fetched = _fetch(
                 Path(folder, "backup"), target, key_file, credentials_file, at=at, epoch=epoch, choose=choose
             )
             from raftkv_backup.restore import check_position
 
-            check_position(found := verify_backup(Path(folder, "backup"), restored), fetched.position)
-            facts, about = _facts(fetched), str(fetched)
+            found = verify_backup(Path(folder, "backup"), restored)
+            check_position(found, fetched.position)
+            facts = _facts(fetched)
+            about = str(fetched)
+
     if own_epoch and not at:
         with connect() as db:
             verify_and_revert.check_current(db, fetched, datetime.fromtimestamp(due_s, timezone.utc))
@@ -152,6 +159,7 @@ def verify(
         raise BackupError(f"{about} is older than {max_age}; check that backups are still made")
     elif max_age and found.complete_s > time.time() + parse_duration(max_age):
         raise BackupError(f"{about} is dated in the future, so its age is unknown; check the clocks")
+
     facts = {
         "epoch": found.epoch,
         **facts,
@@ -162,6 +170,7 @@ def verify(
     print_result(facts, f"verified {about}, digest {found.keys_digest}", as_json=as_json)
     if facts.get("faults"):
         raise Damaged("this point in time can be restored, but other backup objects are damaged or missing")
+
     if target and key_file and not file:
         for name in cli_operations.find_archived(target, fetched.epoch, credentials_file):
             typer.echo(f"warning: the backup {name} is archived; retrieve it before a restore of its time", err=True)
@@ -179,7 +188,8 @@ def _ask_epoch_of_cluster(connect: Connect, context: typer.Context, *, may_skip:
 
     With `may_skip`, the caller checks the backup's age or time by itself, so a valid token need not read any key.
     """
-    if (source := context.get_parameter_source("url")) and source.name != "DEFAULT":
+    source = context.get_parameter_source("url")
+    if source and source.name != "DEFAULT":
         try:
             with connect() as db:
                 db.txn()  # needs a quorum
@@ -192,6 +202,7 @@ def _ask_epoch_of_cluster(connect: Connect, context: typer.Context, *, may_skip:
             if not (is_forbidden or _is_outage(error)):
                 raise
             typer.echo(printable(f"warning: the backups are not compared with the cluster: {error}"), err=True)
+
     return ""
 
 
@@ -220,7 +231,8 @@ def fetch(
 
 
 def _fetch(file: Path, target: str | None, key_file: Path | None, credentials: Path | None, **moment: Any) -> Any:
-    address, key = _required(target, "--target"), Path(_required(key_file, "--key-file"))
+    address = _required(target, "--target")
+    key = Path(_required(key_file, "--key-file"))
     return cli_operations.fetch(address, file, key_file=key, credentials_file=credentials, **moment)
 
 
@@ -241,27 +253,38 @@ def now(connect: Connect, as_json: Json = False) -> None:
     """Have the leader make a full backup, and wait until it is uploaded. Needs an admin."""
     with connect() as db:
         figures = _leader_metrics(ask_node(db, needs_right=True))
-        failures, revision = figures.get("failures_total", 0), db.put(REQUEST_KEY, b"")
+        failures = figures.get("failures_total", 0)
+        revision = db.put(REQUEST_KEY, b"")
         db.delete(REQUEST_KEY)
+
         deadline = time.monotonic() + PATIENCE_S
-        while (figures := _leader_metrics(survey := ask_node(db))).get("full_revision", 0) <= revision:
+        while True:
+            survey = ask_node(db)
+            figures = _leader_metrics(survey)
+            if figures.get("full_revision", 0) > revision:
+                break
+
+            is_late = time.monotonic() > deadline
             if figures.get("full_running"):
                 deadline = time.monotonic() + PATIENCE_S
-            elif (is_late := time.monotonic() > deadline) or figures.get("failures_total", 0) > failures:
+            elif is_late or figures.get("failures_total", 0) > failures:
                 findings = survey.statuses.get(survey.leader or "", {}).get("findings", ())
                 why = next((each["summary"] for each in findings if each["check"] == "backup_failed"), "")
                 if why or is_late:
                     raise BackupError(printable(why) or "no backup has started; `raftkv doctor` may say why")
             time.sleep(POLL_INTERVAL_S)
+
     revision = int(figures["full_revision"])
     print_result({"revision": revision}, f"a full backup at revision {revision} is uploaded", as_json=as_json)
 
 
 def _leader_metrics(survey: Survey) -> dict[str, float]:
     """Return the metrics of the leader's backup service; empty during an election."""
-    if not (status := survey.statuses.get(survey.leader or "")):
+    status = survey.statuses.get(survey.leader or "")
+    if not status:
         return {}
-    if (figures := status["figures"].get("services", {}).get(BACKUP.name)) is None:
+    figures = status["figures"].get("services", {}).get(BACKUP.name)
+    if figures is None:
         raise BackupError(
             f"the leader {survey.leader} does not run the service `backup`; `raftkv init FOLDER --backup ADDRESS` "
             "sets it up, and `raftkv backup FILE` makes one backup without it"

@@ -92,7 +92,8 @@ class Cut(NamedTuple):
     @classmethod
     def parse(cls, name: str) -> Cut | None:
         """Parse a manifest's object name; None for any other name."""
-        if not (found := _NAME.fullmatch(name)):
+        found = _NAME.fullmatch(name)
+        if not found:
             return None
         epoch, kind, index, since, reset, time_ms, upload, parts, checksum = found.groups()
         start = (int(index), int(time_ms), kind == "full", int(since))
@@ -139,7 +140,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     parts: list[Part]
 
     def encode(self, chain: str) -> tuple[Cut, bytes]:
-        data, position = msgspec.json.encode(self), self.position
+        data = msgspec.json.encode(self)
+        position = self.position
         start = (position.index, int(position.complete_s * 1_000), self.kind == "full")
         since = self.after.index if self.after else 0
         return Cut(*start, since, chain, self.upload, len(self.parts), _checksum(data), self.has_reset), data
@@ -151,11 +153,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
             raise Damaged(f"{cut.name} is missing")
         if _checksum(data) != cut.checksum:
             raise Damaged(f"{cut.name} is damaged")
+
         try:
-            if (manifest := msgspec.json.decode(data, type=cls)).format == FORMAT:
+            manifest = msgspec.json.decode(data, type=cls)
+            if manifest.format == FORMAT:
                 return manifest
         except msgspec.DecodeError:
             pass
+
         raise BackupError(f"backup {cut.name} has an unknown file format; read it with the release that wrote it")
 
 

@@ -57,7 +57,8 @@ class Fetched:
 
 class _Unusable(Exception):
     def __init__(self, cut: Cut, error: Damaged) -> None:
-        self.cut, self.why = cut, str(error)
+        self.cut = cut
+        self.why = str(error)
 
 
 def fetch(
@@ -77,17 +78,22 @@ def fetch(
     cuts, is_ambiguous = epoch.cuts_until(at) if at else (catalog.cuts, False)
     if not cuts or (cuts[-1] < min(catalog.links(), default=cuts[0]) and not catalog.missing()):
         raise BackupError(f"the oldest backup is from {format_time(epoch.oldest)}; give a later time with --at")
-    faults, reached, position = catalog.missing(), None, None
+
+    faults = catalog.missing()
+    reached = None
+    position = None
     while position is None:
         twins = _find_identical_backups(target, cuts, faults)
         links = catalog.links(faults, twins)
         usable = (cut for cut in cuts if cut in links)
-        if (reached := max(usable, key=lambda cut: (cut.log_index, cut.is_full, cut), default=None)) is None:
+        reached = max(usable, key=lambda cut: (cut.log_index, cut.is_full, cut), default=None)
+        if reached is None:
             break
         try:
             position = _merge(target, path_to(reached, links), identities, file, progress)
         except _Unusable as error:
             faults[error.cut] = error.why
+
     if reached and position and reached.log_index >= twins.get(cuts[-1].log_index, cuts[-1].log_index):
         gap = _gap_warning(target, catalog.cuts, cuts[-1], at) if at else ""
         if is_ambiguous:
@@ -96,12 +102,14 @@ def fetch(
                 f"{position.revision}. Check its data"
             )
         return Fetched(epoch, time_of(reached), position, list(faults.values()), gap)
+
     start = reached.log_index if reached else -1
     causes = [why for cut, why in sorted(faults.items()) if start < cut.log_index <= cuts[-1].log_index]
     following = next(cut for cut in cuts if cut.log_index > start)
     cause = ", ".join(causes[:3]) or f"the backup that {following.name} builds on is missing, or still uploading"
     if reached is None:
         raise Damaged(f"{cause}; no backup at or before the requested time can be restored")
+
     moment = time_of(reached).astimezone().isoformat(" ", "milliseconds")
     raise Damaged(f'{cause}; the latest time that can still be restored is --at "{moment}"')
 
@@ -114,8 +122,10 @@ def _find_identical_backups(target: Target, cuts: Sequence[Cut], faults: Collect
     twins = {}
     for full in (cut for cut in faults if cut.is_full):
         earlier = (cut for cut in reversed(cuts) if cut.log_index <= full.log_index and cut not in faults)
-        if before := next(earlier, None):
-            found = [each.position for cut in (before, full) if (each := find_manifest(target, cut))]
+        before = next(earlier, None)
+        if before:
+            manifests = [find_manifest(target, cut) for cut in (before, full)]
+            found = [manifest.position for manifest in manifests if manifest]
             if len(found) == 2 and len({(each.revision, each.rows_digest) for each in found}) == 1:
                 twins[full.log_index] = before.log_index
     return twins
@@ -132,9 +142,11 @@ def _gap_warning(target: Target, cuts: Sequence[Cut], reached: Cut, at: datetime
     known_s = max(reached.time_ms / 1_000, manifest.after.complete_s if manifest and manifest.after else 0)
     if at.timestamp() - known_s < (1 if later and not following else USUAL_LAG_S):
         return ""
+
     known = format_time(datetime.fromtimestamp(known_s, timezone.utc))
     if not later:
         return f"the backups end at {known}; if the store changed after that, those changes are missing"
+
     return (
         f"the backups have no restore point between {known} and {format_time(time_of(later[0]))}, because of an "
         "outage, a gap or their retention; using the earlier one"
@@ -155,7 +167,8 @@ def _merge(
 
     def read_part(cut: Cut, name: str, part: Part) -> bytes:
         try:
-            if (data := target.get(name)) is None:
+            data = target.get(name)
+            if data is None:
                 raise Damaged(f"{name} is missing")
             if Part.of(data) != part:
                 raise Damaged(f"{name} is damaged")
@@ -187,6 +200,7 @@ def _merge(
         raise Damaged(f"the backups up to {path[-1].name} are inconsistent ({error}); {remedy}") from None
     finally:
         pool.shutdown(cancel_futures=True)
+
     check_position(merged, manifests[path[-1]].position)
     return manifests[path[-1]].position
 

@@ -49,7 +49,8 @@ class Retention:
     """Applies the retention rules during one leadership term."""
 
     def __init__(self, connection: Connection, keep: str) -> None:
-        self._connection, self._rules = connection, parse_rules(keep)
+        self._connection = connection
+        self._rules = parse_rules(keep)
         self._trusted_s = self._monotonic_s = 0.0
         self.finding: Finding | None = None
 
@@ -69,8 +70,10 @@ class Retention:
             limit_s = min(start + CATCH_UP * (times[-1] - end) for start, end in intervals if end >= horizon_s)
             if clock_s < min(_ordered_times(catalog.cuts), default=0):
                 return limit_s
+
         now_s = min(limit_s, clock_s)
-        self._trusted_s, self._monotonic_s = max(self._trusted_s, now_s), time.monotonic()
+        self._trusted_s = max(self._trusted_s, now_s)
+        self._monotonic_s = time.monotonic()
         return now_s
 
     async def delete_expired(self, catalog: Catalog, dissenters: Sequence[str], abandoned_s: float) -> None:
@@ -91,11 +94,13 @@ class Retention:
         then = Catalog([cut for cut in catalog.cuts if cut.time_ms < then_s * 1_000], catalog.parts)
         if not {*expired(then, self._rules, then_s, 0)}.difference(deleted):
             return None
+
         summary = "backups that expired more than a day ago are kept, because "
         if dissenters:
             summary += f"the same `keep` setting is not confirmed by {', '.join(dissenters)}"
             remedy = "Give every member release 0.1.5 or newer and the same [service.backup], and start it"
             return Finding("backup_retention", "warning", summary, remedy)
+
         summary += "the clock has jumped ahead, or nothing was uploaded for a long time"
         return Finding("backup_retention", "note", summary, "Check the clock. Retention catches up by itself")
 
@@ -107,7 +112,8 @@ def expired(catalog: Catalog, rules: Sequence[Rule], now_s: float, abandoned_s: 
     """
     kept = _kept(catalog, rules, now_s)
     cuts = [cut for cut in reversed(catalog.cuts) if cut not in kept]
-    known, before = {cut.upload for cut in catalog.cuts}, upload_prefix(abandoned_s)
+    known = {cut.upload for cut in catalog.cuts}
+    before = upload_prefix(abandoned_s)
     uploads = {name: name.rpartition("/")[2].partition("-")[0] for name in catalog.parts}
     return [
         *(cut.name for cut in cuts),
@@ -137,10 +143,12 @@ def _is_plausible(cut: Cut, now_s: float) -> bool:
 
 
 def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
+    """Return the backups that the retention rules keep, and all those that they are built on."""
     links = catalog.links()
     fulls = [cut for cut in links if cut.is_full]
     if not fulls:
         return set(catalog.cuts)
+
     wanted = [fulls[-1], *(cut for cut in catalog.cuts if cut.log_index > fulls[-1].log_index)]
     for period_s, age_s in rules:
         start_ms = (now_s - age_s) * 1_000
@@ -158,9 +166,14 @@ def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
             first_index = start.position if start else -1
             wanted += [cut for cut in links if cut.log_index == first_index and cut.time_ms < start_ms][-1:]
             wanted += [cut for cut in links if cut.log_index > first_index]  # whatever their dates are
+
     kept: set[Cut] = set()
     while wanted:
-        if (cut := wanted.pop()) not in kept:
+        cut = wanted.pop()
+        if cut not in kept:
             kept.add(cut)
-            wanted += filter(None, [links.get(cut)])
+            before = links.get(cut)
+            if before:
+                wanted.append(before)
+
     return kept

@@ -54,6 +54,7 @@ def open_bucket(address: str, variables: Mapping[str, str]) -> ObjectStore:
         for ending, (form, wanted) in _FORMS.items():
             if re.search(ending, name) and not re.fullmatch(form, value):
                 raise TargetError(f"{name} in the credentials file must be {wanted}")
+
     conflicts = [each for own, each in _CONFLICTS.items() if any(re.search(own, name) for name in variables)]
     with _environment_lock:  # obstore always reads the environment
         names = [name for name in os.environ if name.startswith(prefix)]
@@ -73,17 +74,22 @@ def open_bucket(address: str, variables: Mapping[str, str]) -> ObjectStore:
 
 
 def _open(address: str, variables: Mapping[str, str], prefix: str) -> ObjectStore:
+    """Create the client of a bucket from the provider's variables, whose names begin with `prefix`."""
     client: Any = dict(_CLIENT_DEFAULTS)
     config: Any = {"aws_disable_bulk_delete": "true"} if prefix == "AWS_" else {}  # not in every S3 clone
     client["allow_http"] = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("true", "1")
     for name, value in variables.items():  # the environment's timeouts and proxies are for other programs
-        if _CLIENT_OPTION.fullmatch(option := name[len(prefix) :].lower()):
+        option = name[len(prefix) :].lower()
+        if _CLIENT_OPTION.fullmatch(option):
             client[option] = value
         else:
             config[name.lower()] = value
-    if authorities := client.pop("ca_bundle", ""):
+
+    authorities = client.pop("ca_bundle", "")
+    if authorities:
         try:
             client["root_certificate"] = Path(authorities).read_bytes()
         except OSError as error:
             raise TargetError(f"cannot read the file in {prefix}CA_BUNDLE: {error.strerror}") from None
+
     return from_url(address, config=config, client_options=client, retry_config=_RETRIES)

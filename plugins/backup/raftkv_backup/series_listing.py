@@ -1,4 +1,7 @@
-"""The clusters and their backup series (epochs) in a target, as `raftkv backups list` shows them."""
+"""Lists the backups in a bucket or directory, for `raftkv backups list`, and chooses which series to restore.
+
+A cluster starts a new series of backups, called an epoch, when it is bootstrapped, restored or recovered.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,8 @@ class Epoch:
 
     def cuts_until(self, at: datetime) -> tuple[list[Cut], bool]:
         """Return the backups taken up to the time `at`, and whether a wrong clock has made that time ambiguous."""
-        cuts, at_ms = self.catalog.cuts, round(at.timestamp() * 1_000, 3)
+        cuts = self.catalog.cuts
+        at_ms = round(at.timestamp() * 1_000, 3)
         found = find_point_in_time(enumerate(cut.time_ms for cut in cuts), at_ms, max(at_ms, time.time() * 1_000))
         return (cuts[: found.position + 1], found.is_ambiguous) if found else ([], False)
 
@@ -69,12 +73,16 @@ def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
     """
     found = []
     for epoch in epoch_ids(target):
-        if epoch.startswith(prefix) and (catalog := Catalog.read(target, epoch)).cuts:
+        if not epoch.startswith(prefix):
+            continue
+        catalog = Catalog.read(target, epoch)
+        if catalog.cuts:
             cuts = list(catalog.links()) or catalog.cuts
             last = next(filter(None, (find_manifest(target, cut) for cut in cuts[:-READERS:-1])), None)
             cluster, revision = (last.cluster, last.position.revision) if last else ("?", 0)
             oldest = next((cut for cut in cuts if cut.time_ms <= time.time() * 1_000), cuts[0])
             found.append(Epoch(epoch, cluster, time_of(oldest), time_of(cuts[-1]), revision, catalog))
+
     if not found and prefix:
         raise BackupError(f"{target.address} has no backups for --epoch {prefix!r}; see `raftkv backups list`")
     if not found:
@@ -98,22 +106,32 @@ def choose_epoch(epochs: Sequence[Epoch], ask: Callable[[Sequence[Epoch]], Epoch
 
 def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], list[str]]:
     """Return a summary row per usable full backup and its increments, oldest first, and a list of problems."""
-    catalog, links = epoch.catalog, epoch.catalog.links()
+    catalog = epoch.catalog
+    links = epoch.catalog.links()
     fulls: dict[Cut, Cut] = {}
     for cut, before in links.items():
         fulls[cut] = fulls[before] if before else cut
+
     ends = {full: cut for cut, full in fulls.items()}
     with ThreadPoolExecutor(READERS) as pool:
         wanted = sorted({*ends, *ends.values()})
         manifests = dict(zip(wanted, pool.map(lambda cut: find_manifest(target, cut), wanted), strict=True))
+
     faults = [*catalog.missing().values()]
     for cut in wanted:
         if not manifests[cut]:
             faults.append(f"{cut.name} is {'archived' if cut.name in target.archived else 'damaged'}")
+
     if catalog.cuts[-1].log_index > max((cut.log_index for cut in links), default=-1):
         faults.append("the newest changes cannot be restored: an earlier backup is missing, or still uploading")
-    rows = [
-        {
+
+    rows = []
+    for full, end in ends.items():
+        first = manifests[full]
+        if not first:
+            continue
+        last = manifests[end] or first
+        row = {
             "time": time_of(full),
             "revision": first.position.revision,
             "keys": first.position.keys,
@@ -122,7 +140,6 @@ def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], 
             "until_revision": last.position.revision,
             "gap": first.gap,
         }
-        for full, end in ends.items()
-        if (first := manifests[full]) and (last := manifests[end] or first)
-    ]
+        rows.append(row)
+
     return rows, faults

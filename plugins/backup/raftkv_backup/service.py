@@ -43,7 +43,8 @@ async def run(store: Store, settings: BackupSettings) -> None:
 
 class _Member:
     def __init__(self, store: Store, settings: BackupSettings) -> None:
-        self._store, self._settings = store, settings
+        self._store = store
+        self._settings = settings
         self._connection = Connection(settings)
         self._poll_s = min(POLL_INTERVAL_S, settings.interval_s)
         self._status: dict[str, Any] = {}
@@ -58,6 +59,7 @@ class _Member:
         await race(self._report(), self._lead(), self._compare_markers())
 
     async def _report(self) -> None:
+        """Periodically read the node's status, and send it this service's metrics and findings."""
         while True:
             with suppress(RequestError):  # the uploads of a leader outlast a pause of its node
                 self._status = status = await self._store.status()
@@ -70,6 +72,7 @@ class _Member:
                     self._outage.note(0.0)
                 await self._store.tell_figures(BACKUP.name, self._metrics())
                 await self._store.tell_findings(BACKUP.name, list(dict.fromkeys(self._findings())))
+
             await asyncio.sleep(self._poll_s)
 
     def _led_epoch(self) -> str:
@@ -77,14 +80,19 @@ class _Member:
         return str(self._status["history_id"]) if self._status.get("role") == "leader" else ""
 
     async def _lead(self) -> None:
+        """Make backups whenever this member is the leader."""
+
         async def watch(epoch: str) -> None:
             while self._led_epoch() == epoch:  # noqa: ASYNC110 - polls another process
                 await asyncio.sleep(self._poll_s / 5)
 
         while True:
             await watch("")
-            epoch, cluster = self._led_epoch(), self._status["cluster_name"]
-            self._leads_since, since_s = time.monotonic(), self._outage.since_s or time.time()
+            epoch = self._led_epoch()
+            cluster = self._status["cluster_name"]
+            self._leads_since = time.monotonic()
+            since_s = self._outage.since_s or time.time()
+
             self._leader = Leader(
                 self._store, self._settings, self._connection, cluster=cluster, epoch=epoch, unsaved_since_s=since_s
             )
@@ -94,30 +102,37 @@ class _Member:
 
     async def _compare_markers(self) -> None:
         """Periodically check that this member and the leader share a target; more often while they seem not to."""
-        interval_s, missing_since = self._settings.interval_s, None
+        interval_s = self._settings.interval_s
+        missing_since = None
         while True:
-            if not (self._status.get("history_id") and (leader := self._status["leader"])):
+            epoch = self._status.get("history_id")
+            leader = self._status["leader"] if epoch else None
+            if not leader:
                 await asyncio.sleep(self._poll_s)
                 continue
-            own, leaders = (
-                f"{self._status['history_id']}/members/{each}" for each in (self._status["node_id"], leader)
-            )
+
+            own = f"{epoch}/members/{self._status['node_id']}"
+            leaders = f"{epoch}/members/{leader}"
             exchange = partial(_exchange_markers, own, marker_of(self._settings.keep), leaders)
             if await self._connection.insist("checking the target", exchange):
-                self._leader_with_other_target, missing_since = "", None
+                self._leader_with_other_target = ""
+                missing_since = None
                 if own != leaders:
                     self._outage.note(None)
             elif missing_since is None:
                 missing_since = time.monotonic()
             elif time.monotonic() - missing_since >= MARKER_PATIENCE * interval_s:
                 self._leader_with_other_target = leader
+
             await asyncio.sleep(interval_s * (MARKER_PATIENCE if missing_since is None else 1))
 
     def _metrics(self) -> dict[str, float]:
         figures: dict[str, float] = {"failures_total": self._connection.failures_total}
         for number, public_key in enumerate(self._settings.recipients, 1):
             figures[f"recipient_{number}"] = fingerprint(public_key)
-        if leader := self._leader:
+
+        leader = self._leader
+        if leader:
             figures["unsaved_s"] = round(leader.unsaved_s(), 3)
             figures["late_after_s"] = self._settings.late_after_s
             figures["gaps_total"] = leader.gaps_total
@@ -126,6 +141,7 @@ class _Member:
                 figures["saved_revision"] = leader.saved.revision
                 figures["full_revision"] = leader.full.revision
                 figures["full_age_s"] = round(max(0.0, time.time() - leader.full.complete_s), 3)
+
         return figures
 
     def _findings(self) -> Iterator[Finding]:
@@ -133,28 +149,37 @@ class _Member:
         for error in self._connection.failures.values():
             remedy = "The service keeps trying, and reads its credentials again each time. Writes are not affected"
             yield Finding("backup_failed", "warning", f"backups fail: {error}", remedy)
+
         if self._leader_with_other_target:
             summary = f"{target} is not where the leader {self._leader_with_other_target} writes backups"
-            remedy = "Mount one shared folder there on every member, or use a bucket" if is_folder(target) else ""
-            remedy = remedy or "Give every member the same [service.backup] and endpoint"
+            if is_folder(target):
+                remedy = "Mount one shared folder there on every member, or use a bucket"
+            else:
+                remedy = "Give every member the same [service.backup] and endpoint"
             yield Finding("backup_target", "warning", summary, remedy, member=self._leader_with_other_target)
-        if (leader := self._leader) is None:
+
+        leader = self._leader
+        if leader is None:
             return
         if leader.retention.finding:
             yield leader.retention.finding
+
         if leader.divergence and time.monotonic() - self._leads_since < DIVERGENCE_SHOWN_S:
             remedy = (
                 "Machines were reverted to a snapshot, or a clone writes to the target. Both epochs can be restored; "
                 "`raftkv revert --from-backups --epoch ID` brings lost keys back. This warning ends after an hour"
             )
             yield Finding("backup_diverged", "warning", leader.divergence, remedy)
+
         if leader.gap not in ("", leader.divergence):
             remedy = (
                 "A full backup closes the gap. If this repeats, the target is too slow, or the history too short "
                 "for the rate of writes: `raftkv settings` shows and changes its length"
             )
             yield Finding("backup_gap", "warning", f"the backups have a gap: {leader.gap}", remedy)
-        if (age_s := leader.unsaved_s()) > self._settings.late_after_s:
+
+        age_s = leader.unsaved_s()
+        if age_s > self._settings.late_after_s:
             summary = f"changes of the last {age_s:,.0f} s are not backed up"
             remedy = f"Check that {target} is reachable and fast enough. A large first backup just takes its time"
             yield Finding("backup_late", "warning", summary, remedy)

@@ -37,16 +37,19 @@ def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[st
 
     Only full backups are examined, because every key change starts with one. Raises RaftkvError.
     """
-    lacks_key, found = partial(_lacks_key, target, cluster, read_identities(key_file)), {}
+    lacks_key = partial(_lacks_key, target, cluster, read_identities(key_file))
+    found = {}
     with ThreadPoolExecutor(READERS) as pool:
         for epoch in epoch_ids(target):
             cuts = full_cuts(target, epoch)
-            if lost := [cut for cut, is_lost in zip(cuts, pool.map(lacks_key, cuts), strict=True) if is_lost]:
+            lost = [cut for cut, is_lost in zip(cuts, pool.map(lacks_key, cuts), strict=True) if is_lost]
+            if lost:
                 span = " to ".join(dict.fromkeys(format_time(time_of(cut)) for cut in (lost[0], lost[-1])))
                 found[epoch] = (
                     f"{key_file} cannot read {len(lost)} of the {len(cuts)} full backups of epoch {epoch[:8]} "
                     f"({span}), nor the changes that build on them"
                 )
+
     return found
 
 
@@ -58,12 +61,14 @@ def read_key_history(target: Target, public_keys: Sequence[str]) -> KeyHistory:
     cuts = sorted((cut for epoch in epoch_ids(target) for cut in full_cuts(target, epoch)), key=time_of)
     with ThreadPoolExecutor(READERS) as pool:
         manifests = [*filter(None, pool.map(partial(find_manifest, target), cuts))]
+
     newest: dict[str, frozenset[int]] = {}
     given_up: set[int] = set()
     for each in manifests:
         if each.recipients:
             given_up = given_up.union(newest.get(each.cluster, ())) - each.recipients
             newest[each.cluster] = each.recipients
+
     recipients = manifests[-1].recipients if manifests else frozenset()
     return KeyHistory(
         replaced=[key for key in public_keys if fingerprint(key) in given_up],
@@ -73,13 +78,17 @@ def read_key_history(target: Target, public_keys: Sequence[str]) -> KeyHistory:
 
 
 def _lacks_key(target: Target, cluster: str, identities: Sequence[Any], cut: Cut) -> bool:
-    if (manifest := find_manifest(target, cut)) is None or manifest.cluster != cluster:
+    manifest = find_manifest(target, cut)
+    if manifest is None or manifest.cluster != cluster:
         return False
     if manifest.recipients:
         return manifest.recipients.isdisjoint(fingerprint(str(each.to_public())) for each in identities)
+
     try:
         with suppress(Damaged, Archived):  # neither is a key problem
-            decrypt(name := cut.part_names[-1], target.get(name) or b"", identities)
+            name = cut.part_names[-1]
+            decrypt(name, target.get(name) or b"", identities)
     except ConfigError:
         return True
+
     return False

@@ -47,13 +47,15 @@ def choose_own(epoch: str, at: str | None, epochs: Sequence[Epoch]) -> Epoch:
 
 def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
     """Raise BackupError unless `fetched` is a backup of this cluster with all changes made before the time `due`."""
-    revision, status = db.txn().revision, ask_node(db).own
+    revision = db.txn().revision
+    status = ask_node(db).own
     if fetched.position.epoch != status["history_id"] or fetched.revision > revision:
         raise BackupError(
             f"{fetched} is from another cluster or restore, or ahead of this cluster (epoch "
             f"{status['history_id'][:8]}, revision {revision}); `raftkv doctor` may say why. Pass --epoch to verify "
             "it anyway"
         )
+
     now = datetime.now(timezone.utc)
     if abs(now - fetched.time) > now - due and fetched.revision < revision:  # a date far ahead proves nothing
         with suppress(Compacted):  # then no change is known to be recent
@@ -64,11 +66,12 @@ def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
 
 def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
     """Yield `raftkv doctor` findings if the key file cannot decrypt new or retained backups."""
-    recipients = {
-        node_id: {value for name, value in figures.items() if name.startswith("recipient_")}
-        for node_id, status in survey.answers.items()
-        if "recipient_1" in (figures := status.get("figures", {}).get("services", {}).get("backup", {}))
-    }
+    recipients = {}
+    for node_id, status in survey.answers.items():
+        metrics = status.get("figures", {}).get("services", {}).get("backup", {})
+        if "recipient_1" in metrics:
+            recipients[node_id] = {value for name, value in metrics.items() if name.startswith("recipient_")}
+
     try:
         held = {*map(fingerprint, cli_operations.public_keys(key_file))} if recipients else set()
     except ConfigError as error:  # the decryption key may be kept offline on purpose
@@ -80,14 +83,17 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
             "Run `raftkv doctor` on a machine that has the key",
         )
         return
-    if others := ", ".join(node_id for node_id, each in recipients.items() if not each & held):
+
+    address = os.environ.get("RAFTKV_BACKUP_TARGET")
+    others = ", ".join(node_id for node_id, each in recipients.items() if not each & held)
+    if others:
         summary = f"{key_file} cannot read the backups of {others}: they are encrypted for other keys"
         remedy = (
             "Get the newest copy of that file. If their key is lost, append a new one from `age-keygen`, and give "
             "that to the members"
         )
         yield Finding("backup_key", "critical", None, summary, remedy, "raftkv init FOLDER --backup ADDRESS")
-    elif recipients and (address := os.environ.get("RAFTKV_BACKUP_TARGET")):
+    elif recipients and address:
         yield from _kept_findings(survey, address, key_file)
 
 
@@ -105,20 +111,24 @@ def _kept_findings(survey: Survey, address: str, key_file: Path) -> Iterator[Fin
         remedy = "Run `raftkv backups verify` where the target can be reached"
         yield Finding("backup_key", "note", None, f"the keys of the kept backups are not checked: {error}", remedy)
         return
+
     own = newest_chain(survey.own["history_id"], unreadable)
     for epoch, summary in unreadable.items():
         yield Finding("backup_key", "warning" if epoch == own else "note", None, summary, FIND_KEY)
 
 
 def _credentials_file() -> Path | None:
-    return Path(name) if (name := os.environ.get("RAFTKV_BACKUP_CREDENTIALS_FILE")) else None
+    name = os.environ.get("RAFTKV_BACKUP_CREDENTIALS_FILE")
+    return Path(name) if name else None
 
 
 def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> Iterator[Entry]:
     """Yield the keys under `prefix` in order, from the backup for time `at`. Raises RaftkvError."""
-    address, key_file = (os.environ.get(f"RAFTKV_BACKUP_{name}") for name in ("TARGET", "KEY_FILE"))
+    address = os.environ.get("RAFTKV_BACKUP_TARGET")
+    key_file = os.environ.get("RAFTKV_BACKUP_KEY_FILE")
     if not (address and key_file):
         raise ConfigError("RAFTKV_BACKUP_TARGET or RAFTKV_BACKUP_KEY_FILE is not set; set both, or source admin.env")
+
     status = ask_node(db).own
     with TemporaryFile() as file:  # it has no name, so even SIGKILL leaves nothing decrypted
         try:
@@ -134,13 +144,12 @@ def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> It
         except RaftkvError as error:
             error.args = (str(error).replace(" --at", " --to"),)  # as `revert` calls that option
             raise
+
         if not epoch and fetched.epoch.cluster != status["cluster_name"]:
             raise ConfigError(f"{fetched} is from another cluster; pass --epoch {fetched.epoch.id[:8]} to use it")
         file.seek(0)
         typer.echo(f"Fetched {fetched}", err=True)
         for key, record in read_records(iter(partial(file.read, 1 << 20), b""), prefix):
-            name, content_type = (
-                key.decode(errors="surrogateescape"),
-                (record.attributes or {}).get("content_type", ""),
-            )
+            name = key.decode(errors="surrogateescape")
+            content_type = (record.attributes or {}).get("content_type", "")
             yield Entry(name, record.value, record.mod_revision, content_type, lease=str(record.lease or "") or None)

@@ -61,10 +61,13 @@ def set_from_model(
 
 
 def _set(connect: Connect, prefix: str, schema: bytes, *, dry_run: bool, as_json: bool) -> None:
-    if why := SCHEMA.why_incomplete():
+    """Store a schema for a prefix, unless this is a dry run, and list the existing keys that violate it."""
+    why = SCHEMA.why_incomplete()
+    if why:
         raise InvalidRequest(why)
     if prefix.endswith("*"):
         raise InvalidRequest(f"a prefix must not end with *; use {prefix.rstrip('*')!r}")
+
     revision = None
     asyncio.run(_require_usable(schema))
     with connect() as db:
@@ -74,6 +77,7 @@ def _set(connect: Connect, prefix: str, schema: bytes, *, dry_run: bool, as_json
             if not as_json:
                 typer.echo(f"revision {revision}: puts under {printable(repr(prefix))} must fit the schema")
         broken = asyncio.run(_find_violations(schema, prefix, db.range(prefix)))
+
     lines = [printable(f"{each['key']}: {each['fault']}") for each in broken]
     lines.append(f"{len(broken) or 'no'} {'key breaks' if len(broken) < 2 else 'keys break'} it")
     print_result({"prefix": prefix, "revision": revision, "broken": broken}, "\n".join(lines), as_json=as_json)
@@ -103,6 +107,7 @@ def list_schemas(connect: Connect, as_json: Json = False) -> None:
             keys = {rule[:at] for rule in rules for at in range(len(SCHEMAS), len(rule)) if rule[at - 1] == "/"}
             entries = [*filter(None, map(db.get, keys | {rule.removesuffix("*") for rule in rules}))]
             entries += [each for rule in rules if rule[-1] == "*" for each in db.range(rule[:-1], keys_only=True)]
+
     found = sorted({(each.key.removeprefix(SCHEMAS), each.revision) for each in entries})
     if as_json or not found:
         rows = [{"prefix": prefix, "revision": revision} for prefix, revision in found]
@@ -134,7 +139,8 @@ def _has_schema_check(status: Mapping[str, Any]) -> bool:
 
 def _require_checks(statuses: Mapping[str, Mapping[str, Any]]) -> None:
     """Raise ClientError unless all members run the schema check. Others would store a schema without enforcing it."""
-    if lacking := [each for each, status in statuses.items() if not _has_schema_check(status)]:
+    lacking = [each for each, status in statuses.items() if not _has_schema_check(status)]
+    if lacking:
         raise ClientError(
             f"nothing was changed, because these members do not check schemas: {', '.join(sorted(lacking))}. Add "
             f"{SCHEMA.name!r} to [write_check] use there, and restart them"
@@ -144,7 +150,8 @@ def _require_checks(statuses: Mapping[str, Mapping[str, Any]]) -> None:
 async def _require_usable(schema: bytes) -> None:
     validator = Validator()
     try:
-        if fault := await validator.fault(schema):
+        fault = await validator.fault(schema)
+        if fault:
             raise InvalidRequest(fault)
     finally:
         await validator.close()
@@ -153,7 +160,8 @@ async def _require_usable(schema: bytes) -> None:
 async def _find_violations(schema: bytes, prefix: str, entries: Iterable[Entry]) -> list[dict[str, str]]:
     """Return the key and error of each entry that violates the schema. Schemas and lock keys are skipped."""
     checked = (each for each in entries if not (each.key.startswith(SCHEMAS) or _is_lock_key(each)))
-    validator, broken = Validator(), []
+    validator = Validator()
+    broken = []
     try:
         while batch := [*islice(checked, _BATCH_KEYS)]:
             asked = [(each.value, each.key.removeprefix(prefix).encode(errors="surrogateescape")) for each in batch]
@@ -161,6 +169,7 @@ async def _find_violations(schema: bytes, prefix: str, entries: Iterable[Entry])
             broken += [{"key": each.key, "fault": fault} for each, fault in zip(batch, faults, strict=True) if fault]
     finally:
         await validator.close()
+
     return broken
 
 

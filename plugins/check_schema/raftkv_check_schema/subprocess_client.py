@@ -63,6 +63,7 @@ class Validator:
             await self._process.wait()
 
     async def _send_all(self) -> None:
+        """Validate the waiting values, one batch of each caller in turn, so that no caller delays the others."""
         while self._waiting:
             caller, line = next(iter(self._waiting.items()))
             batch = self._next_batch(line)
@@ -70,8 +71,10 @@ class Validator:
                 if batch:
                     await self._exchange(batch)
             except OSError as error:
-                if not (answer := batch.popleft().answer).done():
+                answer = batch.popleft().answer
+                if not answer.done():
                     answer.set_exception(error)
+
             line.extendleft(reversed(batch))
             if self._waiting.pop(caller):
                 self._waiting[caller] = line
@@ -96,15 +99,18 @@ class Validator:
             self._process = await asyncio.create_subprocess_exec(
                 sys.executable, validation.__file__, stdin=pipe, stdout=pipe
             )
+
         process = self._process
         assert process.stdin is not None
         assert process.stdout is not None
         if not process.stdin.is_closing():
             process.stdin.write(b"".join(validation.encode(each.schema, each.rest, each.value) for each in batch))
+
         while batch and (line := await process.stdout.readline()):
             _answer(batch.popleft(), json.loads(line))
         if batch:
-            if (status := await process.wait()) not in _ERRORS_BY_EXIT_STATUS:
+            status = await process.wait()
+            if status not in _ERRORS_BY_EXIT_STATUS:
                 raise OSError(f"the schema validation process exited with status {status}")
             _answer(batch.popleft(), _ERRORS_BY_EXIT_STATUS[status])
 

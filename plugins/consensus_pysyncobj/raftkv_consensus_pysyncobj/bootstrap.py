@@ -74,14 +74,18 @@ class BootstrapCheck:
     async def run(self, members: Sequence[Member]) -> bool:
         """Query all members, and return whether this node should bootstrap; see `Consensus.ask_before_bootstrap`."""
         engine = self._engine
-        log, clock, me = engine.context.logger, engine.context.clock, engine.me
+        log = engine.context.logger
+        clock = engine.context.clock
+        me = engine.me
         self._initial_members = {member.node_id: member.address for member in members}
         waiting = {member.node_id: "" for member in members if member.node_id != me}
         if not waiting:
             await clock.sleep(LISTEN_S)
-            if peer := engine.peers.handshaker.contacted_by:
+            peer = engine.peers.handshaker.contacted_by
+            if peer:
                 raise IdentityMismatch(f"cannot bootstrap: {peer} knows this node, and {lost_disk_message(me)}")
             return True
+
         log.info("checking before bootstrap that no peer is already in a cluster", peers=list(waiting))
         log_at = clock.monotonic() + LOG_INTERVAL_S
         while waiting:
@@ -96,6 +100,7 @@ class BootstrapCheck:
                     log.info("a peer has already bootstrapped this cluster; waiting to join", peer=node_id)
                     return False
                 log.info("bootstrap check: peer is not in a cluster yet", peer=node_id, still_asked=list(waiting))
+
             if waiting:
                 if clock.monotonic() >= log_at:
                     log_at = clock.monotonic() + LOG_INTERVAL_S
@@ -105,6 +110,7 @@ class BootstrapCheck:
                         remedy=_REMEDY,
                     )
                 await clock.sleep(RETRY_INTERVAL_S)
+
         return True
 
     async def _query(self, node_id: str) -> BootstrapStatus:
@@ -126,7 +132,8 @@ class BootstrapCheck:
         IdentityMismatch if the peer's members conflict with this node's.
         """
         engine = self._engine
-        me, mine = engine.me, engine.context.identity.directory_id
+        me = engine.me
+        mine = engine.context.identity.directory_id
         if not status.begun:
             if status.members and status.members != self._initial_members:
                 raise IdentityMismatch(
@@ -137,10 +144,12 @@ class BootstrapCheck:
             if node_id in status.directories:
                 self.directories[node_id] = status.directories[node_id]
             return True
+
         if me in status.members and status.directories.get(me, mine) == mine:
             return False
         if me in status.members:
             raise IdentityMismatch(f"cannot bootstrap: according to {node_id}, {lost_disk_message(me)}")
+
         raise IdentityMismatch(
             f"cannot bootstrap: {node_id} is already in a cluster, whose members are "
             f"{_format_members(status.members)}; to join it, set node.bootstrap = false, and node.join_addr "

@@ -59,6 +59,7 @@ class ConfChanger:
             else:
                 await self._change_as_leader(what, node_id, address, deadline)
                 return
+
             if answer.code != MOVED:
                 _raise_for_error(answer)
                 return
@@ -88,27 +89,32 @@ class ConfChanger:
 
     async def serve(self, peer: str, change: Change) -> None:
         """Handle a membership or transfer request from a peer that believes this node is the leader."""
-        refused, code = "", ""
+        refused = ""
+        code = ""
         deadline = self._engine.deadline(change.timeout_ms / 1_000)
         try:
             if not self._engine.leads or await self._transfer_before_removal(change.what, change.node_id, deadline):
                 raise Unavailable(f"{self._engine.me} is no longer the leader; retry", code=MOVED)
             await self._change_as_leader(change.what, change.node_id, change.address, deadline)
         except RequestError as error:
-            refused, code = str(error), error.code
+            refused = str(error)
+            code = error.code
         self._engine.send(peer, Answer(change.id, 0, 0, refused, code))
 
     # ---------------------------------------------------------------- the leader
 
     async def _change_as_leader(self, what: str, node_id: str, address: str, deadline: float) -> None:
+        """Transfer leadership, add a member or remove one, as `what` says."""
         if what == TRANSFER:
             await self.transfer(node_id or None, deadline - self._engine.context.clock.monotonic())
             return
+
         await self._wait_until_settled(deadline)
         members = self._engine.membership.latest
         if what == ADD:
             await self._add(node_id, address, deadline)
             return
+
         with self._exclusive():
             if node_id not in members:
                 raise InvalidRequest(
@@ -138,21 +144,27 @@ class ConfChanger:
             if address not in (members.get(node_id), *engine.addresses(node_id)):
                 raise _address_error(node_id, engine.addresses(node_id)[0])
             return
+
         if node_id in members:
             await self._check_member(node_id, address, deadline)
             return
+
         if self._changing or node_id in engine.adding:
             raise _busy_error()
-        raft, term = engine.raft, engine.raft.term
+
+        raft = engine.raft
+        term = engine.raft.term
         link = engine.peers.link(node_id, address)
         engine.adding[node_id] = address
         raft.add_learner(node_id)
         engine.report_alone()
         raft.set_connected(node_id, link.connected)
+
         try:
             if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(NEW_MEMBER_TIMEOUT_S))):
                 raise Unavailable(f"{node_id} at {address} is unreachable: {link.refusal or 'no answer'}; retry")
             await self._check_override(link)
+
             with self._exclusive():
                 while True:
                     began = engine.context.clock.monotonic()
@@ -165,6 +177,7 @@ class ConfChanger:
                         )
                     if engine.context.clock.monotonic() - began <= CATCH_UP_ROUND_S:
                         break
+
                 directories = {**engine.membership.directories, node_id: link.directory_id}
                 await self._commit({**engine.membership.latest, node_id: address}, directories, deadline)
         finally:
@@ -209,6 +222,7 @@ class ConfChanger:
             await engine.until(lambda: link.connected or link.lost_disk, deadline)
             if link.connected:
                 return
+
         if link.lost_disk:
             raise InvalidRequest(link.refusal, code="member_exists")
         if is_there:
@@ -221,7 +235,8 @@ class ConfChanger:
         Until then, the next leader might have a different membership.
         """
         engine = self._engine
-        raft, term = engine.raft, engine.raft.term
+        raft = engine.raft
+        term = engine.raft.term
 
         def is_committed() -> bool:
             return raft.commit >= max(engine.membership.index, raft.term_start)
@@ -247,18 +262,21 @@ class ConfChanger:
     async def transfer(self, node_id: str | None, timeout_s: float) -> None:
         """Transfer leadership: wait until the target has the whole log, then tell it to campaign."""
         engine = self._engine
-        others, term = engine.others(), engine.raft.term
+        others = engine.others()
+        term = engine.raft.term
         if node_id == engine.me:
             return
         if node_id is not None and node_id not in others:
             raise InvalidRequest(f"{node_id} is not a member", code="no_such_member")
         if not others:
             raise InvalidRequest("cannot transfer leadership: there is no other voting member", code="last_member")
+
         deadline = engine.deadline(min(timeout_s, TRANSFER_TIMEOUT_S))
         if node_id is not None:
             await self._wait_for_successor(node_id, deadline)
         if engine.transferring:
             raise Unavailable("a leadership transfer is already in progress; retry")
+
         asked: set[str] = set()
         engine.transferring = True
         try:
@@ -273,9 +291,11 @@ class ConfChanger:
                     await engine.until(
                         lambda: not engine.leads_in(term), min(deadline, engine.deadline(RETRY_INTERVAL_S))
                     )
+
             if not engine.leads_in(term):
                 await self._check_leader(node_id, deadline)
                 return
+
             reason = f"{node_id or 'the other members'} did not take over in time; {engine.me} is still the leader"
             if asked:  # a suspended member may still take over when it resumes
                 raise OutcomeUnknown(f"{reason}; list the members to see the result")
@@ -286,8 +306,11 @@ class ConfChanger:
 
     async def _wait_for_successor(self, node_id: str, deadline: float) -> None:
         """Raise Unavailable unless a member responds and has the current log. Writes continue meanwhile."""
-        engine, raft = self._engine, self._engine.raft
-        term, last_index, last_round = raft.term, engine.log.last_index, raft.round
+        engine = self._engine
+        raft = self._engine.raft
+        term = raft.term
+        last_index = engine.log.last_index
+        last_round = raft.round
 
         def is_ready() -> bool:
             return raft.match(node_id) >= last_index and raft.followers[node_id].acked_round > last_round

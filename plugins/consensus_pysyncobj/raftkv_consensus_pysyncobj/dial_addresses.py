@@ -57,11 +57,15 @@ class DialAddresses:
         is never included: if this node is a clone, the original cluster runs at that address.
         """
         stored = self._membership.latest.get(node_id)
-        listed, unlisted = self.configured.get(node_id, stored), advertised
-        if stored is not None and (meeting := self.meetings.get(node_id)):
+        listed = self.configured.get(node_id, stored)
+        unlisted = advertised
+        meeting = self.meetings.get(node_id)
+        if stored is not None and meeting:
             unlisted = meeting.address if meeting.listed == listed else None
-        known = listed, None if unlisted == stored else unlisted
-        found = list(dict.fromkeys(address for address in known if address is not None))
+        if unlisted == stored:
+            unlisted = None
+
+        found = list(dict.fromkeys(address for address in (listed, unlisted) if address is not None))
         return [address for address in found if is_dialable(address)] or found
 
     def record_meeting(self, node_id: str, address: str) -> None:
@@ -75,7 +79,8 @@ class DialAddresses:
 
         Peers of release 0.1.6, and those that never reached the member, would trust the advertised address.
         """
-        listed, advertised = self.listed(self._me), self._context.advertise
+        listed = self.listed(self._me)
+        advertised = self._context.advertise
         if advertised != listed and self.meetings.get(self._me) != (listed, advertised) and is_dialable(advertised):
             self.unverified_address = listed
 

@@ -55,9 +55,11 @@ def _take_frame(unread: bytearray, bytes_max: int) -> bytes | None:
         if unread.startswith(TLS_PREFIX):
             raise UnexpectedTls("the peer uses TLS, but this node has no tls_certificate_file")
         raise PeerError(f"a peer message has {size} bytes; the limit is {bytes_max}")
+
     end = LENGTH_BYTES + size
     if len(unread) < end:
         return None
+
     frame = bytes(unread[LENGTH_BYTES:end])
     del unread[:end]
     return frame
@@ -112,15 +114,18 @@ class PeerConnection:
             raise
         except (*CONNECTION_ERRORS, PeerError) as error:
             raise TlsError(f"the peer does not use TLS, or has disconnected; {CLEAR_TEXT_HINT}") from error
+
         self._tls = session
         self._unread += session.decrypt(b"")
 
     def _advance(self, session: TlsSession) -> bool:
-        received, self._unread = bytes(self._unread), bytearray()
+        received = bytes(self._unread)
+        self._unread = bytearray()
         try:
             return session.advance_handshake(received)
         finally:
-            if (unsent := session.unsent()) and not self.closing:
+            unsent = session.unsent()
+            if unsent and not self.closing:
                 self._writer.write(unsent)
 
     async def _skip_challenge(self) -> None:
@@ -153,6 +158,7 @@ class PeerConnection:
             more = await self._reader.read(READ_BYTES)
             outer.data_received(more)
             size = len(more)
+
         self.transport.set_protocol(outer)
         if self._reader.at_eof() or self.closing:
             protocol.eof_received()

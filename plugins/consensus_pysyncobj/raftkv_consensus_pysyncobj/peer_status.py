@@ -39,22 +39,27 @@ class PeerStatus:
         return [MemberStatus(node_id, address, None, None, None, None) for node_id, address in found.items()]
 
     def _status(self, node_id: str, address: str) -> MemberStatus:
+        """Describe a member as this node sees it. Only the leader knows its match index and lag."""
         engine = self._engine
-        raft, link = engine.raft, engine.peers.links.get(node_id)
+        raft = engine.raft
+        link = engine.peers.links.get(node_id)
         mine = node_id == engine.me
         role: Role | None = None
         if node_id not in engine.membership.committed:
             role = "learner"
         elif raft.election.leader is not None:
             role = "leader" if node_id == raft.election.leader else "follower"
+
         match: int | None = None
         if engine.leads:
             match = engine.log.synced_index if mine else raft.match(node_id)
+
+        is_connected = link is not None and link.connected
         return MemberStatus(
             node_id,
             address,
             role,
-            reachable=mine or (link is not None and link.connected and not self._is_silent(node_id)),
+            reachable=mine or (is_connected and not self._is_silent(node_id)),
             match_index=match,
             lag=None if match is None else engine.log.last_index - match,
         )

@@ -110,6 +110,7 @@ class Link:
         return self._closed
 
     async def _keep_connected(self) -> None:
+        """Connect to the peer, and reconnect with backoff for as long as the link is wanted."""
         delay = BACKOFF_S[0]
         while not self._is_closed():
             try:
@@ -125,18 +126,22 @@ class Link:
                 await self._peers.context.clock.sleep(delay)
                 delay = min(2 * delay, BACKOFF_S[1])
                 continue
+
             if self._is_closed():
                 connection.close()
                 return
+
             delay = BACKOFF_S[0]
             self.refusal = ""
             self.lost_disk = False
-            self.directory_id, self.process = connection.directory_id, connection.process
+            self.directory_id = connection.directory_id
+            self.process = connection.process
             self.transport = connection.transport
             self.write = connection.write if connection.is_encrypted else self.transport.write
             self._peers.record_connected(self)
             with suppress(OSError):
                 await connection.until_closed()
+
             self._on_disconnected()
             await self._peers.context.clock.sleep(delay)
 
@@ -164,7 +169,8 @@ class Link:
             )
 
     def _on_disconnected(self) -> None:
-        transport, self.transport = self.transport, None
+        transport = self.transport
+        self.transport = None
         if transport is not None:
             transport.close()
             self._peers.on_connected(self.node_id, False)
@@ -303,15 +309,20 @@ class PeerTransport:
         for inbox in self._inboxes:
             if inbox.hello.node_id == node_id:
                 inbox.end(ConnectionResetError())
-        if (link := self.links.get(node_id)) is not None:
+        link = self.links.get(node_id)
+        if link is not None:
             self.drop(node_id)
             self.link(node_id, *link.addresses)
 
     def send(self, node_id: str, message: Message) -> bool:
         """Send a message; False if it certainly was not sent."""
         link = self.links.get(node_id)
-        if link is None or (transport := link.transport) is None or transport.is_closing():
+        if link is None:
             return False
+        transport = link.transport
+        if transport is None or transport.is_closing():
+            return False
+
         data = _encode([message])
         frame = len(data).to_bytes(LENGTH_BYTES, "big") + data
         link.write(frame)
@@ -368,6 +379,8 @@ class PeerTransport:
     async def _connect(
         self, node_id: str, address: str, kind: Kind, *, encrypt: bool, previous: bool
     ) -> PeerConnection:
+        """Open a connection, and run the handshake. `previous` selects the previous cluster secret."""
+
         async def initiate() -> str:
             if encrypt and self._tls is not None:
                 await connection.start_tls(self._tls.current().client, Address.parse(address).host)
@@ -377,9 +390,11 @@ class PeerTransport:
             reader, writer = await self.context.network.connect(address, CONNECT_TIMEOUT_S)
         except (ValueError, ConfigError) as error:  # the name cannot be looked up
             raise PeerError(f"{address!r} is not a valid address ({error}); correct it") from error
+
         connection = PeerConnection(reader, writer, self.traffic)
         if kind == "messages":  # with a snapshot, both ends send keepalives themselves
             connection.set_user_timeout(self._silence_s)
+
         try:
             connection.directory_id = await self.with_timeout(initiate(), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}")
         except UNDECODABLE as error:
@@ -388,6 +403,7 @@ class PeerTransport:
         except BaseException:
             connection.close()
             raise
+
         return connection
 
     async def _accept_handshake(self, connection: PeerConnection) -> Hello:
@@ -407,6 +423,7 @@ class PeerTransport:
         return await self.handshaker.accept(connection)
 
     async def _accept(self, reader: Any, writer: Any) -> None:
+        """Serve an incoming connection: a bootstrap query, a snapshot, or a peer's messages."""
         connection = PeerConnection(reader, writer, self.traffic)
         self._accepted[connection] = asyncio.current_task()
         try:
@@ -420,10 +437,12 @@ class PeerTransport:
                 await connection.drain()
                 await self.with_timeout(connection.until_closed(), HANDSHAKE_TIMEOUT_S)
                 return
+
             self.on_inbound(hello.node_id, hello.address)
             if not self._is_dialled_back(hello):
                 hint = f"; {hello.node_id} connected, but is unreachable at its listed address, and may be a clone"
                 await self.with_timeout(self._wait_for_dial_back(hello), DIAL_BACK_TIMEOUT_S, hint)
+
             if hello.kind == "stream":
                 await self.on_snapshot(hello.node_id, connection)
             else:
@@ -453,7 +472,8 @@ class PeerTransport:
 
     async def _wait_for_dial_back(self, hello: Hello) -> None:
         while not self._is_dialled_back(hello):
-            if (link := self.links.get(hello.node_id)) is not None and link.reaches_other_process(hello):
+            link = self.links.get(hello.node_id)
+            if link is not None and link.reaches_other_process(hello):
                 raise ConnectionResetError  # its next call is checked for a clone
             self._linked.clear()
             await self._linked.wait()
@@ -463,7 +483,8 @@ class PeerTransport:
         self._inboxes.append(inbox)
         try:
             self.check_directories()  # the members may have changed since the handshake
-            if (link := self.links.get(hello.node_id)) is not None:  # and so may the link
+            link = self.links.get(hello.node_id)
+            if link is not None:  # and so may the link
                 self._drop_other_processes(link)
             await connection.attach_protocol(inbox)
             raise await inbox.ended

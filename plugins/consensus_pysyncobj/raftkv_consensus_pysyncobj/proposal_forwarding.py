@@ -1,7 +1,7 @@
 """Forward entries from a follower to the leader.
 
 A forward names the leader's term, and any other term refuses it. So the entry enters the log in that term or never,
-however long the message travels. If the leader does not respond, nothing more is known, and the core works out
+however long the message travels. If the leader does not respond, nothing more is known, and the node works out
 whether the entry was applied.
 """
 
@@ -34,11 +34,13 @@ async def forward(engine: RaftNode, leader: str, entry: bytes, deadline: float) 
 
 def handle_forward(engine: RaftNode, peer: str, message: Forward) -> None:
     """Handle an entry forwarded by a peer that believes this node is the leader."""
-    refused, position = "", Position(0, 0)
+    refused = ""
+    position = Position(0, 0)
     try:
         check_entry(message.data)
     except MachineFault as error:
         refused = str(error)
+
     if not engine.leads or message.term != engine.raft.term or engine.transferring:
         refused = f"{engine.me} is no longer the leader"
     if not refused:

@@ -81,6 +81,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.bootstrap_check = BootstrapCheck(self)
         self.rollback = self.peers.handshaker.rollback = RollbackDetector(context, self.log, self)
         self.clones = CloneDetector(self.peers, self.rollback, self.dial_addresses)
+
         self.peers.handshaker.check_clone = self.clones.check
         self.peers.handshaker.directory_of = lambda peer: self.membership.directories.get(peer, "")
         self.peers.handshaker.is_alone = lambda: list(self.membership.latest) == [self.me]
@@ -88,9 +89,10 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.peers.bootstrap_status = self.bootstrap_check.encode_status
         self.peers.is_wanted = self._is_wanted
         self.peers.is_member = lambda peer: peer in self.membership.latest
+
         self._handlers: Mapping[type[Any], Callable[[str, Any], object]]
         self._reported: tuple[Any, ...] = ()
-        """The role, term and leader last reported to the core."""
+        """The role, term and leader last reported to the node."""
         self._step_is_due = False
         self._time_passed = False
         self._ticks_fast = False
@@ -125,11 +127,13 @@ class PySyncObjConsensus(RaftNode, Consensus):
             log.reset(base)
         elif log.last_index > base.index:
             return  # an earlier bootstrap was interrupted after its first entry
+
         term = max(1, base.term)
         log.set_state(term, self.me)
         directories = self.bootstrap_check.directories
         if base.index:  # every member writes this entry itself, so it holds only configuration that all members share
             directories = {member.node_id: member.directory_id for member in members}
+
         state = encode_members({member.node_id: member.address for member in members}, directories)
         first = Entry(base.index + 1, term, EntryKind.CONFIG, state)
         log.append([first])
@@ -146,6 +150,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         )
         self.raft = Raft(election, self.log, monotonic, machine.applied.index)
         self.rollback.start(self.raft, self._stop_participating)
+
         self.replicator = Replicator(
             self.context,
             self.log,
@@ -163,6 +168,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         election.on_timeout = self.replicator.request_prevotes
         self.raft.on_config = self._on_config
         self.raft.on_truncate = self._on_truncate
+
         self._handlers = {
             **self.replicator.handlers,
             Answer: self._on_response,
@@ -178,13 +184,16 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.peers.on_message_part = self._received_part
         self.peers.on_inbound = self._on_inbound
         self.peers.on_snapshot = self.snapshots.receive
+
         self._role = "follower"
         # a sole member may use any address, and a new member has no clone
         if self.others() and self.log.last_index > 1:
             self.dial_addresses.check_own_address()
+
         await self.peers.listen()  # peers connect back when they are called, perhaps only once
         if self.dial_addresses.unverified_address:
             self.context.spawn(self._verify_own_address(), "own address")
+
         self.apply_membership()
         self.peers.handshaker.closed_reason = ""
         election.reset_timer()
@@ -197,17 +206,21 @@ class PySyncObjConsensus(RaftNode, Consensus):
         if transfer and self.leads and self.others():
             with suppress(RequestError):  # without a successor, the other members hold an election
                 await self.confchange.transfer(None, min(STEP_DOWN_TIMEOUT_S, deadline_s / 2))
+
         started = self._role != "starting"
         self._role = "stopped"
         if started:
             self.replicator.stop()
             self._report_role()
+
         for _condition, _deadline, future in self._waits:
             if not future.done():
                 future.set_result(False)
+
         for _peer, answer in self._pending.values():
             if not answer.done():
                 answer.set_result(None)
+
         self.peers.close()
         self.log.close(deadline_s)
         try:
@@ -273,24 +286,30 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self._loop.call_soon(self._step)
 
     def _step(self) -> None:
+        """Do all pending work once: timeouts, applying, and as the leader, replication."""
         self._step_is_due = False
         if self._role == "stopped":
             return
+
         try:
             if self._time_passed:
                 self._time_passed = False
                 self._tick()
+
             self._advance()
             replicator = self.replicator
             if not self.raft.leads:
                 return
+
             if not replicator.may_lead and not self._stepping_down:
                 self._stepping_down = True
                 self.context.spawn(self._give_up_leadership(), "handing over")
+
             if replicator.unsent:
                 replicator.begin_round()
             elif self.raft.commit != replicator.sent_commit:
                 replicator.send_commit()
+
             if replicator.lagging:
                 replicator.send_to_lagging()
         except Exception as error:  # noqa: BLE001 - `fail` logs it
@@ -329,20 +348,25 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     def _apply_batch(self) -> bool:
         """Apply one batch of entries that are committed and synced on this node; return whether more are left."""
-        raft, machine = self.raft, self.machine
-        before, end = machine.applied.index, min(raft.commit, self.log.synced_index)
+        raft = self.raft
+        machine = self.machine
+        before = machine.applied.index
+        end = min(raft.commit, self.log.synced_index)
         self._applied = before
         if before >= end or self.replicator.installing:
             return False
         if not machine.room:
             return True
+
         entries = self.log.read(before + 1, APPLY_BATCH_BYTES)
         if entries[-1].index > end:
             entries = [entry for entry in entries if entry.index <= end]
+
         for entry in entries:
             if entry.kind == EntryKind.CONFIG:
                 machine.set_engine_state(entry.data, Position(entry.index, entry.term))
                 self.membership.applied(entry.index)
+
         machine.apply(before, entries)
         self._applied = entries[-1].index
         if raft.leads and raft.followers:
@@ -364,7 +388,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self._is_applying = False
 
     def _report_role(self) -> None:
-        """Report role, term and leader to the core."""
+        """Report role, term and leader to the node."""
         raft = self.raft
         self._reported = raft.election.state
         role = self._role if self._role == "stopped" else raft.election.role
@@ -382,6 +406,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             check_entry(entry)
         except MachineFault as error:
             raise NotApplied(str(error), retryable=False) from error
+
         deadline = self.deadline(timeout_s)
         boottime = self.context.clock.boottime
         late_at = boottime() + timeout_s
@@ -419,7 +444,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.replicator.fail(f"a message from {peer}", error)
 
     def _received_part(self, peer: str) -> None:
-        if (heartbeat := self.replicator.substitute_heartbeat(peer)) is not None:
+        heartbeat = self.replicator.substitute_heartbeat(peer)
+        if heartbeat is not None:
             self.peers.on_message(peer, heartbeat)  # which `_stop_participating` disables
 
     def _on_response(self, peer: str, answer: Answer) -> None:
@@ -428,6 +454,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             asked[1].set_result(answer)
 
     def _connected(self, peer: str, connected: bool) -> None:
+        """Handle a link that has opened or closed. Requests to a lost peer end without a response."""
         if self._role == "stopped":
             return
         self.raft.set_connected(peer, connected)
@@ -435,6 +462,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             link = self.peers.links[peer]
             self.rollback.record_link(peer, link.address, link.process)
             self.record_meeting(link)
+
         if not connected and peer == self.raft.election.leader:
             self._hurry_election(peer)
         if not connected:
@@ -442,6 +470,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             for asked, future in self._pending.values():
                 if asked == peer and not future.done():
                     future.set_result(None)
+
         self.send_soon()
 
     def _hurry_election(self, leader: str) -> None:
@@ -470,7 +499,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         has_warned = False
         while (listed := self.dial_addresses.unverified_address) and not await self.clones.is_own_address(listed):
             if self.dial_addresses.unverified_address and not has_warned:
-                finding, has_warned = self.dial_addresses.wrong_address(), True
+                finding = self.dial_addresses.wrong_address()
+                has_warned = True
                 self.context.logger.warning(finding.summary, remedy=finding.remedy)
             await self.context.clock.sleep(SELF_DIAL_INTERVAL_S)
         self._confirm_own_address()
@@ -555,17 +585,21 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     def _explain_no_leader(self) -> str:
         """Explain why no leader is known. If this member lost its disk, the message includes the remedy."""
-        if awaited := self.rollback.awaited_witnesses():
+        awaited = self.rollback.awaited_witnesses()
+        if awaited:
             return f"it does not vote until it has checked its log against {', '.join(awaited)}"
+
         # A failed handshake, whose error begins with the peer's id, is more informative than a closed port.
         links = sorted(self.peers.links.values(), key=lambda link: not link.refusal.startswith(f"{link.node_id} "))
         if not links and not self.membership.latest:
-            if refusal := self.peers.handshaker.refusal:
+            refusal = self.peers.handshaker.refusal
+            if refusal:
                 return f"a connection from a member was refused: {refusal}"
             return (
                 f"no member has connected to {self.me} yet: that happens when the cluster is bootstrapped or "
                 "`raftkv members add` names it, unless another node has the same id"
             )
+
         if links and all(link.connected for link in links):
             return "the other members are reachable and are electing a leader"
         return next((f"{link.node_id} is unreachable: {link.refusal}" for link in links if link.refusal), "")

@@ -22,7 +22,8 @@ RETRY_INTERVAL_S: Final = 0.05
 async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
     """Return the index that a read must see; see `Consensus.read_index`."""
     while True:
-        leader, term = await engine.find_leader(deadline), engine.raft.term
+        leader = await engine.find_leader(deadline)
+        term = engine.raft.term
 
         def leader_changed(leader: str = leader, term: int = term) -> bool:
             return engine.raft.term != term or engine.raft.election.leader != leader
@@ -40,6 +41,7 @@ async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
 async def _request_index(
     engine: RaftNode, leader: str, level: Level, deadline: float, leader_changed: Callable[[], bool]
 ) -> int:
+    """Ask the leader for a read index. Raises Unavailable."""
     left_ms = max(1, int((deadline - engine.context.clock.monotonic()) * 1_000))
     # The response travels on the leader's connection to this node, and is lost if that connection breaks.
     answer = await engine.call(
@@ -61,16 +63,20 @@ async def _confirm_index(engine: RaftNode, level: Level, deadline: float, confir
 
     The peer `confirmed_by` was in this term after the read began.
     """
-    raft, rounds, term = engine.raft, engine.rounds, engine.raft.term
+    raft = engine.raft
+    rounds = engine.rounds
+    term = engine.raft.term
     if raft.commit < raft.term_start:
         await engine.until(lambda: not engine.leads_in(term) or raft.commit >= raft.term_start, deadline)
     if not engine.leads_in(term) or raft.commit < raft.term_start:
         raise Unavailable("the new leader has not committed an entry yet; retry")
+
     index = raft.commit
     if confirmed_by and rounds.is_majority_with(confirmed_by):
         return index
     if level == "lease" and rounds.has_lease():
         return index
+
     # begin at once: waiting for the next event loop iteration would delay the read
     engine.replicator.begin_read_round()
     read_round = raft.round
@@ -82,7 +88,8 @@ async def _confirm_index(engine: RaftNode, level: Level, deadline: float, confir
 
 async def handle_read(engine: RaftNode, peer: str, message: ReadIndex) -> None:
     """Handle a read from a peer that believes this node is the leader."""
-    index, refused = 0, ""
+    index = 0
+    refused = ""
     try:
         if not engine.leads:
             raise Unavailable(f"{engine.me} is no longer the leader")
@@ -91,4 +98,5 @@ async def handle_read(engine: RaftNode, peer: str, message: ReadIndex) -> None:
         index = await _confirm_index(engine, level, engine.deadline(message.timeout_ms / 1_000), confirmed_by)
     except RequestError as error:
         refused = str(error)
+
     engine.send(peer, Answer(message.id, index, 0, refused, ""))

@@ -135,7 +135,10 @@ class Replicator(Votes):
         """Act on deadlines that have passed. A leader sends heartbeats, or steps down if no quorum responds."""
         if not self.raft.leads:
             self._election.tick()
-        elif (now := self._context.clock.monotonic()) > self.next_deadline:
+            return
+
+        now = self._context.clock.monotonic()
+        if now > self.next_deadline:
             if self._has_active_quorum(now):
                 self.begin_round()
             else:
@@ -144,32 +147,42 @@ class Replicator(Votes):
     # ---------------------------------------------------------------- entries
 
     def _on_append(self, peer: str, append: Append) -> None:
+        """As a follower, append the leader's entries, and acknowledge them once they are synced."""
         if not self._follow(peer, append.term):
             return
-        log, raft, entries = self._log, self.raft, append.entries
+        log = self._log
+        raft = self.raft
+        entries = append.entries
         raft.synced[peer] = append.term, append.commit  # a leader commits only what it has synced
         if append.marks:
             self._rollback.merge(peer, append.marks)
+
         if self.installing:
             self._send(peer, Ack(append.term, append.round, False, 0))
             return
+
         end = append.prev_index + len(entries)  # entries after this may exist here, and stay
         if (append.prev_index, append.prev_term) != log.last:  # otherwise all of them are new
             new = self._resolve_conflicts(peer, append)
             if new is None:
                 return
             entries = new
+
         if entries:
             log.append(entries)
             for entry in entries:
                 if entry.kind == EntryKind.CONFIG:
                     raft.on_config(entry)
+
         if self._matched_term != append.term:  # within its term a leader only appends, so matched entries stay
-            self._matched_term, self._matched_index = append.term, 0
+            self._matched_term = append.term
+            self._matched_index = 0
+
         self._matched_index = max(end, self._matched_index)
         raft.commit = max(raft.commit, min(append.commit, end))
         if log.waiting_s > self._election_max_s / 4:  # a sign of life that does not wait for the slow disk
             self._send(peer, Ack(append.term, append.round, False, 0))
+
         ack = self._newest_ack = Ack(append.term, append.round, True, end)
         self._once_synced(partial(self._acknowledge, peer, ack))
 
@@ -178,7 +191,10 @@ class Replicator(Votes):
 
         Returns None if they cannot be appended.
         """
-        log, raft, prev, known = self._log, self.raft, append.prev_index, 0
+        log = self._log
+        raft = self.raft
+        prev = append.prev_index
+        known = 0
         committed = max(raft.commit, raft.earlier_commit)
         if prev > log.last_index or (prev >= log.base.index and log.term_at(prev) != append.prev_term):
             if prev <= committed:
@@ -186,14 +202,17 @@ class Replicator(Votes):
             else:
                 self._send(peer, Ack(append.term, append.round, False, self._conflict_index(prev)))
             return None
+
         for index, term, _kind, _data in append.entries:
             if index > log.base.index and log.term_at(index) != term:
                 break
             known += 1
+
         new = append.entries[known:]
         if new and new[0].index <= committed:
             self._rollback.refuse_divergence(peer, new[0].index)
             return None
+
         if new and new[0].index <= log.last_index:
             raft.truncate(new[0].index)
         return new
@@ -209,7 +228,8 @@ class Replicator(Votes):
         log = self._log
         if prev > log.last_index:
             return log.last_index + 1
-        index, other = prev, log.term_at(prev)
+        index = prev
+        other = log.term_at(prev)
         while index - 1 > max(self.raft.commit, log.base.index) and log.term_at(index - 1) == other:
             index -= 1
         return index
@@ -237,7 +257,8 @@ class Replicator(Votes):
 
     def _follow(self, peer: str, term: int) -> bool:
         """Follow a peer that claims to lead in `term`; return whether the claim is valid."""
-        raft, clock = self.raft, self._context.clock
+        raft = self.raft
+        clock = self._context.clock
         if self._led_by != (peer, term, self._election.state):  # otherwise the election would learn nothing new
             if term < raft.term:
                 self._send(peer, Newer(raft.term))
@@ -249,6 +270,7 @@ class Replicator(Votes):
             self._takeover = False
             self._election.follow(peer, term)
             self._led_by = peer, term, self._election.state
+
         self._heard_at = clock.boottime()
         self._election.heard_at = clock.monotonic()
         return True
@@ -271,28 +293,33 @@ class Replicator(Votes):
 
     def append(self, kind: EntryKind, data: bytes) -> Position:
         """Append an entry. The next event loop iteration sends it, along with all others appended until then."""
-        raft, log = self.raft, self._log
+        raft = self.raft
+        log = self._log
         assert raft.leads
         position = Position(log.last_index + 1, raft.term)
         entry = Entry(*position, kind, data)
         log.append((entry,))
         if kind == EntryKind.CONFIG:
             raft.on_config(entry)
+
         if raft.followers:
             if self.throttle.buckets:
                 self.throttle.written(len(data))
             self.unsent = True
             self._changed()
+
         return position
 
     def begin_round(self) -> None:
         """Send every follower the entries that it lacks, or a heartbeat if it lacks none or must wait."""
-        raft, clock = self.raft, self._context.clock
+        raft = self.raft
+        clock = self._context.clock
         self.unsent = False
         self.sent_commit = raft.commit  # the messages below carry it
         raft.sent_at = clock.monotonic()
         self._next_round()
-        append, size = None, 0
+        append = None
+        size = 0
         for peer, follower in raft.followers.items():
             if not follower.connected:
                 continue
@@ -300,11 +327,13 @@ class Replicator(Votes):
                 self.lagging.add(peer)  # serve it once it may be sent more
                 self._send(peer, self._probe(follower) or Beat(raft.term, raft.round))
                 continue
+
             if append is None or append.prev_index != follower.next - 1:  # most followers lack the same entries
                 append, size = self._build_append(follower.next)
                 if self.marks_due and append is not None:
                     append.marks = self._rollback.collect()
             self._send_append(follower, append, size)
+
         self.marks_due = False
 
     def begin_read_round(self) -> None:
@@ -333,7 +362,8 @@ class Replicator(Votes):
 
         Limited to one batch: the rest follows in the next step, so that other peers need not wait for all of it.
         """
-        raft, log = self.raft, self._log
+        raft = self.raft
+        log = self._log
         prev_term = log.term_at(first - 1)
         if prev_term is None:
             return None, 0
@@ -342,11 +372,13 @@ class Replicator(Votes):
         return Append(raft.term, raft.round, first - 1, prev_term, raft.commit, entries), size
 
     def _send_append(self, follower: Follower, append: Append | None, size: int) -> None:
+        """Send entries to a follower. Without `append`, it needs a snapshot, and gets a heartbeat meanwhile."""
         peer = follower.node_id
         if append is None:
             self._send(peer, Beat(self.raft.term, self.raft.round))
             self._needs_snapshot(peer)
             return
+
         if append.entries:
             last_index = append.entries[-1].index
             follower.next = last_index + 1
@@ -357,6 +389,7 @@ class Replicator(Votes):
             if last_index < self._log.last_index:
                 self.lagging.add(peer)
                 self._changed()
+
         self._send(peer, append)
 
     def _probe(self, follower: Follower) -> Append | None:
@@ -389,7 +422,8 @@ class Replicator(Votes):
         """Seconds until a peer may be sent more committed entries; 0.0 if the cluster needs it for a majority."""
         wait_s = self.throttle.wait_s(peer)
         if wait_s:
-            voters, commit = self.raft.voters, self.raft.commit
+            voters = self.raft.voters
+            commit = self.raft.commit
             cutoff = self._context.clock.monotonic() - self._election_max_s
             current = [
                 each
@@ -398,19 +432,24 @@ class Replicator(Votes):
             ]
             if len(current) < (len(voters) + 1) // 2:
                 return 0.0
+
         return wait_s
 
     def _on_ack(self, peer: str, ack: Ack) -> None:
+        """As the leader, record a follower's progress, or go back to where its log matches."""
         raft = self.raft
         if ack.term > raft.term:
             self._election.step_down(ack.term)
+
         follower = raft.followers.get(peer)
         if ack.term != raft.term or not raft.leads or follower is None:
             return
+
         if follower.acked_round < ack.round <= raft.round:
             follower.acked_round = ack.round
             self.round_trips += 1
             self.round_trips_s += self._context.clock.boottime() - ack.round / ROUNDS_PER_SECOND
+
         follower.heard_at = self._context.clock.monotonic()
         if ack.matched:
             raft.synced[peer] = ack.term, ack.index
@@ -418,11 +457,13 @@ class Replicator(Votes):
             follower.acknowledged = max(follower.acknowledged, ack.index)
             follower.next = max(follower.next, follower.acknowledged + 1)
             while follower.inflight and follower.inflight[0][0] <= ack.index:
-                follower.inflight_bytes -= follower.inflight.popleft()[1]
+                _last_index, size = follower.inflight.popleft()
+                follower.inflight_bytes -= size
             if ack.index > raft.commit:
                 self.advance_commit()
         elif ack.index:
             follower.rewind(ack.index)
+
         if follower.next <= self._log.last_index and (ack.matched or ack.index):
             self.lagging.add(peer)
             self._changed()
@@ -432,7 +473,8 @@ class Replicator(Votes):
 
         Only entries of the current term are counted; committing one also commits all earlier entries.
         """
-        raft, synced_index = self.raft, self._log.synced_index
+        raft = self.raft
+        synced_index = self._log.synced_index
         agreed = min(synced_index, quorum_value([each.acknowledged for each in raft.voters], synced_index))
         if agreed > raft.commit and agreed >= raft.term_start:
             raft.commit = agreed

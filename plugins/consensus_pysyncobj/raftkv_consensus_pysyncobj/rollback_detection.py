@@ -105,20 +105,26 @@ class RollbackDetector:
         self._load()
         if self._refusal.reason:
             raise DataDirectoryError(f"{self._refusal.reason}. {_FORGET_ADVICE}")
-        if (own := self._marks.get(self._me)) and own.is_synced:
+        own = self._marks.get(self._me)
+        if own and own.is_synced:
             raft.earlier_commit = own.index
-        self._raft, self._stop_node = raft, stop_node
+        self._raft = raft
+        self._stop_node = stop_node
 
     def _load(self) -> None:
+        """Load the saved marks. Raises DataDirectoryError if they show that this node has lost data."""
         try:
             self._saved = self._context.notes.load()
         except OSError as error:
             self._context.logger.warning("cannot read the rollback detection state; rebuilding it", reason=str(error))
+
         saved = msgspec.msgpack.decode(self._saved, type=_Saved) if self._saved else _Saved()
-        self._marks, self._forgotten = saved.marks, saved.forgotten
+        self._marks = saved.marks
+        self._forgotten = saved.forgotten
         self._engine.dial_addresses.meetings = saved.meetings
         self._refusal = Refusal(saved.refusal, saved.witness, saved.address)
-        if loss := self._check_own(self._marks.get(self._me)):
+        loss = self._check_own(self._marks.get(self._me))
+        if loss:
             raise DataDirectoryError(
                 f"{loss}. This node detected the data loss itself, so `raftkv forget-witness` cannot help"
             )
@@ -128,6 +134,7 @@ class RollbackDetector:
         self._load()
         if not self._refusal.reason:
             return None
+
         confirm(self._refusal)
         saved = _Saved(
             self._marks,
@@ -140,13 +147,15 @@ class RollbackDetector:
             raise DataDirectoryError(
                 f"cannot write to the data directory: {error}; correct that, and retry"
             ) from error
+
         return self._refusal
 
     def awaited_witnesses(self) -> list[str]:
         """Return the members that this node must reach before it votes, after `raftkv forget-witness`."""
         if not self._forgotten:
             return []
-        if not (members := self._engine.membership.latest):  # they were lost with the store
+        members = self._engine.membership.latest
+        if not members:  # they were lost with the store
             return ["the other members"]
         unmet = members.keys() - self._verified
         return sorted(unmet if "" in self._forgotten else unmet.intersection(self._forgotten))
@@ -160,7 +169,8 @@ class RollbackDetector:
         """
         assert self._raft is not None
         self._raft.synced.pop(node_id, None)
-        self._processes[node_id], self._addresses[node_id] = process, address
+        self._processes[node_id] = process
+        self._addresses[node_id] = address
         if self._is_at_listed_address(node_id):
             self._verified.add(node_id)
 
@@ -169,7 +179,8 @@ class RollbackDetector:
 
     def collect(self) -> dict[str, Mark]:
         """Update each member's mark (its newest synced, committed entry), and return a copy of all marks."""
-        if (raft := self._raft) is not None:
+        raft = self._raft
+        if raft is not None:
             raft.synced[self._me] = raft.term, self._log.synced_index
             for node_id, (term, synced) in raft.synced.items():
                 if not self._is_at_listed_address(node_id):
@@ -177,8 +188,12 @@ class RollbackDetector:
                 index = min(synced, raft.commit)
                 directory_id, syncs = self._directories.get(node_id, ("", False))
                 # After that term, another leader may have replaced the entries before they were committed.
-                if term == raft.term and directory_id and (entry_term := self._log.term_at(index)):
+                if term != raft.term or not directory_id:
+                    continue
+                entry_term = self._log.term_at(index)
+                if entry_term:
                     self._advance(node_id, Mark(directory_id, index, entry_term, syncs))
+
         return dict(self._marks)
 
     def merge(self, leader: str, marks: Mapping[str, Mark]) -> None:
@@ -206,11 +221,13 @@ class RollbackDetector:
             return
         if not self.awaited_witnesses():
             self._forgotten = []
+
         data = msgspec.msgpack.encode(
             _Saved(self.collect(), *self._refusal, self._forgotten, self._engine.dial_addresses.meetings)
         )
         if data == self._saved:
             return
+
         try:
             await self._context.notes.save(data)
         except OSError as error:
@@ -218,7 +235,8 @@ class RollbackDetector:
                 self._context.logger.warning("cannot save the rollback detection state", reason=str(error))
             self._save_failed = True
         else:
-            self._saved, self._save_failed = data, False
+            self._saved = data
+            self._save_failed = False
 
     # ---------------------------------------------------------------- checking
 
@@ -247,6 +265,7 @@ class RollbackDetector:
                 f"{node_id} conflicts with the Raft log of {self._me}, and was not reached at its own member "
                 "address; stop it if it is a clone, else set its address in cluster.members of every node"
             )
+
         refusal = self._check_peer(node_id, directory_id, mark, peer) or loss
         if not refusal and self._processes.get(node_id) != process:
             self._processes[node_id] = process
@@ -254,9 +273,11 @@ class RollbackDetector:
         return refusal
 
     def _check_peer(self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None) -> str:
+        """Return why a peer is refused if its log ends before its mark; otherwise ""."""
         if peer is None:  # earlier releases do not say whether they sync
             self._directories.pop(node_id, None)
             return ""
+
         if (
             mark
             and mark.directory_id == directory_id
@@ -266,6 +287,7 @@ class RollbackDetector:
                 self._refused[node_id] = _refusal_finding(node_id, mark)
                 return _describe_loss(node_id, mark)
             self._marks.pop(node_id, None)
+
         self._directories[node_id] = directory_id, peer.syncs
         self._refused.pop(node_id, None)
         return ""
@@ -284,6 +306,7 @@ class RollbackDetector:
                 f"data directory, then `raftkv members replace {self._me} NEW_ID ADDRESS`. If no majority is left, "
                 f"{_RECOVER_ADVICE} on the newest"
             )
+
         self._context.logger.warning("acknowledged entries were lost, as log.sync was false", index=mark.index)
         self._lost_at = self._context.clock.monotonic()
         self._marks.pop(self._me, None)
@@ -332,7 +355,8 @@ class RollbackDetector:
 
     def findings(self) -> Iterator[Finding]:
         yield from (each for node_id, each in self._refused.items() if node_id in self._engine.membership.latest)
-        if awaited := self.awaited_witnesses():
+        awaited = self.awaited_witnesses()
+        if awaited:
             yield Finding(
                 "awaits_witness",
                 "warning",

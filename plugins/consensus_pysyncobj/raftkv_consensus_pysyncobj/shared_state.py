@@ -112,6 +112,7 @@ class RaftNode(ABC):
         return await future
 
     def _check_waits(self) -> None:
+        """Complete the waits whose condition holds, or whose deadline has passed."""
         now = self.context.clock.monotonic()
         left = []
         for wait in self._waits:
@@ -124,6 +125,7 @@ class RaftNode(ABC):
                 future.set_result(False)
             else:
                 left.append(wait)
+
         self._waits = left
 
     def deadline(self, timeout_s: float) -> float:
@@ -148,6 +150,7 @@ class RaftNode(ABC):
                     raise Unavailable(f"{self.me} cannot reach a leader; retry later")
             finally:
                 timer.cancel()
+
         return leader
 
     def _reachable_leader(self) -> str | None:
@@ -178,6 +181,7 @@ class RaftNode(ABC):
         number = next(self._ids)
         if not self.send(peer, request(number)):
             raise Unavailable(f"{peer} is not connected; retry")
+
         future: asyncio.Future[Answer | None] = self._loop.create_future()
         self._pending[number] = peer, future
         try:
@@ -210,7 +214,8 @@ class RaftNode(ABC):
         if self.dial_addresses.unverified_address:
             return
         for node_id in self.others():
-            if (link := self.link(node_id)).connected:
+            link = self.link(node_id)
+            if link.connected:
                 self.record_meeting(link)
 
     def record_meeting(self, link: Link) -> None:
@@ -220,12 +225,13 @@ class RaftNode(ABC):
             link.addresses = self.addresses(link.node_id)
 
     def report_alone(self) -> None:
-        """Notify the core whether this node is the cluster's only member.
+        """Notify the node whether it is the cluster's only member.
 
         Also called before a new member catches up, because that member then starts to expose writes to its own
         clients.
         """
-        raft, applied = self.raft, self.machine.applied.index
+        raft = self.raft
+        applied = self.machine.applied.index
         alone = self.leads and not raft.followers and applied >= max(raft.term_start, self.membership.index)
         if alone != self._alone:
             self._alone = alone

@@ -73,11 +73,13 @@ class SnapshotTransfer:
             self._sending.discard(peer)
 
     async def _send(self, peer: str) -> None:
+        """Send a snapshot on a connection of its own, for as long as the peer shows signs of life."""
         engine = self._engine
         try:
             link = engine.peers.links.get(peer)
             if link is None:
                 return
+
             term = engine.raft.term
             connection = await engine.peers.connect(peer, link.address, "stream")
             sending = asyncio.ensure_future(self._send_snapshot(connection, term, peer))
@@ -88,8 +90,9 @@ class SnapshotTransfer:
                 sending.cancel()
                 connection.close()
                 await asyncio.gather(sending, return_exceptions=True)
-            if not sending.cancelled() and (error := sending.exception()) is not None:
-                raise error
+
+            if not sending.cancelled():
+                sending.result()  # raises its error
         except (*CONNECTION_ERRORS, PeerError, RaftkvError) as error:
             engine.context.logger.warning("failed to send snapshot", peer=peer, reason=str(error) or repr(error))
 
@@ -131,6 +134,7 @@ class SnapshotTransfer:
                         engine.replicator.throttle.sent(peer, round(counted * len(frame)))
                         connection.send_bytes(frame)
                         await connection.drain()
+
                 connection.send_bytes(b"")
                 await connection.drain()
             finally:
@@ -146,7 +150,8 @@ class SnapshotTransfer:
     def trimmable(self, index: int) -> int:
         """Return how far the log may be trimmed, at most to `index`. A member that is receiving a snapshot needs the
         entries after it: without them it would need another one, and under load would never catch up."""
-        engine, trimmable = self._engine, index
+        engine = self._engine
+        trimmable = index
         for peer, label in list(self._sent_indexes.items()):
             if peer in self._sending or self._is_catching_up(peer):
                 trimmable = min(trimmable, max(label, engine.raft.match(peer)))
@@ -160,15 +165,21 @@ class SnapshotTransfer:
         Followers retain these entries too, because a follower may have become the leader by the time that member
         returns.
         """
-        engine, log, budget, lowest = self._engine, self._engine.log, self.budget, index
+        engine = self._engine
+        log = self._engine.log
+        budget = self.budget
+        lowest = index
         if not (engine.started and budget.away_entries and budget.away_bytes):
             return index
+
         for peer in engine.others():
-            link, match = engine.peers.links.get(peer), engine.raft.match(peer) if engine.leads else 0
+            link = engine.peers.links.get(peer)
+            match = engine.raft.match(peer) if engine.leads else 0
             if match >= max(1, log.base.index):
                 lowest = min(lowest, match)
             elif not match and (engine.leads or link is None or not link.connected):  # it may need any entry
                 lowest = 0
+
         return min(index, max(lowest, log.last_index - budget.away_entries, log.index_behind(budget.away_bytes)))
 
     def _is_catching_up(self, peer: str) -> bool:
@@ -198,13 +209,16 @@ class SnapshotTransfer:
             await self._engine.context.clock.sleep(KEEPALIVE_INTERVAL_S)
 
     async def _receive(self, peer: str, connection: PeerConnection) -> None:
+        """Install a snapshot from the leader, and acknowledge it. One from an earlier term is ignored."""
         engine = self._engine
         header = _header.decode(
             await engine.peers.with_timeout(connection.receive_bytes(HEADER_BYTES_MAX), PREPARE_TIMEOUT_S)
         )
-        replicator, machine = engine.replicator, engine.machine
+        replicator = engine.replicator
+        machine = engine.machine
         if replicator.installing or header.term < engine.raft.term or engine.raft.leads:
             return
+
         replicator.installing = True
         self._source = peer, connection
         before = machine.applied
@@ -216,7 +230,9 @@ class SnapshotTransfer:
         finally:
             replicator.installing = False
             self._source = None
-            engine.installs += machine.applied != before  # counts even if a full disk kept it from becoming durable
+            if machine.applied != before:  # even if a full disk kept it from becoming durable
+                engine.installs += 1
+
         self._installed(position)
         engine.context.logger.info("a snapshot was installed", peer=peer, index=position.index, term=position.term)
         await self._acknowledge(peer, position.index)

@@ -24,7 +24,8 @@ class TlsSession:
     def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
         """`host`: the name that the other end's certificate must have; None for the listening side. Raises
         TlsError."""
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         try:
             self._tls = context.wrap_bio(self._incoming, self._outgoing, host is None, host)
         except ValueError as error:
@@ -43,6 +44,7 @@ class TlsSession:
             return False
         except ssl.SSLError as error:
             raise TlsError(_explain(error)) from error
+
         if self._tls.server_side and not MemberContexts.is_for_members(self._tls.getpeercert(True) or b""):
             raise TlsError(
                 "TLS: the peer's certificate is not a member's: it must allow both serverAuth and clientAuth"
@@ -66,13 +68,15 @@ class TlsSession:
         parts = []
         try:
             while self._incoming.pending:
-                if not (part := self._tls.read(RECORD_BYTES_MAX)):
+                part = self._tls.read(RECORD_BYTES_MAX)
+                if not part:
                     raise TlsError("the peer closed the TLS session")
                 parts.append(part)
         except ssl.SSLWantReadError:
             pass  # the session keeps the beginning of the next record
         except ssl.SSLError as error:
             raise TlsError(_explain(error)) from error
+
         return b"".join(parts)
 
 

@@ -99,7 +99,8 @@ class Votes(ABC):
         if not self._may_campaign():
             return
         term = self.raft.term + 1
-        self._prevote_term, self._prevotes = term, set()
+        self._prevote_term = term
+        self._prevotes = set()
         for peer in self._voters():
             self._send(peer, PreVote(term, self._log.last_index, self._log.last.term))
         self._count_prevote(self._me)
@@ -127,24 +128,31 @@ class Votes(ABC):
         self.elections += 1
         if not takeover:
             self.unrequested_term = term
+
         self._votes = {self._me}
         if self._voters():
             self._election.campaign(term)
             return
+
         # Without peers, PySyncObj leads at once. Save the term first, or a crash could let it lead twice in one term.
         self._log.set_state(term, self._me)
         self._once_synced(lambda: self._election.campaign(term))
 
     def _on_vote_request(self, peer: str, request: VoteRequest) -> None:
+        """Consider a vote, unless this node has a leader and the election is no leadership transfer."""
         raft = self.raft
         if request.term < raft.term:
             self._send(peer, Newer(raft.term))
             return
+
         is_takeover = request.takeover and peer in self._voters()  # a removed node must not depose a leader
-        if ((raft.leads or self.has_leader) and not is_takeover) or self._rollback.awaited_witnesses():
+        if (raft.leads or self.has_leader) and not is_takeover:
+            return
+        if self._rollback.awaited_witnesses():
             return
         if not is_takeover:
             self.unrequested_term = request.term
+
         is_current = self._is_current(request.last_term, request.last_index)
         if request.term == raft.term and self._log.vote == peer and is_current:
             # PySyncObj responds only once, and that response may have been lost.

@@ -113,25 +113,31 @@ class FrameSocket(asyncio.Protocol):
     # ---------------------------------------------------------------- receiving
 
     def data_received(self, data: bytes) -> None:
-        received, start = self._received, 0
+        received = self._received
+        start = 0
         received += data
         while len(received) - start >= _HEADER.size:
             length, kind, number = _HEADER.unpack_from(received, start)
             if not _COUNTED_BYTES <= length <= _COUNTED_BYTES + MESSAGE_BYTES_MAX:
                 self.close()  # this ends the sidecar, and the node starts another one
                 return
+
             end = start + _LENGTH_BYTES + length
             if end > len(received):
                 break
+
             try:
                 self._dispatch(kind, number, bytes(memoryview(received)[start + _HEADER.size : end]))
             except DecodeError:
                 self.close()
                 return
+
             start = end
+
         del received[:start]
 
     def _dispatch(self, kind: int, number: int, message: bytes) -> None:
+        """Complete the call that a response belongs to, or serve a request in a new task."""
         if kind in (pb.FRAME_ANSWER, pb.FRAME_FAILURE):
             response = self._pending_responses.get(number)
             if response is None or response.done():
@@ -142,6 +148,7 @@ class FrameSocket(asyncio.Protocol):
                 failure = pb.Failure.FromString(message)
                 response.set_exception(CallFailed(failure.reason, _CODES.get(failure.code, grpc.StatusCode.UNKNOWN)))
             return
+
         task = self._loop.create_task(self._serve(kind, number, message))
         self._handler_tasks.add(task)
         task.add_done_callback(self._handler_tasks.discard)

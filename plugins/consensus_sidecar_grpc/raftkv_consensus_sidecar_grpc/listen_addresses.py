@@ -27,8 +27,10 @@ class Sockets:
         self._record = directory / _RECORD
         self._node_socket: Path | None = None
         if settings.tcp:
-            self.node, self.sidecar = settings.node_bind, settings.sidecar_bind
+            self.node = settings.node_bind
+            self.sidecar = settings.sidecar_bind
             return
+
         recorded = socketdir.read_record(self._record)
         self._node_socket = socketdir.reuse(recorded) or socketdir.create(directory)
         self._record.write_text(str(self._node_socket), "utf-8")

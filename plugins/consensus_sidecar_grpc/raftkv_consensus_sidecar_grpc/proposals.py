@@ -1,7 +1,7 @@
 """Send entries to the leader's log.
 
 The response gives an entry's position in the leader's log, or says that no log has it. Without a response, the entry
-may be in a log or still get there, but only with the term in which it was sent to that leader. The core then works
+may be in a log or still get there, but only with the term in which it was sent to that leader. The node then works
 out whether it was applied.
 """
 
@@ -20,7 +20,7 @@ __all__ = ["Proposals"]
 
 
 class Proposals:
-    """Submits proposed log entries to the sidecar, each at once, because the core has batched them already.
+    """Submits proposed log entries to the sidecar, each at once, because the node has batched them already.
 
     The callback `serving` returns the running sidecar's session, or raises Unavailable.
     """
@@ -37,6 +37,7 @@ class Proposals:
             check_entry(entry)
         except MachineFault as error:
             raise NotApplied(str(error), retryable=False) from error
+
         session = self._serving()  # raises before anything is sent
         until_ns = int((self._context.clock.monotonic() + timeout_s) * 1e9)
         request = pb.SubmitRequest(entries=[entry], timeout_ms=timeout_ms(timeout_s), until_ns=until_ns)
@@ -45,6 +46,7 @@ class Proposals:
             (result,) = (await session.call_framed(pb.FRAME_SUBMIT, request, pb.SubmitResponse, timeout_s)).results
         except CallFailed as error:
             raise (Unavailable if error.refused else OutcomeUnknown)(str(error)) from error
+
         if result.outcome == pb.OUTCOME_NOT_APPLIED:
             raise Unavailable(result.reason, retryable=result.retryable)
         if not result.position.term:

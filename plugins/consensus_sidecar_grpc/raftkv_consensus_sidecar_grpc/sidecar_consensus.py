@@ -15,9 +15,9 @@ Modules:
     proposals.py              entries on their way to the leader
     dry_run.py                checks whether a new sidecar would accept the current files
     proto_conversion.py       conversion between messages and the core's types
-    sidecar_consensus.py      the interface to the core
+    sidecar_consensus.py      the interface to the node
 
-The sidecar has its own log, so this engine never opens the core's (`ConsensusContext.open_log`).
+The sidecar has its own log, so this engine never opens the node's (`ConsensusContext.open_log`).
 """
 
 from __future__ import annotations
@@ -115,6 +115,7 @@ class SidecarConsensus(Consensus):
             session, hello = await self.supervisor.spawn_first()
             if hello.begun:
                 return False  # an earlier bootstrap was interrupted
+
             try:
                 response: pb.AskBeforeBootstrapResponse = await session.call(
                     session.stub.AskBeforeBootstrap, request, None
@@ -140,7 +141,9 @@ class SidecarConsensus(Consensus):
             found: pb.Refusal = await session.call(session.stub.ForgetWitness, pb.ForgetWitnessRequest(), None)
             if not found.reason:
                 return None
-            confirm(stored := Refusal(found.reason, found.witness, found.address))
+
+            stored = Refusal(found.reason, found.witness, found.address)
+            confirm(stored)
             await session.call(session.stub.ForgetWitness, pb.ForgetWitnessRequest(confirmed=True), None)
         except CallFailed as error:
             raise startup_error(error) from error
@@ -239,6 +242,7 @@ class SidecarConsensus(Consensus):
         return self._missed_statuses >= MISSED_STATUSES_MAX
 
     def _on_status(self, session: Session, status: pb.Status) -> None:
+        """Adopt a status from the serving sidecar, without going back to an older term or membership."""
         if self.supervisor.serving is session and not self.supervisor.stopping:
             if self._is_silent():
                 self.context.logger.info("the sidecar is responding again", pid=session.child.pid)
@@ -246,9 +250,12 @@ class SidecarConsensus(Consensus):
             status.term = max(status.term, self._status.term)
             if status.commit_index < self._members_at:  # sent before the newest membership change was applied here
                 status.membership.CopyFrom(self._status.membership)
-            self._status, self._status_metrics = status, metrics_of(status.figures)
+
+            self._status_metrics = metrics_of(status.figures)
+            self._status = status
             if status.leader:
                 session.child.refusal = ""
+
             self._report_role()
             self._has_status.set()
 
@@ -299,6 +306,7 @@ class SidecarConsensus(Consensus):
                 self._batcher.skip_pauses_until(response.index)
         except CallFailed as error:
             raise Unavailable(f"{error}; retry") from error
+
         if not response.index:
             raise Unavailable(response.reason if "; retry" in response.reason else f"{response.reason}; retry")
         return int(response.index)
@@ -424,6 +432,7 @@ class SidecarConsensus(Consensus):
             if error.refused:
                 raise Unavailable(str(error)) from error
             raise OutcomeUnknown(f"{error}; list the members to see if the change was made") from error
+
         if response.outcome == pb.OUTCOME_DONE:
             return
         if response.outcome != pb.OUTCOME_NOT_APPLIED:

@@ -22,7 +22,8 @@ async def parts(machine: Machine) -> AsyncIterator[pb.SnapshotResponse]:
     """Yield a snapshot's header, then exactly as many bytes as it announces. Raises StorageError."""
     snapshot = await machine.snapshot()
     try:
-        label, left = position_to_proto(snapshot.label), snapshot.length_bytes
+        label = position_to_proto(snapshot.label)
+        left = snapshot.length_bytes
         yield pb.SnapshotResponse(header=pb.StreamHeader(label=label, length_bytes=left))
         async for chunk in snapshot.chunks():
             left -= len(chunk)
@@ -30,6 +31,7 @@ async def parts(machine: Machine) -> AsyncIterator[pb.SnapshotResponse]:
                 break
             for start in range(0, len(chunk), CHUNK_BYTES_MAX):
                 yield pb.SnapshotResponse(chunk=chunk[start : start + CHUNK_BYTES_MAX])
+
         if left:
             raise StorageError(f"the snapshot's length differs from its header by {-left:+} bytes")
     finally:
@@ -77,6 +79,7 @@ async def install(
         chunks.put_nowait(gone)
         await asyncio.wait((installing,))
         raise
+
     return await asyncio.shield(installing)
 
 

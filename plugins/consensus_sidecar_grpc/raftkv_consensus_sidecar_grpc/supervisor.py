@@ -109,6 +109,7 @@ class Supervisor:
                 if tries == FIRST_START_ATTEMPTS:
                     raise Unavailable(str(error)) from error
                 await self._back_off()
+
         return self._first
 
     async def prepare_respawn(self, ended: SidecarExited) -> None:
@@ -125,7 +126,7 @@ class Supervisor:
     def _check_disk_space(self, exited: ExitStatus) -> None:
         """Raise DirectoryFull if the disk is full.
 
-        The core then serves its data, and restarts once there is free space.
+        The node then serves its data, and restarts once there is free space.
         """
         directory = self._context.directory
         if exited.status == BAD_DISK and free_bytes(directory) < self._settings.log_segment_bytes:
@@ -139,6 +140,7 @@ class Supervisor:
         reported = self._refusal
         if reported is not None:  # before it could campaign
             await self._refuse_to_lead(session, reported)
+
         await session.call(session.stub.Start, pb.StartRequest(state=node_state(machine)), None)
         self.serving = session
         if self._refusal is not None and reported is None:  # the refusal came during the start
@@ -167,7 +169,9 @@ class Supervisor:
         await session.call(session.stub.RefuseToLead, request, REFUSE_TIMEOUT_S)
 
     async def _new_session(self) -> tuple[Session, pb.HelloResponse]:
-        context, machine = self._context, self._fsm_service.machine
+        """Close the current sidecar, start another, and wait for its greeting."""
+        context = self._context
+        machine = self._fsm_service.machine
         if self._sockets is None:
             self._sockets = Sockets(context.directory, self._settings)
             await self._fsm_service.listen(self._sockets.node)
@@ -178,8 +182,10 @@ class Supervisor:
                     "[consensus.sidecar]",
                     addresses=[self._sockets.node, self._sockets.sidecar],
                 )
+
         await self._close()
         self._sockets.clear()
+
         session_id = context.random.randbytes(16).hex()
         self._spawned_at = context.clock.monotonic()
         line = self._configuration.line(
@@ -197,6 +203,7 @@ class Supervisor:
             address=self._sockets.sidecar,
             logger=context.logger,
         )
+
         hello = await session.hello()
         context.logger.info(
             "started the sidecar", pid=session.child.pid, version=hello.version, built_with=hello.built_with
@@ -244,9 +251,11 @@ class Supervisor:
             await self._back_off()
             if self.stopping:
                 return False
+
             if self._stamp_program() != self._program_stamp:
                 self._fatal(f"{self._program} was replaced while the node ran, and may be of another release")
                 return False
+
             try:
                 session, _hello = await self._new_session()
                 await self.start(session)
@@ -261,6 +270,7 @@ class Supervisor:
                     return False
                 assert self._session is not None
                 self._session_failed(self._session, error)
+
             return True
 
     def _stamp_program(self) -> tuple[int, int] | None:
@@ -295,15 +305,18 @@ class Supervisor:
         if self._supervising is not None:
             self._supervising.cancel()  # otherwise it could start another sidecar
             await asyncio.wait((self._supervising,))
+
         session = self._session
         if session is not None and not session.has_exited:
             await self._shut_down(session, transfer, deadline_s)
+
         self.serving = None
         await self._close()
         if self._sockets is not None:
             self._sockets.remove()
 
     async def _shut_down(self, session: Session, transfer: bool, deadline_s: float) -> None:
+        """Ask the sidecar to stop, and kill it if it does not exit in time."""
         clock = self._context.clock
         deadline = clock.monotonic() + EXIT_SHARE * deadline_s
         transfer_s = TRANSFER_SHARE * deadline_s
@@ -312,10 +325,12 @@ class Supervisor:
             await session.call(session.stub.Stop, request, transfer_s)
         except CallFailed:
             session.child.terminate()
+
         await asyncio.wait((session.child.ended,), timeout=max(0.0, deadline - clock.monotonic()))
         if not session.has_exited:
             self._context.logger.warning("killing the sidecar: it did not exit in time")
             session.child.kill()
+
         exited = await session.child.ended
         if exited.status > 0:
             self._context.logger.error("sidecar shutdown failed", status=exited.status, reason=exited.reason)
@@ -325,7 +340,8 @@ class Supervisor:
 
         Called before each spawn, and at stop.
         """
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             if not session.has_exited:
                 session.child.kill()
@@ -344,12 +360,15 @@ def startup_error(error: CallFailed) -> RaftkvError:
                 else ""
             )
             return ConfigError(f"the sidecar refused its configuration: {exited.reason}{remedy}")
+
         if exited.status == BAD_ADDRESS:
             return ConfigError(
                 f"the sidecar cannot listen: {exited.reason}; free the port or choose another: node.raft_bind "
                 "for bind, [consensus.sidecar] sidecar_bind for sidecar_address"
             )
+
         return IdentityMismatch(exited.reason) if exited.is_permanent else Unavailable(f"{exited}; see the log above")
+
     if error.refused:
         return IdentityMismatch(str(error))
     if error.code is grpc.StatusCode.OUT_OF_RANGE:

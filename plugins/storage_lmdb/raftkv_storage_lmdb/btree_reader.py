@@ -66,8 +66,10 @@ class LeafSizes:
         """Map the data file read-only. Raises OSError."""
         self.file_bytes = os.fstat(file).st_size // page_bytes * page_bytes
         view = memoryview(mmap.mmap(file, self.file_bytes, access=mmap.ACCESS_READ))
-        self._numbers, self._ends = view.cast("Q")[:: page_bytes // 8], view.cast("H")[6 :: page_bytes // 2]
-        self._flags, self._nodes_at = view.cast("H")[5 :: page_bytes // 2], view.cast("H")[7 :: page_bytes // 2]
+        self._numbers = view.cast("Q")[:: page_bytes // 8]
+        self._ends = view.cast("H")[6 :: page_bytes // 2]
+        self._flags = view.cast("H")[5 :: page_bytes // 2]
+        self._nodes_at = view.cast("H")[7 :: page_bytes // 2]
         self._page_bytes = page_bytes
 
     def sum_keys(self, numbers: list[int]) -> int:
@@ -134,11 +136,13 @@ class BTreeReader:
     ) -> Iterator[int]:
         """Yield partial key counts for the subtree at page `number`. A bound outside the subtree is None."""
         page, nodes = self._nodes(number, depth)
-        first = 0 if start is None else _bisect_nodes(page, nodes, start, depth) - (depth > 1)
-        nodes = nodes[first : None if end is None else _bisect_nodes(page, nodes, end, depth)]
+        first = 0 if start is None else _first_node(page, nodes, start, depth)
+        last = None if end is None else _bisect_nodes(page, nodes, end, depth)
+        nodes = nodes[first:last]
         if depth == 1:
             yield len(nodes)
             return
+
         if not nodes:
             raise _corruption_error(f"the B-tree branch at page {number} has an invalid header")
         children = [*chain.from_iterable(map(_CHILD.unpack_from, repeat(page), nodes))]
@@ -146,9 +150,13 @@ class BTreeReader:
             yield from self._count(children.pop(0), depth - 1, start, None if children else end, sum_keys)
         if end is not None and children:
             yield from self._count(children.pop(), depth - 1, None, end, sum_keys)
-        if depth == 2 and children and (keys := sum_keys(children)) is not None:
-            yield keys
-            return
+
+        if depth == 2 and children:
+            keys = sum_keys(children)
+            if keys is not None:
+                yield keys
+                return
+
         for child in children:
             yield from self._count(child, depth - 1, None, None, sum_keys)
 
@@ -157,14 +165,17 @@ class BTreeReader:
     ) -> Iterator[tuple[bytes, tuple[int, ...]]]:
         """Yield the leaves below a page, each with the offsets of its nodes that lie past `bound`, in order."""
         page, nodes = self._nodes(number, depth)
-        if bound is not None:
-            at = _bisect_nodes(page, nodes, bound, depth)
-            nodes = nodes[:at] if reverse else nodes[at - (depth > 1) :]
+        if bound is not None and reverse:
+            nodes = nodes[: _bisect_nodes(page, nodes, bound, depth)]
+        elif bound is not None:
+            nodes = nodes[_first_node(page, nodes, bound, depth) :]
+
         if reverse:
             nodes = nodes[::-1]
         if depth == 1:
             yield page, nodes
             return
+
         for node in nodes:
             low, high, _key_bytes = _NODE.unpack_from(page, node)
             yield from self._leaves(high << 32 | low, depth - 1, bound, reverse)
@@ -187,6 +198,12 @@ class BTreeReader:
         if len(page) != size or _PAGE.unpack_from(page)[0] != number:
             raise _corruption_error(f"page {number} is truncated or has a wrong page number")
         return page
+
+
+def _first_node(page: bytes, nodes: tuple[int, ...], start: bytes, depth: int) -> int:
+    """Return the index of the first node that may hold `start`. In a branch, that child begins before `start`."""
+    index = _bisect_nodes(page, nodes, start, depth)
+    return index - 1 if depth > 1 else index
 
 
 def _bisect_nodes(page: bytes, nodes: tuple[int, ...], bound: bytes, depth: int) -> int:

@@ -66,10 +66,12 @@ class Database:
         self.reads: set[LmdbRead] = set()
         """The open read transactions."""
         self._writing = False
-        self._closed = self._refuses_reads = False
+        self._closed = False
+        self._refuses_reads = False
         self._map_fixed = False
         self.may_exceed_limit = False
         """Whether the next write transaction may grow the file beyond `size_max`."""
+
         self._env = open_environment(folder, settings, readonly=readonly)
         try:
             with storage_errors(f"opening the tables in {folder / DATA_NAME}"):
@@ -80,6 +82,7 @@ class Database:
         except StorageError:
             self._env.close()
             raise
+
         self._map_bytes = self._env.info()["map_size"]
         self._page_bytes = self._env.stat()["psize"]
         self._has_known_format = IS_SUPPORTED and settings.engine == "0.9"
@@ -94,11 +97,13 @@ class Database:
                 raise StorageError(_CLOSED)
             if self.read_ahead.until_s:
                 self.read_ahead.end_if_due()
+
             try:
                 txn = self._env.begin()
             except lmdb.Error:
                 with storage_errors("beginning a read transaction"):
                     txn = self._begin()
+
             read = LmdbRead(self, txn, self._tables)
             self.reads.add(read)
             return read
@@ -113,12 +118,14 @@ class Database:
                     raise StorageError("lmdb: a write transaction is already open; commit or close it first")
                 self._grow_if_nearly_full()
                 self._writing = True
+
             with ExitStack() as undo:
                 undo.callback(self.end_write)
                 txn = self._env.begin(write=True)
                 undo.callback(txn.abort)  # or `close` would wait for it for ever
                 left = budget(measure(self._env, txn, self._tables.values()))
                 undo.pop_all()
+
             return LmdbWrite(self, txn, self._tables, left)
 
     def end_write(self) -> None:
@@ -263,7 +270,9 @@ class Database:
     @property
     def limit_bytes(self) -> int | None:
         """Maximum size of the data file; None if only the file system limits it."""
-        return self._map_bytes if self._map_fixed and not self._is_at_limit else self._size_max or None
+        if self._map_fixed and not self._is_at_limit:
+            return self._map_bytes
+        return self._size_max or None
 
     @property
     def reads_open(self) -> int:
@@ -289,6 +298,7 @@ class Database:
         with storage_errors("reading the database statistics"):
             info = self._env.info()
             slots = self._env.readers()
+
         return {
             "commits": info["last_txnid"],
             "depth": pages.depth,

@@ -79,6 +79,7 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
                 if error.code == errno.ENOMEM and _file_bytes(folder) and can_map(map_size + _UNWRITTEN_BYTES_MAX):
                     raise _too_short(folder) from error  # LMDB maps as much as the header says
                 raise to_storage_error(error, f"opening {folder}") from error
+
         map_size //= 2
 
 
@@ -88,7 +89,8 @@ def extend_short_file(env: lmdb.Environment, folder: Path) -> None:
     A short file alone proves no corruption: LMDB need not write pages that are free.
     """
     size = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
-    if (missing := size - _file_bytes(folder)) > _UNWRITTEN_BYTES_MAX:
+    missing = size - _file_bytes(folder)
+    if missing > _UNWRITTEN_BYTES_MAX:
         raise _too_short(folder)
     if missing > 0:
         os.truncate(folder / DATA_NAME, size)
@@ -124,6 +126,7 @@ def to_storage_error(error: lmdb.Error, operation: str) -> StorageError:
             f"lmdb: {operation}: the file is damaged, or was written by another LMDB version than"
             f" [storage.lmdb] engine expects: {error}"
         )
+
     return StorageError(f"lmdb: {operation} failed: {error}")
 
 

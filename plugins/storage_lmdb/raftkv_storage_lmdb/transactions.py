@@ -118,7 +118,8 @@ class LmdbRead(_BaseTransaction):
             value = txn.get(key, None, db) if len(key) < BRANCH_BYTES else txn.get(split(table, key)[1])
             if value is None:
                 return None
-            if (size := len(value)) > LARGE_VALUE_BYTES:  # too late for this one, but more are likely to follow
+            size = len(value)
+            if size > LARGE_VALUE_BYTES:  # too late for this one, but more are likely to follow
                 self._owner.read_ahead.begin()
             return value if size != POINTER_BYTES else reassemble(txn, value)
         except lmdb.Error as error:
@@ -150,6 +151,7 @@ class LmdbRead(_BaseTransaction):
         except lmdb.Error as error:
             self._raise_unless_renewed(txn, error)
             return self.scan_keys(table, start, end, limit)
+
         return super().scan_keys(table, start, end, limit) if has_branch else keys
 
     def count_keys(self, table: str, start: bytes, end: bytes) -> Iterator[int]:
@@ -158,7 +160,8 @@ class LmdbRead(_BaseTransaction):
         The cursor is also used if the store has long keys, which are not rows of their table, and outside Linux: on
         Windows a second map would keep the file from growing.
         """
-        if len(keys := self.scan_keys(table, start, end, LONG_SCAN_ROWS)) < LONG_SCAN_ROWS:
+        keys = self.scan_keys(table, start, end, LONG_SCAN_ROWS)
+        if len(keys) < LONG_SCAN_ROWS:
             return iter([len(keys)])
         btree = self._owner.btree(self, table, 0) if IS_LINUX and not self._has_long_keys() else None
         if btree is None:
@@ -174,18 +177,21 @@ class LmdbRead(_BaseTransaction):
             return self._has_long_keys()
 
     def scan_heads(self, table: str, start: bytes, end: bytes, head_bytes: int, *, reverse: bool = False) -> _Rows:
-        """Scan a range without loading large values in full.
+        """Scan a range, and truncate large values to about `head_bytes` instead of loading them.
 
-        Uses the cursor up to the first large value, because for small rows it is twice as fast as `BTreeReader`.
+        It begins with the cursor, which is twice as fast for small rows. After the first large value, a
+        `BTreeReader` reads the rest.
         """
         db = self._tables[table]
         for row in self._scan(db, start, end, reverse):
             yield row
-            if len(row[1]) > _UNREAD_BYTES_MIN:
-                start, end = (start, row[0]) if reverse else (row[0] + b"\x00", end)
+
+            key, value = row
+            if len(value) > _UNREAD_BYTES_MIN:
+                start, rest_end = _range_after(key, start, end, reverse)
                 # so that no truncated value looks like a chunk pointer
                 btree = self._owner.btree(self, table, max(head_bytes, POINTER_BYTES + 1))
-                yield from self._scan(db, start, end, reverse, btree)
+                yield from self._scan(db, start, rest_end, reverse, btree)
                 return
 
     def scan_sizes(self, table: str, start: bytes, end: bytes, head: int, /) -> Iterator[tuple[bytes, bytes, int]]:
@@ -195,6 +201,7 @@ class LmdbRead(_BaseTransaction):
     def _scan(
         self, db: _Database, start: bytes, end: bytes | None, reverse: bool, btree: BTreeReader | None = None
     ) -> _Rows:
+        """Yield the rows of a range, and turn on read-ahead for a long scan. After a map resize, it resumes."""
         row = None
         while True:
             txn = self.txn
@@ -204,17 +211,20 @@ class LmdbRead(_BaseTransaction):
                     if len(row[1]) > LARGE_VALUE_BYTES:
                         self._owner.read_ahead.begin()
                     yield row
+
                 for row in rows:
                     if btree is None:
                         self._owner.read_ahead.begin()
                     yield row
                     for row in islice(rows, LONG_SCAN_ROWS):  # noqa: PLW2901 - the last one is needed below
                         yield row
+
                 return
             except lmdb.Error as error:
                 self._raise_unless_renewed(txn, error)
-            if row is not None:  # continue after the last row
-                start, end = (start, row[0]) if reverse else (row[0] + b"\x00", end)
+
+            if row is not None:
+                start, end = _range_after(row[0], start, end, reverse)
 
     def close(self) -> None:
         if not self.ended:
@@ -233,6 +243,11 @@ class LmdbRead(_BaseTransaction):
         if not self._owner.was_renewed(self, txn):
             self.check_open()
             raise to_storage_error(error, "reading") from error
+
+
+def _range_after(key: bytes, start: bytes, end: bytes | None, reverse: bool) -> tuple[bytes, bytes | None]:
+    """Return the part of a range that a scan has left after `key`."""
+    return (start, key) if reverse else (key + b"\x00", end)
 
 
 class LmdbWrite(_BaseTransaction, WriteTransaction):
@@ -283,6 +298,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         rows = [*rows]
         if set(map(type, rows)) - {tuple}:  # LMDB only accepts tuples
             rows = [(key, value) for key, value in rows]
+
         longest_key, sizes = self._check_limits(table, rows)
         try:
             if longest_key >= BRANCH_BYTES:
@@ -365,7 +381,8 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
                     raise
                 error.__traceback__ = None
             self._abort()
-            self._txn, to_do = self._owner.grow_and_begin(), self._written
+            self._txn = self._owner.grow_and_begin()
+            to_do = self._written
 
     def _abort(self) -> None:
         """Abort the LMDB transaction. py-lmdb's `abort` waits until no thread reads, which may never happen.
@@ -373,8 +390,10 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         A transaction without references ends at once, so this method drops its reference, and calls `abort` only if a
         cursor or a traceback still holds another.
         """
-        txn, self._txn = weakref.ref(self._require_txn()), None
-        if (held := txn()) is not None:
+        txn = weakref.ref(self._require_txn())
+        self._txn = None
+        held = txn()
+        if held is not None:
             held.abort()
 
     # ---------------------------------------------------------------- long keys
@@ -388,6 +407,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             first.update(branches[:1])
             further.update(branches[1:])
             leaves.append((leaf, value))
+
         self._put(self._tables[table], [*first.items()], overwrite=False)
         self._put(None, [*further.items()], overwrite=False)
         self._put_values(None, leaves, [len(value) for _leaf, value in leaves])
@@ -444,8 +464,10 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         """
         if not rows:
             return 0, []
-        key_sizes, value_sizes = [len(key) for key, _value in rows], [len(value) for _key, value in rows]
-        if not 1 <= min(key_sizes) <= (longest_key := max(key_sizes)) <= LONG_TABLE_KEY_BYTES_MAX:
+        key_sizes = [len(key) for key, _value in rows]
+        value_sizes = [len(value) for _key, value in rows]
+        longest_key = max(key_sizes)
+        if min(key_sizes) < 1 or longest_key > LONG_TABLE_KEY_BYTES_MAX:
             raise self._mark_failed(
                 StorageError(
                     f"lmdb: a key for table {table} is empty or longer than {LONG_TABLE_KEY_BYTES_MAX} bytes"
@@ -455,6 +477,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             raise self._mark_failed(
                 StorageError(f"lmdb: a row for table {table} is longer than {LARGE_ROW_BYTES_MAX} bytes")
             )
+
         if self._budget.put_bytes is not None:
             self._budget.put_bytes -= sum(key_sizes) + sum(value_sizes) + _ROW_COST_BYTES * len(rows)
             if self._budget.put_bytes < 0:
@@ -464,6 +487,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
                         "file system, or raise [storage.lmdb] size_max if it is set"
                     )
                 )
+
         return longest_key, value_sizes
 
     def _mark_failed(self, error: StorageError) -> StorageError:

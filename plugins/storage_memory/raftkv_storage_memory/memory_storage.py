@@ -1,6 +1,6 @@
 """The memory storage engine: tables in dictionaries, for tests, caches and machines with slow disks.
 
-Nothing survives the process. That is still safe with a durable log, because the core then keeps a snapshot in a
+Nothing survives the process. That is still safe with a durable log, because the node then keeps a snapshot in a
 synced file and replays the log on top of it. This is also the smallest complete engine, so read it as an example:
 `tables.py` holds the rows and snapshots, this file the interface around them.
 
@@ -80,7 +80,8 @@ class MemoryStorage(Storage):
 
     def _switch(self, tables: MemoryTables) -> None:
         """Make restored `tables` the live data. The old tables stay in memory only while snapshots use them."""
-        self._tables, self._restore = tables, None
+        self._tables = tables
+        self._restore = None
         self._generation += 1
 
 
@@ -140,7 +141,8 @@ class _MemoryRead(ReadTransaction):
 
     def close(self) -> None:
         if self._pin is not None:
-            pin, self._pin = self._pin, None
+            pin = self._pin
+            self._pin = None
             self._tables.unpin(pin)
 
     def _pinned(self) -> Pin:

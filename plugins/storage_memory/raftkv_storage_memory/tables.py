@@ -106,6 +106,7 @@ class MemoryTables:
     def _scan(
         self, table: _Table, start: bytes, end: bytes | None, reverse: bool, pin_now: Callable[[], Pin]
     ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range in growing chunks, and hold the lock only while a chunk is copied."""
         chunk = _CHUNK_ROWS_FIRST
         while True:
             self.check_open()
@@ -116,9 +117,11 @@ class MemoryTables:
                 else:
                     keys = table.index.ascending(start, end, chunk)
                 rows = [(key, _row_at(table, key, pin)) for key in keys]
+
             for key, row in rows:
                 if row is not None:
                     yield key, row
+
             if len(keys) < chunk:
                 return
             if reverse:
@@ -148,11 +151,14 @@ class MemoryTables:
             pin.open -= 1
             if pin.open:
                 return
-            older, newer = pin.older, pin.newer
+
+            older = pin.older
+            newer = pin.newer
             if newer is not None:
                 newer.older = older
             else:
                 self._newest_pin = older
+
             if older is not None:
                 older.newer = newer
                 _merge_notes(pin.notes, older.notes)
@@ -161,9 +167,11 @@ class MemoryTables:
 
     def pins_open(self) -> int:
         with self._lock:
-            count, pin = 0, self._newest_pin
+            count = 0
+            pin = self._newest_pin
             while pin is not None:
-                count, pin = count + pin.open, pin.older
+                count += pin.open
+                pin = pin.older
             return count
 
     def _drop_tombstones(self, oldest: Pin) -> None:
@@ -208,8 +216,11 @@ class MemoryTables:
             self.unpin(before)
 
     def _replace(self, name: str, chunk: list[tuple[bytes, bytes | None]]) -> None:
+        """Write rows to a table, and keep what they replace for the open snapshots."""
         table = self._tables[name]
-        rows, index, tombstones = table.rows, table.index, table.tombstones
+        rows = table.rows
+        index = table.index
+        tombstones = table.tombstones
         assert self._newest_pin is not None  # `apply` holds a pin
         notes = self._newest_pin.notes.setdefault(name, {})
         grown = 0
@@ -219,11 +230,13 @@ class MemoryTables:
                 notes[key] = old
             if old is not None:
                 grown -= len(key) + len(old) + ROW_COST_BYTES
+
             if row is None:
                 if old is not None:
                     del rows[key]
                     tombstones.add(key)
                 continue
+
             rows[key] = row
             grown += len(key) + len(row) + ROW_COST_BYTES
             if old is None:
@@ -231,6 +244,7 @@ class MemoryTables:
                     tombstones.remove(key)
                 else:
                     index.add(key)
+
         self.used_bytes += grown
 
     # ---------------------------------------------------------------- lifecycle

@@ -107,6 +107,7 @@ class HttpSettings(ListenerSettings, kw_only=True):
             )
         if self.bodies_bytes_max < self.body_bytes_max:
             raise ValueError("bodies_bytes_max must be at least body_bytes_max")
+
         for proxy in self.trusted_proxies:
             try:
                 ip_network(proxy)
@@ -123,6 +124,7 @@ class HttpSettings(ListenerSettings, kw_only=True):
 
 
 def _listeners(settings: HttpSettings) -> Sequence[Listener]:
+    """Describe the clients' listener, and the management listener if there is one."""
     is_encrypted = bool(settings.tls_cert_file)
     both_ask = settings.access == "names" or bool(settings.tls_client_ca_file)
     asks = both_ask or bool(settings.token_file)
@@ -137,6 +139,7 @@ def _listeners(settings: HttpSettings) -> Sequence[Listener]:
     )
     if not settings.management_bind:
         return [clients]
+
     asks = both_ask or bool(settings.management_token_file)
     management = Listener(
         "management",

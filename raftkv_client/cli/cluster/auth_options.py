@@ -74,7 +74,8 @@ class Request(NamedTuple):
 
 def collect_rules(team: list[str] | None, read: list[str] | None, write: list[str] | None) -> dict[str, Any]:
     """Convert the options `--team`, `--read` and `--write` to the `read` and `write` permissions of a request."""
-    return {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
+    writable = [*team_rules(team or []), *(write or [])]
+    return {"read": read or [], "write": writable}
 
 
 def ask_node(connect: Connect, context: typer.Context, config: Path | None, request: Request, call: Call) -> Any:
@@ -105,7 +106,8 @@ def describe_rules(holder: dict[str, Any]) -> list[str]:
 
 
 def require_confirmed(done: dict[str, Any]) -> None:
-    if late := done["unconfirmed"]:
+    late = done["unconfirmed"]
+    if late:
         raise OutcomeUnknown(
             f"the change is stored, but not confirmed by {', '.join(late)}; they may allow the old access until they "
             "catch up. Check them with `raftkv members`"
@@ -113,7 +115,8 @@ def require_confirmed(done: dict[str, Any]) -> None:
 
 
 def note_unconfirmed(done: dict[str, Any]) -> None:
-    if late := done["unconfirmed"]:
+    late = done["unconfirmed"]
+    if late:
         typer.echo(f"not confirmed yet by {printable(', '.join(late))}; it works there once they catch up", err=True)
 
 

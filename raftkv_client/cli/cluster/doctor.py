@@ -56,9 +56,14 @@ def doctor(
             with connect() as db:
                 db.ask("POST", "/v1/scrub", read=lambda _answer: None)
         _wait_for_scrubs(lambda: ask()[0])
+
     survey, more = _poll_until_checked(ask)
-    if (key_file := os.environ.get("RAFTKV_BACKUP_KEY_FILE")) and (backups := find_backups()):
-        more += backups.findings(survey, Path(key_file))
+    key_file = os.environ.get("RAFTKV_BACKUP_KEY_FILE")
+    if key_file:
+        backups = find_backups()
+        if backups:
+            more += backups.findings(survey, Path(key_file))
+
     found = report(survey, more, needs_all=True)
     use_folder(found)
     if as_json:
@@ -66,6 +71,7 @@ def doctor(
     else:
         _print_findings(found["findings"])
         typer.echo(printable(_verdict(found)))
+
     if found["state"] != "ok":
         raise typer.Exit(1)
 
@@ -85,16 +91,20 @@ def _wait_for_scrubs(ask: Callable[[], Survey]) -> None:
             typer.echo(printable(f"scrubbing: {', '.join(running)}"), err=True)
             said = running
         time.sleep(0.5)
-    if older := sorted(name for name, state in states.items() if state is None):
+
+    older = sorted(name for name, state in states.items() if state is None)
+    if older:
         typer.echo(printable(f"not scrubbed, as that needs release 0.1.5: {', '.join(older)}"), err=True)
 
 
 def _poll_until_checked(ask: Callable[[], tuple[Survey, list[Finding]]]) -> tuple[Survey, list[Finding]]:
     """Poll the members until all have finished their self-checks. Each request waits up to two seconds for that."""
     deadline = time.monotonic() + _SELF_CHECK_TIMEOUT_S
-    while (found := ask())[0].checking and time.monotonic() < deadline:
+    survey, findings = ask()
+    while survey.checking and time.monotonic() < deadline:
         time.sleep(0.1)
-    return found
+        survey, findings = ask()
+    return survey, findings
 
 
 def _print_findings(findings: list[dict[str, Any]]) -> None:

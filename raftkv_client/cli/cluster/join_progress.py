@@ -40,7 +40,8 @@ class Newcomer:
         self._failure = ""
         """The leader's report of why snapshot transfers to the new member fail."""
         self._surveyed_at = -math.inf
-        self._done_bytes, self._lag = 0, math.inf
+        self._done_bytes = 0
+        self._lag = math.inf
         self.advanced_at = time.monotonic()
         """When the new member last made progress."""
 
@@ -75,19 +76,25 @@ class Newcomer:
             self._show(done, total, title)
 
     def _poll(self) -> None:
+        """Query how far the new member is, and report it."""
         node_id = self._node_id
         with self._connect() as db:
             members = db.ask("GET", "/v1/members", read=document)["members"]
+
         member = next((each for each in members if each["node_id"] == node_id), None)
         if member is None or member["role"] != "learner":
             return
+
         if member["match_index"] and member["lag"] is not None:
             self._record_progress(self._done_bytes, member["lag"])
             self.say("log", f"{node_id}: {member['lag']:,} entries behind")
             return
+
         self._survey()
-        if (copy := self._snapshot_progress) is not None:
+        copy = self._snapshot_progress
+        if copy is not None:
             self._record_progress(copy["done_bytes"], self._lag)
+
         if self._failure:
             self.say("failure", self._failure + (f"; now {copy_text(copy)}" if copy else ""))
         elif copy is not None:
@@ -103,7 +110,8 @@ class Newcomer:
     def _survey(self) -> None:
         """Fetch the snapshot transfer's progress from the cluster status, at most once per `_SURVEY_INTERVAL_S`."""
         if time.monotonic() >= self._surveyed_at + _SURVEY_INTERVAL_S:
-            self._surveyed_at, self._snapshot_progress = time.monotonic(), None
+            self._surveyed_at = time.monotonic()
+            self._snapshot_progress = None
             with suppress(ClientError), self._connect() as db:  # a join token lacks the permission for this request
                 survey = ask_node(db)
                 self._snapshot_progress = copy_to(survey, self._node_id)
@@ -113,4 +121,5 @@ class Newcomer:
     def _record_progress(self, done_bytes: int, lag: float) -> None:
         if done_bytes > self._done_bytes or lag < self._lag:
             self.advanced_at = time.monotonic()
-        self._done_bytes, self._lag = max(self._done_bytes, done_bytes), min(self._lag, lag)
+        self._done_bytes = max(self._done_bytes, done_bytes)
+        self._lag = min(self._lag, lag)

@@ -30,6 +30,7 @@ def team_rules(teams: Iterable[str]) -> list[str]:
                 f"the prefix {team}/ is reserved for the {team} of all teams; choose another team name"
             )
         rules += [f"{team}/*", *(f"{kind}/{team}%2F*" for kind in _KINDS)]
+
     return rules
 
 
@@ -48,12 +49,15 @@ def warning_for(rule: str) -> str:
 
 
 def _claims_warning(rule: str, kind: str, rest: str) -> str:
+    """Return a warning if a permission on locks or elections covers less than it seems to; or ""."""
     one = kind.removesuffix("s")
     name = rest.removesuffix("*").removesuffix("/")
     escaped = re.sub(r"%(?!25|2F)", "%25", name.replace("%2f", "%2F")).replace("/", "%2F")
-    exact, below = f"{kind}/{escaped}/*", f"{kind}/{escaped}%2F*"
+    exact = f"{kind}/{escaped}/*"
+    below = f"{kind}/{escaped}%2F*"
     name = name.replace("%2f", "/").replace("%2F", "/")
     folder = f"For the {kind} whose names begin with {name + '/'!r}, use {below!r}"
+
     if rule == exact:
         return "" if "/" in name else f"{rule!r} covers only the {one} {name!r}. {folder}"
     if rule == f"{kind}/{escaped}*":

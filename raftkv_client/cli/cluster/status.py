@@ -37,18 +37,23 @@ def status(
     else:
         with suggesting_config("status"), connect(if_missing=IfMissing.REFUSE) as db:
             survey = ask_node(db)
+
     found = report(survey)
     if as_json:
         typer.echo(json.dumps({**survey.own, "cluster": found}, indent=2))
         return
+
     print_table([*_summary_rows(survey.own), *_backups(found["backups"])])
     if found["members"]:
         typer.echo()
         rows = [_row(member, member["node_id"] in survey.unreachable) for member in found["members"]]
         print_table(rows, ("member", "address", "role", "state", "lag", "release", "used", "free"))
+
     for member in found["members"]:
-        if copy := member["copy"]:
+        copy = member["copy"]
+        if copy:
             typer.echo(printable(f"{member['node_id']}: {copy_text(copy)}"))
+
     if found["state"] != "ok":
         typer.echo()
         print_table(
@@ -77,9 +82,13 @@ def _summary_rows(own: Mapping[str, Any]) -> list[tuple[str, str]]:
     ]
     if "format" in own:
         facts.append(("format", str(own["format"])))
-    if scrub := own.get("scrub"):
+
+    scrub = own.get("scrub")
+    if scrub:
         facts.append(("scrub", _describe_scrub(scrub)))
-    if python := own.get("python"):  # missing from nodes of the first release
+
+    python = own.get("python")
+    if python:  # missing from nodes of the first release
         facts.append(("python", f"{python['version']}, {'' if python['optimised'] else 'un'}optimised build"))
     return facts
 
@@ -95,7 +104,8 @@ def _describe_scrub(scrub: Mapping[str, Any]) -> str:
 def _backups(backups: Mapping[str, Any] | None) -> list[tuple[str, str]]:
     if backups is None:
         return []
-    unsaved_s, full_age_s = backups["unsaved_s"], backups["full_age_s"]
+    unsaved_s = backups["unsaved_s"]
+    full_age_s = backups["full_age_s"]
     changes = f"changes of the last {duration(max(1, unsaved_s))} are not uploaded" if unsaved_s else "up to date"
     full = "no full backup yet" if full_age_s is None else f"the last full backup is {duration(full_age_s)} old"
     return [("backups", f"{changes}; {full}")]
@@ -119,6 +129,7 @@ def _row(member: Mapping[str, Any], is_away: bool) -> list[str]:
             state += f", impaired ({member['impairment']['reason']})"
     else:
         state = "connected" if member["reachable"] else "-"
+
     lag = "-" if member["lag"] is None or is_away else f"{member['lag']:,}"
     space = ["-" if member[name] is None else size(member[name]) for name in ("used_bytes", "free_bytes")]
     return [member["node_id"], member["address"], member["role"] or "-", state, lag, member["release"] or "-", *space]

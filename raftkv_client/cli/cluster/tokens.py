@@ -75,12 +75,14 @@ def add(
         given["backup"] = True
     if expires is not None:
         given["ttl_s"] = parse_duration(expires)
+
     request = Request("POST", f"/v1/names/{quoted(name)}", document=given)
     done = ask_node(connect, context, config, request, lambda users: users.add(name, **given))
     warn_of_rules([*(read or []), *(write or [])])
     if not (no_token or as_json):
         until = f", valid until {_format_time(done['expires'])}" if "expires" in done else ""
         typer.echo(f"{name} has a new token with the id {done['id']}{until}; it is shown only once", err=True)
+
     print_result(done, done["token"] or f"{name} is updated", as_json=as_json)
     note_unconfirmed(done)
 
@@ -102,7 +104,8 @@ def _row(known: dict[str, Any]) -> tuple[str, str, str]:
     permissions = [right for right in ("admin", "metrics", "backup") if known.get(right)]
     permissions += describe_rules(known)
     permissions += [f"role {shlex.quote(role)}" for role in known.get("roles", ())]
-    if limits := known.get("limits"):
+    limits = known.get("limits")
+    if limits:
         permissions.append(f"at most {describe_limits(limits)}")
     tokens = [*map(_describe_token, known["tokens"])]
     if known["subject"]:
@@ -217,7 +220,8 @@ def limit(
     print_result(done, f"{name} may use {limits}" if limits else f"{name} has no limits", as_json=as_json)
     if done["admin"] and limits:
         typer.echo(f"warning: {name} is an admin, and admins are never limited", err=True)
-    if late := done["unconfirmed"]:
+    late = done["unconfirmed"]
+    if late:
         typer.echo(f"not confirmed yet by {printable(', '.join(late))}; it works there once they catch up", err=True)
 
 

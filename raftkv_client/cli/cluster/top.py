@@ -63,25 +63,30 @@ def _show_live(db: CliClient, found: Any) -> None:
         typer.echo(failure, nl=False)
         time.sleep(INTERVAL_S)
         try:
-            found, failure = _fetch_usage(db), ""
+            found = _fetch_usage(db)
+            failure = ""
         except Unavailable as error:
             failure = printable(f"these metrics are stale: {error}")
 
 
 def _show(found: Mapping[str, Any], rows_max: int) -> None:
+    """Print the tables of callers and prefixes, with about `rows_max` rows in all."""
     typer.echo(printable(f"the last {found['window_s']} s on {', '.join(found['members'])}"))
     for each in found["missing"]:
         typer.echo(printable(f"{each['node_id']} is missing: {each['reason']}"))
+
     prefixes = found["prefixes"][: max(1, rows_max // 3)]
     callers = found["callers"][: max(1, rows_max - len(prefixes))]
     typer.echo()
     if callers:
         print_table([*map(_caller_row, callers)], ("caller", *_RATES, "watches", "leases", "refused/s"))
         for each in callers:
-            if (debt_s := each.get("scan_debt_s", 0)) >= 1:
+            debt_s = each.get("scan_debt_s", 0)
+            if debt_s >= 1:
                 typer.echo(printable(f"{each['name']} must wait {debt_s:,.0f} s for its next read of a range"))
     else:
         typer.echo("no requests")
+
     if prefixes:
         typer.echo()
         print_table([[each["prefix"] or "(others)", *_rates(each)] for each in prefixes], ("prefix", *_RATES))

@@ -20,17 +20,21 @@ _BY_HAND: Final = 'Export again; or, if you selected the lines yourself, make {"
 
 def read(text: str) -> Contents:
     contents = Contents(Format.ndjson, [])
-    ended_rows, last = 0, dict[str, Any]()
+    ended_rows = 0
+    last = dict[str, Any]()
     for line, value in json_values(text):
         if isinstance(value, dict) and "error" in value:
             raise BadFile("the export is truncated at this line; export again", line)
         if isinstance(value, dict) and "end" in value:
-            found, ended_rows, last = len(contents.rows) - ended_rows, len(contents.rows), value
+            found = len(contents.rows) - ended_rows
+            ended_rows = len(contents.rows)
+            last = value
             if value.get("rows", found) != found:
                 contents.maybe_cut = f"line {line} counts {value['rows']} keys, but it has {found}. {_BY_HAND}"
         else:
             last = row_object(value, line)
             contents.rows.append(_row(last, line))
+
     if "mod_revision" in last:
         raise BadFile(f"the export file is truncated: its end line is missing. {_BY_HAND}")
     if "end" not in last:
@@ -39,7 +43,8 @@ def read(text: str) -> Contents:
 
 
 def _row(fields: dict[str, Any], line: int) -> Row:
-    if unknown := fields.keys() - FIELDS:
+    unknown = fields.keys() - FIELDS
+    if unknown:
         raise BadFile(f"unknown field {min(unknown)!r}; a row needs key and value, one object per line", line)
     options = {"content_type": fields.get("content_type") or ""}
     if "ttl_s" in fields:
@@ -48,7 +53,8 @@ def _row(fields: dict[str, Any], line: int) -> Row:
 
 
 def _octets(fields: dict[str, Any], name: str, line: int) -> bytes:
-    text, encoded = fields.get(name), fields.get(f"{name}_base64")
+    text = fields.get(name)
+    encoded = fields.get(f"{name}_base64")
     if isinstance(text, str) and encoded is None:
         return text.encode()
     if text is None and encoded is not None:

@@ -34,7 +34,9 @@ def read(text: str) -> Contents:
                 "first quote to keep them, or pass --format env to drop them",
                 number,
             )
+
         rows.append(Row(_unescape(name, number), _unescape(value, number), number))
+
     return Contents(Format.env, rows)
 
 
@@ -45,7 +47,8 @@ def _is_quoted(value: str, lines: list[str], number: int) -> bool:
 
 def _join_lines(lines: list[str]) -> Iterator[tuple[int, str]]:
     """Yield each entry with the number of its first line. An unpaired backslash at the end continues a line."""
-    entry, first_number = "", 0
+    entry = ""
+    first_number = 0
     for number, indented in enumerate([*lines, ""], 1):
         line = indented.lstrip(_BLANKS)
         if not entry:

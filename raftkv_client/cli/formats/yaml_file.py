@@ -43,11 +43,13 @@ def read(text: str, *, typed: bool) -> Contents:
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise BadFile(f"YAML allows no control character {text[error.position]!r}; remove it", line) from error
+
     if len(documents) > 1:
         raise BadFile("the file has several YAML documents; import each from a file of its own", _line(documents[1]))
     converter = _Converter(_GROWTH_MAX * max(len(text), 5_000))
     contents = Contents(Format.yaml, flatten(converter.convert(documents[0]), typed=typed) if documents else [])
-    if found := re.search(r"(?m)^ *[\w.-]+:\xa0", text):
+    found = re.search(r"(?m)^ *[\w.-]+:\xa0", text)
+    if found:
         line = text.count("\n", 0, found.start()) + 1
         contents.notes.append(f"line {line} has a no-break space after its colon, so YAML does not see a name there")
     return contents
@@ -67,6 +69,7 @@ class _Converter:
         self._size_left -= 1 + len(node.value)
         if self._size_left < 0:
             raise BadFile(f"aliases make the file over {_GROWTH_MAX} times as large; use fewer", _line(node))
+
         tag = node.tag.removeprefix(_TAG)
         if tag not in _BARE_TAGS + _OTHER_TAGS:
             raise BadFile(f"the tag {tag!r} is not supported; remove it, or put the value in quotes", _line(node))
@@ -79,6 +82,7 @@ class _Converter:
         return Bare(node.value) if tag in _BARE_TAGS else node.value
 
     def _mapping(self, node: yaml.MappingNode, *, in_list: bool) -> dict[str, Any]:
+        """Convert a mapping, with its merge keys (`<<`) resolved. Raises BadFile."""
         own: dict[str, Any] = {}
         merged: dict[str, Any] = {}
         for name, value in node.value:
@@ -93,6 +97,7 @@ class _Converter:
                 raise BadFile(f"{name.value!r} occurs twice in one mapping; remove one", _line(name))
             else:
                 own[self.convert(name)] = self.convert(value, in_list=in_list)
+
         return merged | own
 
 
@@ -102,7 +107,11 @@ class _Dumper(yaml.SafeDumper):
 
         Unprintable text is escaped in double quotes, because elsewhere a parser folds some kinds of line breaks.
         """
-        style = '"' if not data.isprintable() else "'" if _TYPED_ELSEWHERE.fullmatch(data) else None
+        style = None
+        if not data.isprintable():
+            style = '"'
+        elif _TYPED_ELSEWHERE.fullmatch(data):
+            style = "'"
         return self.represent_scalar(f"{_TAG}str", data, style)
 
     def represent_number(self, data: Number) -> yaml.ScalarNode:

@@ -79,28 +79,40 @@ def _names(source: str, destination: str, *, prefix: bool) -> _Names:
 
     Raises InvalidRequest.
     """
-    old, new = os.fsencode(source), os.fsencode(destination)
+    old = os.fsencode(source)
+    new = os.fsencode(destination)
     if not (old and new):
         raise InvalidRequest("neither the source nor the destination may be empty")
+
     is_prefix = prefix or old.endswith(b"/")
     if not prefix and is_prefix and not new.endswith(b"/"):
         raise InvalidRequest(f"{key_name(old)} is a prefix, so the destination must be too: {key_name(new + b'/')}")
     if not is_prefix and new.endswith(b"/"):
         new += old.rpartition(b"/")[2]
-    if old == new or (is_prefix and (old.startswith(new) or new.startswith(old))):
+
+    is_nested = old.startswith(new) or new.startswith(old)
+    if old == new or (is_prefix and is_nested):
         raise InvalidRequest(f"{key_name(old)} and {key_name(new)} overlap; choose a destination outside the source")
     return _Names(old, new, is_prefix)
 
 
 def _execute(db: CliClient, names: _Names, *, moves: bool, overwrite: bool, dry_run: bool, as_json: bool) -> None:
+    """Copy or move the keys, or only show the differences, and print the result."""
     with progress("comparing"):
         plan = _plan(db, names, moves=moves, overwrite=overwrite)
-    done, count = "moved" if moves else "copied", len(plan.writes)
-    summary = f"{count:,} key{'s' * (count != 1)} {'would be ' * dry_run}{done}"
-    summary += f", {plan.unchanged:,} already there" if plan.unchanged else ""
+
+    done = "moved" if moves else "copied"
+    count = len(plan.writes)
+    noun = "key" if count == 1 else "keys"
+    verb = f"would be {done}" if dry_run else done
+    summary = f"{count:,} {noun} {verb}"
+    if plan.unchanged:
+        summary += f", {plan.unchanged:,} already there"
+
     result: dict[str, Any] = {done: count, "unchanged": plan.unchanged, "revision": plan.revision}
     if not plan.fits_one_transaction:
         typer.echo("this takes several transactions, and readers see the states between them", err=True)
+
     if dry_run:
         if as_json:
             result["differences"] = [difference_row(each) for each in plan.differences]
@@ -109,6 +121,7 @@ def _execute(db: CliClient, names: _Names, *, moves: bool, overwrite: bool, dry_
         syncing.prepare(db, plan)
         print_result(result, f"{summary}; dry run, nothing was written", as_json=as_json)
         return
+
     with progress("writing") as report:
         revision, transactions = syncing.apply(db, plan, is_guarded=True, report=report)
     parts = f" in {transactions:,} transactions" if transactions > 1 else ""
@@ -129,21 +142,26 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
             f"the key {key_name(longest)} would have more than {syncing.LONG_KEY_BYTES_MAX} bytes; choose a shorter "
             "destination"
         )
+
     stored, revision = syncing.read_keys(db, sources)
-    if leased := [entry for entry in (*sources.values(), *stored.values()) if entry.lease]:
+    leased = [entry for entry in (*sources.values(), *stored.values()) if entry.lease]
+    if leased:
         raise ClientError(
             f"{_format_subject(leased)} a lease or a time to live, so nothing was changed. Wait until it expires, "
             "or put the key again without one"
         )
+
     same = {
         key
         for key, entry in stored.items()
         if (entry.value, entry.content_type) == (sources[key].value, sources[key].content_type)
     }
-    if not overwrite and (others := [entry for key, entry in stored.items() if key not in same]):
+    others = [entry for key, entry in stored.items() if key not in same]
+    if others and not overwrite:
         raise ClientError(
             f"{_format_subject(others)} another value, so nothing was changed. Pass --overwrite to replace it"
         )
+
     writes = []
     for key, entry in sources.items():
         if moves or key not in same:
@@ -152,15 +170,18 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
             writes.append(
                 syncing.Write(Difference(key, before, entry.value), changed, options, entry if moves else None)
             )
+
     return syncing.Plan(writes, len(sources) - len(writes), 0, revision)
 
 
 def _read_sources(db: CliClient, names: _Names) -> list[Entry]:
     if names.is_prefix:
-        if entries := list(db.range(names.source)):
+        entries = list(db.range(names.source))
+        if entries:
             return entries
         raise ClientError(f"no key begins with {key_name(names.source)}; nothing was changed")
-    if entry := db.get(names.source):
+    entry = db.get(names.source)
+    if entry:
         return [entry]
     raise ClientError(f"{key_name(names.source)}: the key does not exist; for a prefix, end both names with /")
 

@@ -55,10 +55,12 @@ def delete(
     after a failure or Ctrl-C, run the same command again to remove the rest.
     In a terminal, it prints the command that brings them back.
     """
-    if (key != "") + (prefix != "") + every != 1:
+    selections = [each for each in (key, prefix, every) if each]
+    if len(selections) != 1:
         raise InvalidRequest("give either a key, --prefix or --all")
     if not key and (if_revision is not None or idempotency_key):
         raise InvalidRequest("--if-revision and --idempotency-key only work with a single key")
+
     with connect(if_missing=IfMissing.READ_EMPTY) as db:
         if dry_run:
             _preview(db, key, prefix, if_revision, as_json=as_json)
@@ -70,7 +72,13 @@ def delete(
             )
         else:
             deleted, revision = _delete_all(db, prefix)
-    what = f"{deleted:,} keys removed" if not key else "removed" if deleted else "nothing to remove"
+
+    if not key:
+        what = f"{deleted:,} keys removed"
+    elif deleted:
+        what = "removed"
+    else:
+        what = "nothing to remove"
     print_result({"deleted": deleted, "revision": revision}, f"{what}, revision {revision}", as_json=as_json)
 
 
@@ -79,20 +87,25 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
     entries: Iterable[Entry]
     if key:
         done = db.txn(then=[transactions.get(os.fsencode(key))])
-        (entries,), revision = done.results, done.revision
+        [entries] = done.results
+        revision = done.revision
         changed = next((entry.revision for entry in entries), 0)
         if if_revision not in (None, changed):
             raise PreconditionFailed(f"the key is at revision {changed}, not at the requested one")
     else:
         keys = db.range(os.fsencode(prefix), keys_only=True)
-        entries, revision = _iterate_across_compaction(db, os.fsencode(prefix), keys), keys.revision
-    count, rows = 0, []
+        entries = _iterate_across_compaction(db, os.fsencode(prefix), keys)
+        revision = keys.revision
+
+    count = 0
+    rows = []
     for entry in entries:
         count += 1
         if as_json:
             rows.append(difference_row(Difference(octets(entry.key), None, None)))
         else:
             typer.secho(f"- {printable(octets(entry.key).decode(errors='backslashreplace'))}", fg="red")
+
     names = (
         [os.fsencode(key)]
         if key
@@ -104,7 +117,9 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
         )
     )
     ask_checks(db, map(transactions.delete, names))
-    summary = f"{count:,} key{'s' * (count != 1)} would be removed; dry run, nothing was changed"
+
+    noun = "key" if count == 1 else "keys"
+    summary = f"{count:,} {noun} would be removed; dry run, nothing was changed"
     print_result({"deleted": count, "revision": revision, "differences": rows}, summary, as_json=as_json)
 
 
@@ -121,7 +136,8 @@ def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
     def deletions() -> Iterator[Operation]:
         nonlocal leased, undo_bytes
         for count, entry in enumerate(_iterate_across_compaction(db, os.fsencode(prefix), keys)):
-            leased += entry.lease is not None
+            if entry.lease is not None:
+                leased += 1
             undo_bytes += _CHANGE_BYTES + len(octets(entry.key))
             if count % _REPORT_EVERY == 0:
                 show(count, total)
@@ -144,6 +160,7 @@ def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
         if removed:
             typer.echo(f"{sum(removed):,} keys were removed before this:", err=True)
         raise
+
     print_undo()
     return sum(removed), revision or keys.revision
 
@@ -162,7 +179,8 @@ def _iterate_across_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]
 
     The rest then comes from a newer list, without the keys that were created since: a steady writer would otherwise
     keep the command running for ever."""
-    revision, last = keys.revision, None
+    revision = keys.revision
+    last = None
     stem = prefix.rstrip(b"\xff")
     end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None
     while True:
@@ -186,7 +204,9 @@ def _undo_advice(db: CliClient, prefix: str, before: int, count: int, *, leased:
         return "The history is too short to undo this; the keys are only in backups."
     except RequestError as error:  # the keys are removed all the same
         return f"To undo, if the history is long enough (the node did not say: {error.code}): {command}"
-    room, further_parts = first["history_room"], (count - 1) // (len(first["changes"]) or count)
+
+    room = first["history_room"]
+    further_parts = (count - 1) // (len(first["changes"]) or count)
     if "next" in first and (undo_bytes > room["bytes"] or further_parts > room["revisions"]):
         command += "\nThe history may be too short for that. Run it now: it then says which setting to raise."
     return f"To undo{f' (except for {leased:,} with a lease)' if leased else ''}: {command}"

@@ -55,6 +55,7 @@ def ls(
         raise InvalidRequest("--json prints one line per key; it cannot be combined with --null")
     if values and null:
         raise InvalidRequest("values may contain NULs, so --values cannot be combined with --null; use --json")
+
     with connect(if_missing=IfMissing.READ_EMPTY) as db:
         options = query(
             prefix=os.fsencode(prefix),
@@ -89,7 +90,8 @@ def print_keys(
 def _line(row: dict[str, Any], *, values: bool, as_json: bool) -> bytes:
     if as_json:
         return json.dumps(row).encode() + b"\n"
-    key, value = field_of(row, "key"), field_of(row, "value")
+    key = field_of(row, "key")
+    value = field_of(row, "value")
     if sys.stdout.isatty():
         key = one_line(key, repr(key)).encode()
         value = one_line(value, f"({len(value)} bytes of binary data)").encode()

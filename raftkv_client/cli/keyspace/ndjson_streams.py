@@ -43,7 +43,8 @@ def stream_export(db: CliClient, prefix: bytes, revision: int | None) -> int:
 
     Returns the number of keys; raises Unavailable if truncated.
     """
-    lines, last = 0, _LastLine()
+    lines = 0
+    last = _LastLine()
 
     def take(part: bytes) -> None:
         nonlocal lines
@@ -64,6 +65,7 @@ def stream_export(db: CliClient, prefix: bytes, revision: int | None) -> int:
         raise Unavailable(
             "the export was interrupted, so it is incomplete; its last line may say why. Try again"
         ) from error
+
     return lines - 1
 
 
@@ -87,16 +89,19 @@ def stream_import(db: CliClient, parts: Iterable[bytes], size: int, *, as_json: 
     except RequestError as error:
         if (error.code, error.details.get("line")) == ("malformed_body", 1):
             error.args = (f"{error} (read as ndjson; --format chooses another format)",)
-        if not (written := error.details.get("written")):
+        written = error.details.get("written")
+        if not written:
             raise
         # other error classes imply that nothing changed
         kind = OutcomeUnknown if error.outcome == "unknown" else ClientError
         raise kind(f"{error}. The lines before it were imported, which wrote {written:,} keys") from error
+
     unchanged = f", {answer['unchanged']:,} unchanged" if "unchanged" in answer else ""
     print_result(
         answer, f"{answer['written']:,} keys written{unchanged}, revision {answer['revision']}", as_json=as_json
     )
-    if skipped := answer.get("skipped"):
+    skipped = answer.get("skipped")
+    if skipped:
         typer.echo(
             f'{skipped:,} keys with a time to live or a lease were skipped; to import them anyway, remove "lease" '
             "from their lines",

@@ -76,10 +76,14 @@ def revert(
     """
     if epoch and not from_backups:
         raise InvalidRequest("--epoch needs --from-backups")
-    key, is_revision, revision = os.fsencode(prefix), to.isascii() and to.isdigit(), None
+
+    key = os.fsencode(prefix)
+    is_revision = to.isascii() and to.isdigit()
+    revision = None
     with connect(if_missing=IfMissing.READ_EMPTY) as db, ExitStack() as stack:
         if from_backups:
-            if (backups := find_backups()) is None:
+            backups = find_backups()
+            if backups is None:
                 raise InvalidRequest(
                     "--from-backups needs the server; in its checkout, run `pip install '.[backup]'`, "
                     "or the same with `uv tool install --force`"
@@ -95,18 +99,22 @@ def revert(
                 else:
                     preview = _plan_on_node(db, key, revision, err=as_json)
             except Compacted as error:
-                words = [prefix, *["--exact"] * exact, "--to", "TIME" if is_revision else to, *db.options]
+                words = [prefix, "--exact"] if exact else [prefix]
+                words += ["--to", "TIME" if is_revision else to, *db.options]
                 error.args = (
                     f"{error}; with automatic backups, run `raftkv revert {shlex.join(words)} --from-backups`",
                 )
                 raise
+
         if preview.transactions:
             typer.echo(
                 f"This takes {preview.transactions} transactions, and readers see the states between them. If one "
                 "fails, run the command again for the rest.",
                 err=True,
             )
-        summary, newest = ", ".join(f"{count:,} {what}" for what, count in preview.counts.items()), preview.revision
+
+        summary = ", ".join(f"{count:,} {what}" for what, count in preview.counts.items())
+        newest = preview.revision
         if not any(preview.counts.values()):
             summary = "nothing to revert"
         elif dry_run:
@@ -115,6 +123,7 @@ def revert(
             confirm(f"Revert to {'the backup' if from_backups else f'revision {revision}'} ({summary})?", yes=yes)
             with progress("reverting"):
                 newest = preview.write()
+
     result = {**preview.counts, "leased": preview.leased, "to": revision, "revision": newest}
     print_result(result, f"{summary}, revision {newest}", as_json=as_json)
 
@@ -126,23 +135,28 @@ def _plan_on_node(db: CliClient, prefix: bytes, to: int, *, err: bool) -> _Previ
     print_differences(differences, err=err)
     for key in plan.leased:
         _note_leased(key)
+
     check_room(plan)
     ask_checks(db, map(operation_of, differences))
     check_quotas(plan, db.known_quotas())
-    counts, transactions = count_differences(differences), f"{plan.transactions:,}" if plan.transactions > 1 else ""
+    counts = count_differences(differences)
+    transactions = f"{plan.transactions:,}" if plan.transactions > 1 else ""
     return _Preview(counts, len(plan.leased), transactions, plan.revision, lambda: db.revert(plan, in_parts=True))
 
 
 def _compare(
     db: CliClient, prefix: bytes, older: Iterable[Entry], stack: ExitStack, *, exact: bool, err: bool
 ) -> _Preview:
+    """Print how the `older` entries differ from the current keys, and prepare the writes that restore them."""
     writes = stack.enter_context(closing(LongPlan()))
     current = db.range(start=prefix, end=prefix + b"\0") if exact else db.range(prefix)
     leased = 0
-    for key, old, now in _pairs((each for each in older if not exact or octets(each.key) == prefix), current):
+    selected = (each for each in older if not exact or octets(each.key) == prefix)
+    for key, old, now in _pairs(selected, current):
         if old and now and (old.value, old.content_type) == (now.value, now.content_type):
             continue
-        if held := next((each for each in (old, now) if each and each.lease), None):
+        held = next((each for each in (old, now) if each and each.lease), None)
+        if held:
             _note_leased(held.key)
             leased += 1
             continue
@@ -153,10 +167,12 @@ def _compare(
     def write() -> int:
         return writes.write(db, is_guarded=True, report=lambda _text: None)[0]
 
-    counts, transactions = Counter(count_differences([])), "" if writes.fits_one_transaction() else "several"
+    counts = Counter(count_differences([]))
+    transactions = "" if writes.fits_one_transaction() else "several"
     for plan in writes:
         print_differences(plan.differences, err=err)
         counts.update(count_differences(plan.differences))
+
     writes.check(db)
     return _Preview(counts, leased, transactions, db.txn().revision, write)
 

@@ -49,18 +49,22 @@ def run(
         if not prefix:
             raise InvalidRequest("--env is empty; pass a prefix, such as app/")
         check_prefix(os.fsencode(prefix))
-    variables, revision = dict[str, str](), None
+
+    variables = dict[str, str]()
+    revision = None
     with connect(if_missing=IfMissing.REFUSE) as db:
         for prefix in prefixes:
             entries = db.range(os.fsencode(prefix), revision=revision)
             variables |= _to_variables(prefix, entries, allowed or (), keep_case=keep_case)
             revision = entries.revision
+
     _execute(command, {**variables, **os.environ})
 
 
 def _to_variables(
     prefix: str, entries: Iterable[Entry], allowed: Collection[str], *, keep_case: bool
 ) -> dict[str, str]:
+    """Convert the keys below `prefix` to environment variables. Raises InvalidRequest."""
     by_name: dict[str, Entry] = {}
     for entry in entries:
         name = re.sub(r"[^A-Za-z0-9]", "_", entry.key.removeprefix(prefix))
@@ -76,6 +80,7 @@ def _to_variables(
         if name in by_name:
             raise InvalidRequest(f"both {by_name[name].key!r} and {entry.key!r} would set {name}; rename one")
         by_name[name] = entry
+
     if not by_name:
         raise InvalidRequest(f"there are no keys below {prefix!r}; check the prefix with `raftkv ls`")
     return {name: _to_text(entry) for name, entry in by_name.items()}

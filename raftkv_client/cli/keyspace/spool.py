@@ -51,7 +51,9 @@ def batches(*spools: Spool[T]) -> Iterator[list[T]]:
             size += spool.file.tell() - start
             if len(batch) == TXN_OPERATIONS_MAX or size > 2 * COMMAND_BYTES_MAX:
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
+
     if batch:
         yield batch
 
@@ -64,7 +66,13 @@ class LongPlan:
 
     def add(self, write: Write) -> None:
         removing, shrinking, others = self._spools
-        (removing if write.difference[2] is None else shrinking if write.growth_bytes < 0 else others).add(write)
+        _key, _before, after = write.difference
+        if after is None:
+            removing.add(write)
+        elif write.growth_bytes < 0:
+            shrinking.add(write)
+        else:
+            others.add(write)
 
     def __iter__(self) -> Iterator[Plan]:
         return (Plan(writes, 0, 0, 0) for writes in batches(*self._spools))
@@ -82,7 +90,8 @@ class LongPlan:
         revision = transactions = done = 0
         for plan in self:
             revision, count = apply(db, plan, is_guarded=is_guarded, report=report, before=done)
-            transactions, done = transactions + count, done + len(plan.writes)
+            transactions = transactions + count
+            done = done + len(plan.writes)
         return revision, transactions
 
     def close(self) -> None:

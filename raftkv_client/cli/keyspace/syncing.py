@@ -89,10 +89,12 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
     if prune and contents.maybe_cut:
         raise BadFile(f"--prune needs a whole file, and this one may be truncated: {contents.maybe_cut}")
     if not (contents.rows or allow_empty) and (prune or contents.format is not Format.ndjson):
+        effect = ", which lets --prune remove all keys" if prune else ""
         raise BadFile(
             "the file is empty: it has no keys. If an export wrote it, that export may have failed; otherwise pass "
-            f"--allow-empty{', which lets --prune remove all keys' * prune}"
+            f"--allow-empty{effect}"
         )
+
     if prefix and contents.rows and not contents.format.is_relative:
         outside = [row for row in contents.rows if not row.key.startswith(prefix)]
         if not outside:
@@ -109,6 +111,7 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
                 f"warning: the keys keep their folder, so {key_name(outside[0].key)} becomes "
                 f"{key_name(prefix + outside[0].key)}. To leave it out, export with --format json or --typed"
             )
+
     check_prefix(prefix)
     rows: dict[bytes, Row] = {}
     for row in contents.rows:
@@ -121,9 +124,12 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
             raise BadFile(
                 f"the value of {key_name(key)} has more than {LARGE_VALUE_BYTES_MAX:,} bytes; split it", row.line
             )
-        if (first := rows.setdefault(key, row)).value != row.value:
+
+        first = rows.setdefault(key, row)
+        if first.value != row.value:
             where = f" on line {first.line}" if first.line else ""
             raise BadFile(f"{key_name(row.key)} already has another value{where}; remove one", row.line)
+
     return rows
 
 
@@ -133,24 +139,30 @@ def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | N
     The plan also deletes the unleased keys under `prune_prefix` that are not in `rows`.
     """
     stored, revision = _read(db, rows, prune_prefix)
-    writes, unchanged, leased = [], 0, 0
+    writes = []
+    unchanged = 0
+    leased = 0
     for key, row in sorted(rows.items()):
         entry = stored.pop(key, None)
         options = {"content_type": entry.content_type if entry else "", **row.options}
         expires = "ttl_s" in options
         wanted = (row.value, options["content_type"], None)
-        if row.is_leased or (prune_prefix is not None and entry and entry.lease and not expires):
+        has_lease = entry is not None and bool(entry.lease)
+        keeps_lease = has_lease and prune_prefix is not None and not expires
+        if row.is_leased or keeps_lease:
             leased += 1
         elif entry and not expires and (entry.value, entry.content_type, entry.lease) == wanted:
             unchanged += 1
         else:
             before, changed = (entry.value, entry.revision) if entry else (None, 0)
             writes.append(Write(Difference(key, before, row.value), changed, options))
+
     for key, entry in stored.items():
         if entry.lease:
             leased += 1
         else:
             writes.append(Write(Difference(key, entry.value, None), entry.revision))
+
     return Plan(writes, unchanged, leased, revision)
 
 
@@ -188,7 +200,8 @@ def prepare(db: CliClient, plan: Plan) -> Plan:
 
 
 def parts_of(plan: Plan) -> Iterator[list[Difference]]:
-    done, maximum = 0, TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
+    done = 0
+    maximum = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
     while count := _fitting(plan.writes, done, maximum):
         yield [each for write in plan.writes[done : done + count] for each in write.differences]
         done += count
@@ -204,7 +217,9 @@ def apply(
     """
     if not (plan.fits_one_transaction or before):
         plan = prepare(db, plan)
-    revision, count, done = plan.revision, 0, 0
+    revision = plan.revision
+    count = 0
+    done = 0
     maximum = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
     while done < len(plan.writes):
         part = plan.writes[done : done + _fitting(plan.writes, done, maximum)]
@@ -220,10 +235,14 @@ def apply(
             # other error classes imply that nothing changed
             kind = OutcomeUnknown if error.outcome == "unknown" else ClientError
             raise kind(f"{error}; {_stopped(before, done, plan)}") from error
+
         if not result.succeeded:
             raise ClientError(f"another client changed a key after it was compared; {_stopped(before, done, plan)}")
-        revision, count, done = result.revision, count + 1, done + len(part)
+        revision = result.revision
+        count = count + 1
+        done = done + len(part)
         report(f"{_written(before, done, plan)} changes written")
+
     return revision, count
 
 
@@ -238,7 +257,9 @@ def _stopped(before: int, done: int, plan: Plan) -> str:
 
 def _fitting(writes: Sequence[Write], start: int, maximum: int) -> int:
     """Return how many writes from `start` on go into one transaction of at most `maximum` operations."""
-    size, operations, candidates = 0, 0, writes[start : start + maximum]
+    size = 0
+    operations = 0
+    candidates = writes[start : start + maximum]
     for count, write in enumerate(candidates):
         size += sum(len(key) + len(value or b"") for key, _before, value in write.differences)
         operations += len(write.differences)

@@ -74,7 +74,9 @@ def watch(
 def _follow_state(db: CliClient, prefix: bytes, command: list[str] | None, limit: int | None) -> None:
     """Deliver the newest state whenever it differs from the last one delivered."""
     has_changed = threading.Event()
-    delivered, count, backoff_s = b"", 0, 0.0
+    delivered = b""
+    count = 0
+    backoff_s = 0.0
     with db.view(prefix, decode=lambda value: value.decode("utf-8", "surrogateescape")) as view:
         view.on_change(lambda _names: has_changed.set())
         while True:
@@ -82,11 +84,16 @@ def _follow_state(db: CliClient, prefix: bytes, command: list[str] | None, limit
             snapshot = view.snapshot()
             document = json.dumps(dict(snapshot), sort_keys=True).encode() + b"\n"
             if document != delivered:
-                if status := _deliver_state(command, document, snapshot.revision):
-                    delivered, backoff_s = b"", min(2 * backoff_s or _STATE_INTERVAL_S, _BACKOFF_MAX_S)
+                status = _deliver_state(command, document, snapshot.revision)
+                if status:
+                    delivered = b""
+                    backoff_s = min(2 * backoff_s or _STATE_INTERVAL_S, _BACKOFF_MAX_S)
                     typer.echo(f"raftkv watch: the command failed with {status}; retrying", err=True)
                 else:
-                    delivered, count, backoff_s = document, count + 1, 0.0
+                    delivered = document
+                    count += 1
+                    backoff_s = 0.0
+
             if count == limit:
                 return
             time.sleep(_STATE_INTERVAL_S)
@@ -136,6 +143,7 @@ def _run(command: list[str], change: Change) -> None:
         environ["RAFTKV_KEY_BASE64"] = b64encode(octets(change.key)).decode()
     else:
         environ["RAFTKV_KEY"] = change.key
+
     status, is_stopped = _run_child(command, environ, change.value)
     if status:
         typer.echo(

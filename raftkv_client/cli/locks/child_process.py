@@ -69,6 +69,7 @@ def run(
     note_stop = on_stop or (lambda _number: None)
     if not system.IS_LINUX:
         return _run_without_reaper(command, environ, stdin_data, lost, ttl, on_stop=note_stop)
+
     has_terminal = _find_foreground_group() == os.getpgrp()  # so this process gets Ctrl-C
     ours, theirs = socket.socketpair()
     hangup = _Hangup(ours)
@@ -87,14 +88,18 @@ def run(
                 )
             finally:
                 signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+
         try:
-            terminate, kill = (partial(ours.send, bytes([number])) for number in (reaper.END_ALL, signal.SIGKILL))
+            terminate = partial(ours.send, bytes([reaper.END_ALL]))
+            kill = partial(ours.send, bytes([signal.SIGKILL]))
             was_lost = lost is not None and _terminate_when_lost(lost, ttl, partial(_can_read, ours), terminate, kill)
             report = _read_all(ours)
         finally:
             ours.close()  # makes the reaper end all processes, if there was an error
             status = process.wait()
-    if complaint := report.removesuffix(reaper.SURVIVED):
+
+    complaint = report.removesuffix(reaper.SURVIVED)
+    if complaint:
         raise InvalidRequest(f"{command[0]} cannot be run: {complaint.decode()}")
     if on_stop and hangup.asks_to_exit(has_survived=report == reaper.SURVIVED):
         on_stop(signal.SIGHUP)
@@ -173,6 +178,7 @@ def _terminate_when_lost(
     while (left_s := lost.left) > warning_s and not lost:
         if has_ended(min(_POLL_INTERVAL_S, left_s - warning_s)):
             return False
+
     # If the claim was removed, the next holder may have started already, so the usual grace time does no more harm.
     # If that happened just after `left_s` was read, `left_s` is still most of the TTL.
     grace_s = _LOST_GRACE_S if left_s == -math.inf else min(_LOST_GRACE_S, max(0.0, left_s))
@@ -181,6 +187,7 @@ def _terminate_when_lost(
             end()
         if has_ended(wait_s):
             break
+
     return True
 
 

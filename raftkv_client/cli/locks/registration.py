@@ -45,7 +45,10 @@ class Registration:
     """Keeps a leased key in the store from a background thread."""
 
     def __init__(self, db: Client, key: bytes, value: bytes, ttl: float) -> None:
-        self._db, self._key, self._value, self._ttl = db, key, value, ttl
+        self._db = db
+        self._key = key
+        self._value = value
+        self._ttl = ttl
         self._leases: list[Lease] = []
         """The leases that the key may be attached to, oldest first."""
         self._state = _KeyState.UNWRITTEN
@@ -53,7 +56,8 @@ class Registration:
         """The revision of the last registration."""
         self._checked_at = 0.0
         self._may_read = True
-        self._has_begun, self._is_over = threading.Event(), threading.Event()
+        self._has_begun = threading.Event()
+        self._is_over = threading.Event()
         self._error: ClientError | None = None
         self._thread = threading.Thread(target=self._keep_registered, daemon=True)
 
@@ -75,6 +79,7 @@ class Registration:
         except ClientError as error:
             self._error = error
             self._is_over.set()
+
         self._has_begun.set()
 
         with background_work():
@@ -126,6 +131,7 @@ class Registration:
         self._checked_at = clock()
         if not self._may_read:
             return None
+
         try:
             entry = self._db.get(self._key, timeout=_CHECK_TIMEOUT_S)
             if entry is None:
@@ -133,6 +139,7 @@ class Registration:
         except RequestError as error:
             self._may_read = not isinstance(error, Forbidden)
             return None
+
         return _KeyState.WRITTEN if entry.lease == self._leases[-1].lease else _KeyState.TAKEN_OVER
 
     def _find_removal(self) -> _KeyState | None:

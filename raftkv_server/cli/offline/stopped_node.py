@@ -60,6 +60,7 @@ def rewrite_store(
             snapshot_file.load()
             snapshot_file.write()
             return
+
         copy = storage.begin_restore()
         try:
             with storage.read() as txn:
@@ -67,6 +68,7 @@ def rewrite_store(
         except BaseException:
             copy.discard()
             raise
+
         copy.activate()
     finally:
         storage.close()
@@ -76,8 +78,10 @@ def _copy(
     source: SnapshotSource, copy: Restore, data: DataDirectory, progress: Callable[[int, int], None] | None
 ) -> None:
     remedy = "nothing was changed. Free some space, or replace this node"
-    if (missing := source.length_bytes - free_bytes(data.storage)) > 0:
+    missing = source.length_bytes - free_bytes(data.storage)
+    if missing > 0:
         raise DataDirectoryError(f"{data.storage} lacks at least {missing:,} bytes for a copy of the store; {remedy}")
+
     try:
         install(source.chunks(), copy, progress)
     except StorageFull as error:

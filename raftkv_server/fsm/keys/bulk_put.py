@@ -7,7 +7,7 @@ of the cluster.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate, repeat
 from operator import add
 from typing import Final
@@ -59,24 +59,27 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     count = len(keys)
     if count > COMMAND_KEYS_MAX or len(set(keys)) < count:
         return False
+
     tkeys = [KEY_PREFIX + key for key in keys]
     replaced = buffer.get_many("kv", tkeys)
     replaced_bytes = sum(map(len, replaced.values()))
     if replaced_bytes > COMMAND_REPLACED_BYTES_MAX:
         return False
+
     if quotas.prefixes:
-        for key, old, value in zip(keys, map(replaced.get, tkeys), values, strict=True):
-            quotas.note(key, old, value)
-        quotas.commit_usage()  # now, because the rows below cannot be undone
+        _charge_quotas(quotas, keys, map(replaced.get, tkeys), values)  # now, as the rows below cannot be undone
+
     layer = buffer.layer_for(tkeys)
-    revision, sub_revisions = state.revision + 1, _SUB_REVISIONS[:count]
-    at = CHANGE_KEY.pack(revision, 0)[:-4]
+    revision = state.revision + 1
+    sub_revisions = _SUB_REVISIONS[:count]
+    revision_prefix = CHANGE_KEY.pack(revision, 0)[:-4]
     mark = HAS_ATTRIBUTES if tag else 0
     if tag:
         values = [tag + value for value in values]
-    head = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0)[:-4]
-    heads = [head + sub_revision for sub_revision in sub_revisions]
-    flags, changed = [0] * count, [*keys]
+
+    heads = _heads_of_new_keys(mark, revision, sub_revisions)
+    flags = [0] * count
+    changed = [*keys]
     mods, subs = ([each] * count for each in NO_CHANGE)
     if replaced or not buffer.is_empty("tombstones"):
         for number, tkey in enumerate(tkeys):
@@ -90,22 +93,27 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
                 state.kv_digest -= row_hash(keys[number], old)
                 if lease:
                     leases.detach(lease, keys[number])
-            mods[number], subs[number] = mod, sub
+
+            mods[number] = mod
+            subs[number] = sub
             if mod > state.compacted:
                 layer.tables["next"][CHANGE_KEY.pack(mod, sub)] = POINTER.pack(FORMAT, 0, revision, number)
                 layer.pending_bytes += POINTER_BYTES
+
     rows = [*map(add, heads, values)]
     lengths = [*map(len, keys)]
-    hashed = map(add, map(add, map(KEY_LENGTH.pack, lengths), keys), rows)
-    state.kv_digest = (state.kv_digest + sum(map(xxhash.xxh3_64_intdigest, hashed))) & DIGEST_MASK
+    state.kv_digest = (state.kv_digest + _sum_of_hashes(keys, lengths, rows)) & DIGEST_MASK
+
     fixed = CHANGE_OVERHEAD + CHANGE_HEAD.size
     totals = [*accumulate([fixed + len(each) for each in changed], initial=state.history_total)]
     change_heads = map(CHANGE_HEAD.pack, repeat(FORMAT), flags, repeat(CHANGE_PUT), lengths, mods, subs, totals)
     layer.tables["kv"].update(zip(tkeys, rows, strict=True))
     layer.tables["changes"].update(
-        zip(map(add, repeat(at), sub_revisions), map(add, change_heads, changed), strict=True)
+        zip(map(add, repeat(revision_prefix), sub_revisions), map(add, change_heads, changed), strict=True)
     )
-    tkeys_bytes, rows_bytes = sum(map(len, tkeys)), sum(map(len, rows))
+
+    tkeys_bytes = sum(map(len, tkeys))
+    rows_bytes = sum(map(len, rows))
     layer.pending_bytes += (
         tkeys_bytes + rows_bytes + totals[-1] - totals[0] + (2 * ROW_COST_BYTES - ROW_OVERHEAD) * count
     )
@@ -113,3 +121,24 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     state.live_bytes += tkeys_bytes - sum(map(len, replaced)) + rows_bytes - replaced_bytes
     state.keys += count - len(replaced)
     return True
+
+
+def _heads_of_new_keys(flags: int, revision: int, sub_revisions: Sequence[bytes]) -> list[bytes]:
+    """Return the record headers of keys that `revision` creates. They differ only in their last four bytes."""
+    head = RECORD_HEAD.pack(FORMAT, flags, revision, revision, 1, 0, 0)[:-4]
+    return [head + sub_revision for sub_revision in sub_revisions]
+
+
+def _sum_of_hashes(keys: Sequence[bytes], key_lengths: Sequence[int], rows: Sequence[bytes]) -> int:
+    """Return the sum of `row_hash` for all rows, without a Python call for each."""
+    prefixed_keys = map(add, map(KEY_LENGTH.pack, key_lengths), keys)
+    return sum(map(xxhash.xxh3_64_intdigest, map(add, prefixed_keys, rows)))
+
+
+def _charge_quotas(
+    quotas: Quotas, keys: Sequence[bytes], old_rows: Iterable[bytes | None], values: Sequence[bytes]
+) -> None:
+    """Count the puts against their quotas. Raises CommandRefused if one is exceeded."""
+    for key, old, value in zip(keys, old_rows, values, strict=True):
+        quotas.note(key, old, value)
+    quotas.commit_usage()

@@ -79,8 +79,10 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
     """
     conditional: list[int] = []
     puts = _plain_puts(commands, start, buffer, state, settings, idempotency, principals, conditional)
-    if (put := next(puts, None)) is None:
+    put = next(puts, None)
+    if put is None:
         return []
+
     first = state.revision + 1
     _put_keys(chain((put,), puts), buffer, state, leases, bound, settings, quotas)
     outcomes = [new(Outcome, (_OK, revision, None, False)) for revision in range(first, state.revision + 1)]
@@ -110,13 +112,17 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
         if data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
             inner = PRINCIPAL_OFFSET + data[3]
             sender = data[PRINCIPAL_OFFSET:inner]
-            if principal := principals.get(sender) or principals.get(split_principal(data[:inner])[0]):
-                scope, tag = principal.scope, principal.tag
+            principal = principals.get(sender) or principals.get(split_principal(data[:inner])[0])
+            if principal:
+                scope = principal.scope
+                tag = principal.tag
             elif not (state.format_version >= LABELS_FORMAT and is_label(sender)):
                 return
             data = data[inner:]
+
         if data[:INNER_OFFSET] == SEQUENCED_HEAD and idempotency is not None:
-            if (sequenced := idempotency.next_put(data, state.revision + 1, settings, scope)) is None:
+            sequenced = idempotency.next_put(data, state.revision + 1, settings, scope)
+            if sequenced is None:
                 return
             key, value, client_id, last_write = sequenced
             yield key, value, tag
@@ -147,8 +153,11 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
 ) -> None:
     """Put each key in its own revision, and update the compacted revision. Stops at a put that a quota refuses."""
     layer = buffer.layer_for(())
-    kv, changes, following = layer.tables["kv"], layer.tables["changes"], layer.tables["next"]
-    history_revisions, history_bytes = settings["history_revisions"], settings["history_bytes"]
+    kv = layer.tables["kv"]
+    changes = layer.tables["changes"]
+    following = layer.tables["next"]
+    history_revisions = settings["history_revisions"]
+    history_bytes = settings["history_bytes"]
     admit = quotas.admit_put if quotas.prefixes else None
     created = []
     pending_bytes = 0
@@ -158,22 +167,26 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
         old = buffer.get("kv", tkey)
         if admit is not None and not admit(key, old, len(value)):
             break
+
         mark, tail = (HAS_ATTRIBUTES, tag + value) if tag else (0, value)
         if old is None:
-            flags, changed = 0, key
+            flags = 0
+            changed = key
             row = _pack_record(FORMAT, mark, revision, revision, 1, 0, 0) + tail
             created.append(tkey)
             mod, sub = remove_tombstone(buffer, tkey, state.compacted)
             state.keys += 1
             state.live_bytes += len(tkey) + len(row)
         else:
-            flags, changed = HAS_PREIMAGE, key + old
+            flags = HAS_PREIMAGE
+            changed = key + old
             _form, _flags, create, mod, version, lease, sub = _unpack_record(old)
             row = _pack_record(FORMAT, mark, create, revision, version + 1, 0, 0) + tail
             state.kv_digest -= _hash(hashed + old)
             state.live_bytes += len(row) - len(old)
             if lease:
                 leases.detach(lease, key)
+
         state.kv_digest = (state.kv_digest + _hash(hashed + row)) & DIGEST_MASK
         kv[tkey] = row
         change = _pack_change(FORMAT, flags, CHANGE_PUT, len(key), mod, sub, state.history_total) + changed
@@ -181,6 +194,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
         if mod > state.compacted:
             following[_pack_change_key(mod, sub)] = _pack_pointer(FORMAT, 0, revision, 0)
             pending_bytes += POINTER_BYTES
+
         state.history_total += CHANGE_OVERHEAD + len(change)
         pending_bytes += _FIXED_BYTES + len(tkey) + len(row) + len(change)
         state.revision = revision
@@ -188,6 +202,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
             state.compacted = bound.compacted(state, settings)
         elif revision - history_revisions > state.compacted:
             state.compacted = revision - history_revisions
+
     buffer.layer_for(created).pending_bytes += pending_bytes
 
 

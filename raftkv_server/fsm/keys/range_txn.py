@@ -79,7 +79,9 @@ def holds(row: bytes | None, compare: TypedCompare) -> bool:
 def _bounds(key: bytes, end: bytes | None) -> tuple[bytes, bytes]:
     """Return the [start, end) bounds in the storage table `kv` for a client's key, or for the range up to `end`."""
     at = table_key(key)
-    return at, at + b"\0" if end is None else table_key(end) if end else KEYS_END
+    if end is None:
+        return at, at + b"\0"
+    return at, table_key(end) if end else KEYS_END
 
 
 ExecuteWrite = Callable[[KeyOperation], Any]
@@ -148,7 +150,8 @@ class WideExecutor:
     def _decide(self, txn: Transaction) -> Steps[_Plan]:
         succeeded = True
         for compare in txn.compares:
-            if not (succeeded := (yield from self._holds(compare))):
+            succeeded = yield from self._holds(compare)
+            if not succeeded:
                 break
         steps: list[KeyOperation | _Plan] = []
         for part in txn.then if succeeded else txn.otherwise:
@@ -176,21 +179,29 @@ class WideExecutor:
         Some members have already removed the tombstones at or below the compacted revision. So the compare is
         evaluated against the compacted revision in place of those tombstones.
         """
-        fits, operand, compacted = _OPERATORS[compare.operator], compare.operand, self._state.compacted
+        fits = _OPERATORS[compare.operator]
+        operand = compare.operand
+        compacted = self._state.compacted
         if not fits(compacted, operand):
             return False
+
         at, stop = _bounds(compare.key, compare.end)
-        while at < stop and (rows := list(islice(self._buffer.scan("tombstones", at, stop), STEP_ROWS))):
+        while at < stop:
+            rows = list(islice(self._buffer.scan("tombstones", at, stop), STEP_ROWS))
+            if not rows:
+                break
             if not all(fits(max(compacted, decode_pointer(row)[0]), operand) for _tkey, row in rows):
                 return False
             at = rows[-1][0] + b"\0"
             if self._should_yield(len(rows) * ROW_BYTES):
                 yield
+
         return True
 
     # ---------------------------------------------------------------- operations
 
     def _execute_plan(self, keys: Keys, plan: _Plan, execute_write: ExecuteWrite) -> Steps[Any]:
+        """Execute the operations of the chosen branch, and return whether it succeeded, with their results."""
         payloads = []
         for step in plan.steps:
             if isinstance(step, _Plan):
@@ -204,12 +215,15 @@ class WideExecutor:
                 payload, _more, _count = yield from self._range(keys, whole)
             else:
                 payload = execute_write(step)
+
             payloads.append(payload)
             if self._should_yield():
                 yield
+
         return [plan.succeeded, payloads]
 
     def _delete(self, keys: Keys, delete: KeyDelete) -> Steps[Any]:
+        """Delete a key or range. Returns the count, and the previous rows if they are wanted."""
         rows: list[_Row] = []
 
         def visit(tkey: bytes, row: bytes) -> bool:
@@ -225,16 +239,21 @@ class WideExecutor:
                 previous.append([user_key(tkey), row])
             if self._should_yield(len(row)):
                 yield
+
         if len(rows) > 1:
             self._buffer.emptied(rows[0][0], rows[-1][0] + b"\0")
         return [len(rows), previous if delete.want_previous else None]
 
     def _range(self, keys: Keys, read: GetRange) -> Steps[Any]:
-        state, revision, limit = self._state, read.revision, read.limit
+        """Read a range. Returns its rows, whether there are more, and their total if it is wanted."""
+        state = self._state
+        revision = read.revision
+        limit = read.limit
         if revision > state.revision:
             raise CommandRefused(Status.FUTURE_REVISION, f"future revision: the store is at {state.revision}")
         if 0 < revision < state.compacted:
             raise CommandRefused(Status.COMPACTED, f"the oldest revision that can be read is {state.compacted}")
+
         rows: list[list[bytes]] = []
         total = 0
 
@@ -265,18 +284,22 @@ class WideExecutor:
                 must_pause = self._should_yield(len(newest))
                 if is_live:
                     self._examine(newest)
+
                 if revision:
                     row, paused = yield from self._row_at(newest, revision, is_live=is_live)
                     must_pause = must_pause or paused
+
                 if row is not None and not visit(tkey, row):
                     at = stop
                 elif must_pause:
                     at = tkey + b"\0"
                 else:
                     continue
+
                 break
             else:
                 return
+
             if must_pause:
                 yield
 
@@ -288,19 +311,23 @@ class WideExecutor:
         row: bytes | None = None
         if is_live:
             head = RECORD_HEAD.unpack_from(newest)
-            row, at = newest, (head[3], head[6])
+            row = newest
+            at = (head[3], head[6])
         else:
             at = decode_pointer(newest)
             if at[0] > self._state.compacted:  # older tombstones are gone on some members, so they must not count
                 self._examine(newest)
+
         paused = False
         while at[0] > revision:
             encoded = self._buffer.get("changes", change_key(*at))
             assert encoded is not None, "changes above the compacted revision are kept"
             self._examine(encoded)
             change = decode_change(encoded)
-            row, at = change.preimage, change.prev
+            row = change.preimage
+            at = change.prev
             if self._should_yield(len(encoded)):
                 paused = True
                 yield
+
         return row, paused

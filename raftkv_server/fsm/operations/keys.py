@@ -31,24 +31,32 @@ def _put_leased(context: ApplyContext, put: keys.PutLeased) -> bytes | None:
 
 @applies(keys.PutKeeping)
 def _put_keeping(context: ApplyContext, put: keys.PutKeeping) -> bytes | None:
+    """Write an existing key, and keep its value or its lease."""
     old = context.keys.get(put.key)
     if old is None:
         raise CommandRefused(Status.KEY_NOT_FOUND, "the key does not exist, so it has no value or lease to keep")
+
     record = decode_record(old)
-    value, attributes = put.value, None
+    value = put.value
+    attributes = None
     if value is None:
-        value, attributes = record.value, record.attributes
+        value = record.value
+        attributes = record.attributes
         context.keys.touched_bytes += len(value)
+
     context.keys.set(put.key, value, put.lease, attributes)
     return old if put.want_previous else None
 
 
 @applies(keys.Add)
 def _add(context: ApplyContext, add: keys.Add) -> int:
-    value, attributes = b"0", None
-    if (old := context.keys.get(add.key)) is not None:
+    value = b"0"
+    attributes = None
+    old = context.keys.get(add.key)
+    if old is not None:
         record = decode_record(old)
-        value, attributes = record.value, record.attributes
+        value = record.value
+        attributes = record.attributes
     total = add_decimal(add.key, value, add.delta)
     context.keys.set(add.key, b"%d" % total, None, attributes)
     return total
@@ -81,6 +89,7 @@ def _rows(
     if end is None:
         found = context.buffer.get("kv", table_key(start))
         return [] if found is None else [(table_key(start), found)]
+
     rows: list[tuple[bytes, bytes]] = []
     size = context.keys.touched_bytes
     stop = table_key(end) if end else KEYS_END
@@ -95,4 +104,5 @@ def _rows(
                 f"the range has more than {COMMAND_KEYS_MAX} keys or {COMMAND_REPLACED_BYTES_MAX} bytes; "
                 "take it in parts",
             )
+
     return rows

@@ -41,10 +41,12 @@ def _plan_users(users: Users, move: migration.MoveNames) -> dict[str, User | Non
     for each in move.moved_names():
         if each.name in users.by_name and each.name not in moved:
             raise CommandRefused(Status.INVALID, f"the user {each.name} exists here already; remove it first")
-        if each.subject and (other := subjects.setdefault(each.subject, each.name)) != each.name:
-            raise CommandRefused(Status.INVALID, f"the subject {each.subject!r} belongs to {other}; remove it there")
+        owner = subjects.setdefault(each.subject, each.name) if each.subject else each.name
+        if owner != each.name:
+            raise CommandRefused(Status.INVALID, f"the subject {each.subject!r} belongs to {owner}; remove it there")
         if len(each.read) + len(each.write) > RULES_MAX:
             raise CommandRefused(Status.TOO_LARGE, f"{each.name} would have more than {RULES_MAX} rules")
+
         old = moved.get(each.name, User(0))
         new = old.with_password(each.name, each.password_hash, move.created_s)._replace(
             read=tuple(sorted({*each.read})),
@@ -54,6 +56,7 @@ def _plan_users(users: Users, move: migration.MoveNames) -> dict[str, User | Non
             roles=tuple(sorted(roles_of.get(each.name, ()))),
         )
         changes[each.name] = old if new == old else new._replace(rights_version=users.number + 1)
+
     return changes
 
 

@@ -110,9 +110,11 @@ class SnapshotSource:
         A row is never split. Raises StorageDamaged if the receiver would reject the snapshot as corrupt; the last
         chunk is then never yielded.
         """
-        checksum, recount = xxhash.xxh3_64(), Recount()
+        checksum = xxhash.xxh3_64()
+        recount = Recount()
         piece = [encode_header(self._meta, self.length_bytes)]
-        size, sent_bytes = HEAD.size, 0
+        size = HEAD.size
+        sent_bytes = 0
         pack = ROW.pack
         for number, table in enumerate(TABLES):
             start = change_key(self._meta.state.compacted + 1, 0) if table == "changes" else b""
@@ -122,8 +124,11 @@ class SnapshotSource:
                 key, row = pair
                 if key <= last_key:
                     raise StorageDamaged(f"the keys of table {table} are out of order")
+
                 rows.append(pair)
-                last_key, key_length, row_length = key, len(key), len(row)
+                last_key = key
+                key_length = len(key)
+                row_length = len(row)
                 piece += pack(number, key_length, row_length), key, row
                 size += ROW_OVERHEAD + key_length + row_length
                 if size >= CHUNK_BYTES:
@@ -131,12 +136,20 @@ class SnapshotSource:
                     chunk = b"".join(piece)
                     checksum.update(chunk)
                     yield chunk
-                    piece, rows, size, sent_bytes = [], [], 0, sent_bytes + size
+
+                    sent_bytes += size
+                    piece = []
+                    rows = []
+                    size = 0
+
             self._check(table, rows, recount)
-        if difference := next(recount.differences(self._meta.state), None):
+
+        difference = next(recount.differences(self._meta.state), None)
+        if difference:
             raise StorageDamaged(f"the store is damaged: {difference}")
         if sent_bytes + size + END.size != self.length_bytes:
             raise StorageDamaged("the store is damaged: its history size does not match its metadata")
+
         chunk = b"".join(piece)
         checksum.update(chunk)
         yield chunk + END.pack(END_MARK, checksum.intdigest())
@@ -176,6 +189,7 @@ def read_header(data: bytes) -> SnapshotHeader:
             f"snapshot format {format_version}, flags {flags:#x}; this release reads {SNAPSHOT_FORMAT}: upgrade "
             "raftkv"
         )
+
     return SnapshotHeader(
         b"" if cluster == _NO_ID else cluster,
         b"" if history == _NO_ID else history,
@@ -249,7 +263,8 @@ class SnapshotInstaller:
 
     def feed(self, chunk: bytes) -> None:
         """Decode the next chunk of the snapshot, of any length, and write its rows to the new store."""
-        reader, size_bytes = self._reader, len(chunk)
+        reader = self._reader
+        size_bytes = len(chunk)
         for table, rows in reader.rows(chunk):
             self._writer.add(table, rows, size_bytes)
             size_bytes = 0
@@ -303,6 +318,7 @@ class SnapshotReader:
                 return
             self.header = read_header(data)
             at = HEAD.size
+
         size = len(data)
         while size - at >= ROW.size and data[at] != END_MARK:
             number, key_length, row_length = ROW.unpack_from(data, at)
@@ -314,16 +330,21 @@ class SnapshotReader:
                 raise self._damaged(at, "invalid row header")
             if size < at + ROW.size + key_length + row_length:
                 break
+
             table, last_key = self._last
             rows, end = _split_rows(data, at, last_key if number == table else b"")
             if number < table or not rows:
                 raise self._damaged(at, f"rows of {TABLES[number]} are out of order")
-            self._last, at = (number, rows[-1][0]), end
+
+            self._last = (number, rows[-1][0])
+            at = end
             yield TABLES[number], rows
+
         self._checksum.update(memoryview(data)[:at])
         if size - at >= END.size and data[at] == END_MARK:
             self._end(*END.unpack_from(data, at))
             at += END.size
+
         self._taken += at
         self._rest = data[at:]
         if self._ended and self._rest:
@@ -356,8 +377,13 @@ def _split_rows(data: bytes, at: int, last_key: bytes) -> tuple[_Rows, int]:
     store, so it uses only local variables.
     """
     rows: _Rows = []
-    unpack, head_bytes, size, table = ROW.unpack_from, ROW.size, len(data), data[at]
-    last_at, key_max, row_max = size - head_bytes, LONG_TABLE_KEY_BYTES_MAX, LARGE_ROW_BYTES_MAX
+    unpack = ROW.unpack_from
+    head_bytes = ROW.size
+    size = len(data)
+    table = data[at]
+    last_at = size - head_bytes
+    key_max = LONG_TABLE_KEY_BYTES_MAX
+    row_max = LARGE_ROW_BYTES_MAX
     while at <= last_at:
         number, key_length, row_length = unpack(data, at)
         start = at + head_bytes
@@ -367,7 +393,9 @@ def _split_rows(data: bytes, at: int, last_key: bytes) -> tuple[_Rows, int]:
         if end > size or number != table or key <= last_key or key_length > key_max or row_length > row_max:
             break
         rows.append((key, data[middle:end]))
-        last_key, at = key, end
+        last_key = key
+        at = end
+
     return rows, at
 
 
@@ -392,6 +420,7 @@ class _RowWriter:
             self._txn.put_many(table, rows)
         elif self._with_changes:
             self._add_changes(rows)
+
         if table != "changes":
             self._recount.add(table, rows)
         if table == "dedupe":
@@ -400,6 +429,7 @@ class _RowWriter:
             self._txn.put_many("dedupe_expiry", [(row[10:18] + key, row[:2]) for key, row in rows])
         elif table == "lease":
             self._txn.put_many("lease_expiry", [(_lease_expiry(row) + key, row[:2]) for key, row in rows])
+
         self._batch_bytes += size_bytes
         if self._batch_bytes >= BATCH_BYTES:
             self._txn.commit()
@@ -413,7 +443,8 @@ class _RowWriter:
         last change is a deletion.
         """
         assert self._meta is not None
-        compacted, key_bytes_max = self._meta.state.compacted, largest(self._meta.state.sizes)["key_bytes"]
+        compacted = self._meta.state.compacted
+        key_bytes_max = largest(self._meta.state.sizes)["key_bytes"]
         deletions: dict[bytes, bytes | None] = {}
         following: _Rows = []
         has_tombstones = self._has_tombstones
@@ -425,13 +456,17 @@ class _RowWriter:
                 revision, sub = CHANGE_KEY.unpack(key)
             except (StorageError, StructError) as error:
                 raise _unreadable("changes") from error
+
             if not 1 <= key_length <= key_bytes_max:
                 raise _unreadable("changes")
-            if has_tombstones := has_tombstones or op == CHANGE_DELETE:
+            has_tombstones = has_tombstones or op == CHANGE_DELETE
+            if has_tombstones:
                 this = encode_pointer(revision, sub) if op == CHANGE_DELETE else None
                 deletions[table_key(changed_key(row))] = this
+
             if prev_revision > compacted:
                 following.append((change_key(prev_revision, prev_sub), encode_pointer(revision, sub)))
+
         self._has_tombstones = has_tombstones
         txn = self._txn
         txn.put_many("changes", rows)

@@ -31,16 +31,19 @@ def scan_changes(
         return
     total = None
     for key, row in txn.scan("changes", change_key(revision, sub)):
-        at, change = CHANGE_KEY.unpack(key), decode_change(row)
+        at = CHANGE_KEY.unpack(key)
+        change = decode_change(row)
         if total is None:
             follows = at == (revision, sub)
         else:
             follows = change.total_before == total and at in ((revision + 1, 0), (revision, sub + 1))
+
         if not follows:
             raise history_gap(revision)
         revision, sub = at
         total = change.total_before + CHANGE_OVERHEAD + len(row)
         yield revision, sub, change
+
     if (revision, total) != (state.revision, state.history_total):
         raise history_gap(revision)
 

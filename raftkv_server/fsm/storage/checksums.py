@@ -119,7 +119,9 @@ class CheckedRead(ReadTransaction):
 
     def _verify(self, table: str, rows: _Rows) -> _Rows:
         """Verify and strip the checksum of each row. Inlines the common case of `verify_row` for speed."""
-        digest, content, checksum = xxh3_64_digest, slice(CHECKSUM_BYTES, None), slice(1, CHECKSUM_BYTES)
+        digest = xxh3_64_digest
+        content = slice(CHECKSUM_BYTES, None)
+        checksum = slice(1, CHECKSUM_BYTES)
         try:
             for key, stored in rows:
                 if stored >= _MARK and digest(key + (row := stored[content])) == stored[checksum]:
@@ -152,7 +154,8 @@ class _PartialRead(ReadTransaction):
         self._unreadable_tables = unreadable_tables
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        if (stored := self._txn.get(table, key)) is None and key != _PROBE:
+        stored = self._txn.get(table, key)
+        if stored is None and key != _PROBE:
             self._require_complete(table)
         return stored
 

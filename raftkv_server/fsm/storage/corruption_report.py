@@ -36,7 +36,8 @@ class Census:
         self.bad_keys: list[bytes] = []
         """The table keys of the first bad records and tombstones."""
         self._tables = [*_TABLES]
-        self._cursor, self._count = b"", 0
+        self._cursor = b""
+        self._count = 0
 
     @property
     def is_done(self) -> bool:
@@ -46,14 +47,18 @@ class Census:
         """Verify the checksums of the next few rows."""
         table = self._tables[0]
         try:
-            if not (rows := read_step(txn, table, self._cursor)):
+            rows = read_step(txn, table, self._cursor)
+            if not rows:
                 state = read_state(CheckedRead(txn))
-                self._end_table(is_unreadable=self._count < {"kv": state.keys, "lease": state.leases}.get(table, 0))
+                expected = {"kv": state.keys, "lease": state.leases}.get(table, 0)
+                self._end_table(is_unreadable=self._count < expected)
         except StorageDamaged:
             self._end_table(is_unreadable=True)
             return
+
         for key, stored in rows:
-            self._cursor, self._count = key + b"\0", self._count + 1
+            self._cursor = key + b"\0"
+            self._count += 1
             if not _matches(table, key, stored):
                 self._record_bad_row(table, key, stored)
                 return  # that may have taken a step's time
@@ -74,17 +79,21 @@ class Census:
 
         Such a key may still sort in order. The checksum then matches the key that the row should have.
         """
-        size, number = len(key), int.from_bytes(key, "big")
+        size = len(key)
+        number = int.from_bytes(key, "big")
         if 8 * size * (size + len(stored)) <= HASHED_BYTES_MAX:
             similar = ((number ^ 1 << bit).to_bytes(size, "big") for bit in range(8 * size))
-            if true_key := next((each for each in similar if _matches(table, each, stored)), b""):
+            true_key = next((each for each in similar if _matches(table, each, stored)), b"")
+            if true_key:
                 self.unreadable_tables.add(table)
                 key = true_key
         if table in ("kv", "tombstones") and len(self.bad_keys) < BAD_KEYS_MAX:
             self.bad_keys.append(key)
 
     def _end_table(self, *, is_unreadable: bool) -> None:
-        table, self._cursor, self._count = self._tables.pop(0), b"", 0
+        table = self._tables.pop(0)
+        self._cursor = b""
+        self._count = 0
         if is_unreadable:
             self.unreadable_tables.add(table)
 

@@ -41,6 +41,7 @@ def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: in
     compacted = read_state(txn).compacted
     if is_key_too_long(txn, key):
         return History([], False, compacted)
+
     versions: list[Version] = []
     size = 0
     for revision, row, deleter in _walk_back(txn, key, before, compacted):
@@ -53,6 +54,7 @@ def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: in
         versions.append(Version(revision, record, writer, time_of(txn, revision)))
         size += len(row or b"")
         before = revision  # of several changes in one transaction, readers only ever saw the last
+
     return History(versions, False, compacted)
 
 
@@ -64,16 +66,19 @@ def _first_step(
     The walk starts at the key's newest version, unless the key changed at revision `before` or soon after. So paging
     through a busy key does not step over all later versions.
     """
-    if before is not None and (first := max(before, compacted + 1)) <= (state := read_state(txn)).revision:
-        for searched, (revision, _sub, change) in enumerate(scan_changes(txn, state, first)):
+    if before is not None:
+        first = max(before, compacted + 1)
+        for searched, (revision, _sub, change) in enumerate(scan_changes(txn, read_state(txn), first)):
             if searched >= _SEARCHED_MAX and revision > first:
                 break
             if change.key == key:
                 return change.preimage, change.prev
+
     row = txn.get("kv", table_key(key))
     if row is not None:
-        head = RECORD_HEAD.unpack_from(row)
-        return row, (head[3], head[6])
+        _format, _flags, _create, mod, _version, _lease, sub = RECORD_HEAD.unpack_from(row)
+        return row, (mod, sub)
+
     tombstone = txn.get("tombstones", table_key(key))
     return None, NO_CHANGE if tombstone is None else decode_pointer(tombstone)
 
@@ -93,7 +98,9 @@ def _walk_back(
             raise StorageDamaged(f"the store is inconsistent: change {at[0]}.{at[1]} is missing")
         change = decode_change(encoded)
         yield at[0], row, change.writer
-        row, at = change.preimage, change.prev
+        row = change.preimage
+        at = change.prev
+
     if row is not None:
         yield at[0], row, ""
 
@@ -101,7 +108,8 @@ def _walk_back(
 def history_room(txn: ReadTransaction, revision: int) -> tuple[int, int]:
     """Return how many more revisions and bytes can be written before `revision` is compacted."""
     meta = read_meta(txn)
-    state, settings = meta.state, meta.settings
+    state = meta.state
+    settings = meta.settings
     if revision < state.compacted:
         raise _compacted(f"the oldest revision that can be read is {state.compacted}", state.compacted)
     used_bytes = state.history_total - total_before(txn.get, state, revision + 1)
@@ -119,6 +127,7 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool
         )
     if time_ms >= now_ms and not _is_clock_behind(txn, time_ms, now_ms):
         return state.revision
+
     found = find_point_in_time(read_times(txn), time_ms, now_ms if time_ms < now_ms else inf)
     if found is None or found.position < state.compacted:
         raise _compacted(
@@ -133,7 +142,8 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool
 
 def _is_clock_behind(txn: ReadTransaction, time_ms: int, now_ms: int) -> bool:
     """Return whether `time_ms` is in the future by this node's clock, but may be past by the recorded times."""
-    present_ms, was_ahead = now_ms + PRESENT_MS, False
+    present_ms = now_ms + PRESENT_MS
+    was_ahead = False
     if time_ms <= present_ms:
         return False
     for _revision, recorded_ms in read_times(txn):

@@ -170,8 +170,13 @@ class EpochIdentity:
     """The epoch from which this one was recovered. Only from format 8 on."""
 
     def encode(self) -> bytes:
-        later = [self.move, self.succeeds] if self.succeeds else [self.move] if self.move else []
-        packed: bytes = msgpack.packb([self.cluster_id, self.history_id, self.base_revision, *later])
+        fields: list[object] = [self.cluster_id, self.history_id, self.base_revision]
+        if self.move or self.succeeds:
+            fields.append(self.move)
+        if self.succeeds:
+            fields.append(self.succeeds)
+
+        packed: bytes = msgpack.packb(fields)
         return bytes((FORMAT, 0)) + packed
 
     @classmethod
@@ -248,6 +253,7 @@ def read_state(txn: ReadTransaction) -> State:
     row = txn.get("meta", STATE_KEY)
     if row is None:
         return State()
+
     format_version = row[0]
     if format_version == FORMAT and len(row) == _FORMAT_1_STATE.size:
         return _read_format_1_state(row, txn)
@@ -256,14 +262,17 @@ def read_state(txn: ReadTransaction) -> State:
             f"the store's metadata has format {format_version}, flags {row[1]:#x}, unknown to this release: upgrade "
             "raftkv"
         )
+
     packed = _ROWS[format_version][0]
     if len(row) != packed.size:
         raise StorageError(
             f"the store's metadata has {len(row)} bytes where this release expects {packed.size}: an unreleased "
             "build wrote it; start with an empty data directory"
         )
+
     state = State(*packed.unpack(row)[2:])
-    state.format_version, state.sizes = format_version, row[1]
+    state.format_version = format_version
+    state.sizes = row[1]
     return state
 
 
@@ -285,6 +294,7 @@ def read_meta(txn: ReadTransaction) -> Meta:
     engine = txn.get("meta", ENGINE_KEY)
     if engine is not None:
         check_head("engine's state", engine)
+
     seal = txn.get("meta", SEAL_KEY)
     return Meta(
         read_state(txn),

@@ -22,9 +22,11 @@ def read_usage(
 ) -> tuple[list[tuple[bytes, int, int]], bytes | None]:
     """Return one page of key counts and sizes under `prefix`, grouped by the next path segment. See `Store.usage`."""
     start, end = range_of(prefix)
-    depth, deadline = len(start), time.monotonic() + PAGE_S
+    depth = len(start)
+    deadline = time.monotonic() + PAGE_S
     if after is not None:
         start = max(start, KEY_PREFIX + after + b"\0")
+
     sums: dict[bytes, list[int]] = {}
     last = None
     rows = txn.scan_sizes("kv", start, end, RECORD_HEAD.size + KEY_LENGTH.size)
@@ -35,4 +37,5 @@ def read_usage(
         if number == PAGE_KEYS or len(sums) == PAGE_FOLDERS or time.monotonic() > deadline:
             last = user_key(tkey)
             break
+
     return [(user_key(folder), keys, size) for folder, (keys, size) in sorted(sums.items())], last

@@ -96,6 +96,7 @@ def leases(txn: ReadTransaction, first: int, limit: int, *, keys: bool, owner: s
         lease = int.from_bytes(key, "big")
         names = txn.scan("lease_keys", key, lease_key(lease + 1), limit=COMMAND_KEYS_MAX) if keys else ()
         found.append(Lease(lease, row.ttl_ms, left_ms, [name[ID_BYTES:] for name, _row in names]))
+
     return found
 
 
@@ -136,10 +137,12 @@ def range_rows(
     bounds = table_key(start), KEYS_END if end is None else table_key(end)
     if revision is not None and revision == _check_revision(txn, revision).revision:
         revision = None
+
     if keys_only:
         rows = txn.scan_heads("kv", *bounds, _HEAD_BYTES, reverse=reverse)
     else:
         rows = txn.scan("kv", *bounds, reverse=reverse)
+
     if revision is not None:
         rows = _rows_at(txn, rows, bounds, revision, reverse)
     wanted = islice(rows, limit), keys_only, sys.maxsize if bytes_max is None else bytes_max
@@ -147,9 +150,14 @@ def range_rows(
     more = next(rows, None) is not None
     if not count or not more:
         return page, more, len(page) if count else None
+
     total = (counter or RangeCounter()).count(txn, *bounds)
     added = 0 if revision is None else keys_added(txn, revision, *bounds, changes_max=total)
-    return page, more, len(page) + 1 + sum(1 for _row in rows) if added is None else total - added
+    if added is not None:
+        return page, more, total - added
+
+    unread = sum(1 for _row in rows)
+    return page, more, len(page) + 1 + unread  # one row was taken to find `more`
 
 
 def _decode_page(
@@ -160,7 +168,8 @@ def _decode_page(
     Rows without attributes are decoded inline, because `decode_record` would take a quarter of the time.
     """
     page = []
-    unpack, head_bytes = RECORD_HEAD.unpack_from, RECORD_HEAD.size
+    unpack = RECORD_HEAD.unpack_from
+    head_bytes = RECORD_HEAD.size
     for tkey, row in rows:
         format_version, flags, create, mod, version, lease, _sub = unpack(row)
         if format_version == FORMAT and not flags:
@@ -169,11 +178,13 @@ def _decode_page(
         else:
             record = decode_record(_without_value(txn, tkey, row) if keys_only else row)
             value = record.value
+
         key = tkey[1:]
         page.append((key, record))
         bytes_left -= len(key) + len(value)
         if bytes_left <= 0:
             break
+
     return page
 
 
@@ -204,6 +215,7 @@ def changes(
         return ChangesPage(_compacted_changes(txn, state.compacted, start, end), state.compacted)
     if after < state.compacted:
         raise _compacted(after, state.compacted)
+
     found: list[Change] = []
     covered = after
     examined_max = max(limit, _EXAMINED_MAX)
@@ -214,8 +226,10 @@ def changes(
             return ChangesPage(found, covered)
         covered = revision
         if change.key >= start and (end is None or change.key < end):
-            found.append(whole := change_of(txn.get, revision, sub, change))
+            whole = change_of(txn.get, revision, sub, change)
+            found.append(whole)
             size += sum(len(record.value) for record in (whole.record, whole.previous) if record is not None)
+
     return ChangesPage(found, max(after, state.revision))
 
 
@@ -234,6 +248,7 @@ def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> boo
         for _key, head in txn.scan_heads("changes", change_key(after + 1, 0), change_key(after + 1, 1), _HEAD_BYTES):
             if state.history_total - CHANGE_HEAD.unpack_from(head)[-1] > _QUICK_HISTORY_BYTES:
                 return False
+
     return not any(
         txn.get("changes", change_key(revision, _EXAMINED_MAX)) for revision in range(max(after, 0) + 1, newest + 1)
     )
@@ -251,19 +266,26 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
     has_first = txn.get("changes", change_key(compacted, 0)) is not None
     if not has_first and compacted != read_meta(txn).identity.base_revision:
         raise _compacted(compacted - 1, compacted)
-    found, seen, sub = [], 0, -1
+
+    found = []
+    seen = 0
+    sub = -1
     for ckey, row in txn.scan("changes", change_key(compacted, 0), change_key(compacted + 1, 0)):
-        (_revision, sub), change = CHANGE_KEY.unpack(ckey), decode_change(row)
+        _revision, sub = CHANGE_KEY.unpack(ckey)
+        change = decode_change(row)
         seen += 1
         if change.key < start or (end is not None and change.key >= end):
             continue
+
         if change.op == CHANGE_DELETE:
             found.append(Change(compacted, sub, change.key, None, None))
             continue
+
         tkey = table_key(change.key)
         made = _row_at(txn, tkey, txn.get("kv", tkey), compacted, compacted)
         if made is not None and change_that_made(made) == (compacted, sub):
             found.append(Change(compacted, sub, change.key, decode_record(made), None))
+
     if has_first and (seen != sub + 1 or txn.get("changes", change_key(compacted, seen)) is not None):
         raise history_gap(compacted)
     return found
@@ -279,11 +301,15 @@ def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Chang
 def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
     """Return the record that the change (revision, sub) wrote: the key's newest one, or the one that the key's next
     change replaced."""
-    if (follower := get_row("next", change_key(revision, sub))) is not None:
+    follower = get_row("next", change_key(revision, sub))
+    if follower is not None:
         following = get_row("changes", change_key(*decode_pointer(follower)))
         row = None if following is None else decode_change(following).preimage
-    elif (row := get_row("kv", table_key(key))) is None or change_that_made(row) != (revision, sub):
-        row = _replaced_later(get_row, key, revision, sub)
+    else:
+        row = get_row("kv", table_key(key))
+        if row is None or change_that_made(row) != (revision, sub):
+            row = _replaced_later(get_row, key, revision, sub)
+
     if row is None or change_that_made(row) != (revision, sub):
         raise StorageDamaged(f"the store is inconsistent: the record of change {revision}.{sub} is missing")
     return decode_record(row)
@@ -297,10 +323,12 @@ def _replaced_later(get_row: Get, key: bytes, revision: int, sub: int) -> bytes 
     """
     while True:
         sub += 1
-        if (row := get_row("changes", change_key(revision, sub))) is None:
+        row = get_row("changes", change_key(revision, sub))
+        if row is None:
             if sub == 0:
                 return None
-            revision, sub = revision + 1, -1
+            revision = revision + 1
+            sub = -1
         elif changed_key(row) == key:
             return decode_change(row).preimage
 
@@ -337,6 +365,7 @@ def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: i
     else:
         tombstone = txn.get("tombstones", tkey)
         at = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
+
     while at[0] > revision and at[0] > compacted:
         change_row = txn.get("changes", change_key(*at))
         if change_row is None:
@@ -344,6 +373,7 @@ def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: i
         change = decode_change(change_row)
         row = change.preimage
         at = change.prev
+
     return row
 
 
@@ -356,11 +386,15 @@ def _rows_at(
 ) -> Iterator[tuple[bytes, bytes]]:
     """Iterate over the rows of a range at `revision`, in order, given its newest rows. This includes keys that have
     been deleted since."""
-    compacted, as_stored = read_state(txn).compacted, revision.to_bytes(8, "big")
+    compacted = read_state(txn).compacted
+    as_stored = revision.to_bytes(8, "big")
     for tkey, newest in _merge(live, txn.scan("tombstones", *bounds, reverse=reverse), reverse):
         if newest is not None and newest[_MOD_REVISION] <= as_stored:
             yield tkey, newest
-        elif (row := _row_at(txn, tkey, newest, revision, compacted)) is not None:
+            continue
+
+        row = _row_at(txn, tkey, newest, revision, compacted)
+        if row is not None:
             yield tkey, row
 
 

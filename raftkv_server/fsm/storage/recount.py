@@ -45,14 +45,17 @@ class Recount:
         if table == "meta":
             counted.local_digest += sign * sum(row_hash(key, row) for key, row in rows if key == USERS_KEY)
             rows = [(key, row) for key, row in rows if key >= TIMES_START]
+
         begin = len(table_key(b"")) if table == "kv" else 0  # the digest covers the clients' keys, without the prefix
-        count, size = sign * len(rows), sign * sum(map(len, chain.from_iterable(rows)))
+        count = sign * len(rows)
+        size = sign * sum(map(len, chain.from_iterable(rows)))
         digest = sign * rows_hash(rows, begin)
         if table == "kv":
             counted.keys += count
             counted.live_bytes += size
             counted.kv_digest += digest
             return
+
         size += ROW_OVERHEAD * count
         counted.aux_rows += count
         counted.aux_bytes += size
@@ -66,7 +69,8 @@ class Recount:
     def differences(self, state: State) -> Iterator[str]:
         """Yield a message for each hash or counter in `state` that differs from its recomputed value."""
         for name in _NUMBERS:
-            stated, found = getattr(state, name), getattr(self.counted, name) & DIGEST_MASK
+            stated = getattr(state, name)
+            found = getattr(self.counted, name) & DIGEST_MASK
             if stated != found:
                 yield f"the metadata has {name} = {stated}, but a recount finds {found}"
 

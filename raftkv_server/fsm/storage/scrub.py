@@ -22,6 +22,7 @@ from raftkv_core.commands.row_encoding import (
     CHANGE_DELETE,
     CHANGE_KEY,
     CHANGE_PUT,
+    ChangeRow,
     change_bytes,
     change_key,
     decode_change,
@@ -64,14 +65,18 @@ def read_step(txn: ReadTransaction, table: str, start: bytes, end: bytes | None 
 
     Raises StorageDamaged if the keys are out of order, or if a lookup by key misses a row that the scan found.
     """
-    rows, size, lowest = [], 0, start
+    rows = []
+    size = 0
+    lowest = start
     for key, row in txn.scan(table, start, end, limit=STEP_ROWS):
         if key < lowest:
             raise StorageDamaged(f"the keys of table {table} are out of order")
         rows.append((key, row))
-        lowest, size = key + b"\0", size + len(row)
+        lowest = key + b"\0"
+        size = size + len(row)
         if size >= STEP_BYTES:
             break
+
     if len(txn.get_many(table, [key for key, _row in rows])) != len(rows):
         raise StorageDamaged(f"a row of table {table} cannot be found by its key")
     return rows
@@ -100,21 +105,26 @@ class Scrub:
         table = _ORDER[self._table_index]
         with self._recording_damage(table):
             state = read_state(txn)
-            if rows := self._read(txn, table, state):
+            rows = self._read(txn, table, state)
+            if rows:
                 if table in COUNTED_TABLES:
                     self._recount.add(table, rows)
-                if (check := _ROW_CHECKS.get(table)) and not all(check(txn, state, table, *row) for row in rows):
+                check = _ROW_CHECKS.get(table)
+                if check and not all(check(txn, state, table, *row) for row in rows):
                     raise StorageDamaged(f"a row of table {table} is inconsistent with the rest of the store")
             elif table == _ORDER[-1]:
                 self._finish(txn)
             else:
-                self._table_index, self._cursor = self._table_index + 1, b""
+                self._table_index = self._table_index + 1
+                self._cursor = b""
 
     def follow_commit(self, txn: ReadTransaction, written: Rows) -> None:
         """Adjust the running totals for a commit that is about to change rows already scanned."""
         for table in COUNTED_TABLES:
-            if self.is_done or (table_index := _ORDER.index(table)) > self._table_index:
+            table_index = _ORDER.index(table)
+            if self.is_done or table_index > self._table_index:
                 return
+
             passed = {
                 key: row
                 for key, row in written[table].items()
@@ -126,7 +136,8 @@ class Scrub:
 
     def _read(self, txn: ReadTransaction, table: str, state: State) -> list[tuple[bytes, bytes]]:
         self._history_end = self._history_end or change_key(state.revision + 1, 0)
-        if rows := read_step(txn, table, self._cursor, self._history_end if table in ("changes", "next") else None):
+        rows = read_step(txn, table, self._cursor, self._history_end if table in ("changes", "next") else None)
+        if rows:
             self._cursor = rows[-1][0] + b"\0"
         return rows
 
@@ -134,7 +145,8 @@ class Scrub:
         state = read_meta(txn).state
         if state.compacted < state.revision and txn.get("changes", change_key(state.compacted + 1, 0)) is None:
             raise StorageDamaged("the oldest change is missing from the history")
-        if difference := next(self._recount.differences(state), ""):
+        difference = next(self._recount.differences(state), "")
+        if difference:
             self.miscount = self._recount.offsets(state)
             raise StorageDamaged(difference)
         self.is_done = True
@@ -144,37 +156,50 @@ class Scrub:
         try:
             yield
         except StorageDamaged as error:
-            self.is_done, self.damage = True, str(error)
+            self.damage = str(error)
+            self.is_done = True
         except UNREADABLE as error:
-            self.is_done, self.damage = True, f"a row near table {table} cannot be decoded ({type(error).__name__})"
+            self.damage = f"a row near table {table} cannot be decoded ({type(error).__name__})"
+            self.is_done = True
+
+
+def _is_linked_to_previous(txn: ReadTransaction, state: State, at: tuple[int, ...], change: ChangeRow) -> bool:
+    """Return whether the change replaces its key's previous version, and that version points to the change."""
+    if change.preimage is not None and change_that_made(change.preimage) != change.prev:
+        return False
+    is_compacted = change.prev[0] <= state.compacted
+    return is_compacted or txn.get("next", change_key(*change.prev)) == encode_pointer(*at)
 
 
 def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
     """Return whether a history row agrees with the next row, and with its key's previous and next versions."""
-    at, change = CHANGE_KEY.unpack(key), decode_change(row)
+    at = CHANGE_KEY.unpack(key)
+    change = decode_change(row)
     if at[0] <= state.compacted:
         return True
+
     following = txn.get("changes", change_key(at[0], at[1] + 1)) or txn.get("changes", change_key(at[0] + 1, 0))
     total = state.history_total if following is None else decode_change(following).total_before
-    if (
-        change.total_before + change_bytes(row) != total
-        or change.op not in (CHANGE_PUT, CHANGE_DELETE)
-        or (change.preimage is not None and change_that_made(change.preimage) != change.prev)
-        or (change.prev[0] > state.compacted and txn.get("next", change_key(*change.prev)) != encode_pointer(*at))
-    ):
+    if change.total_before + change_bytes(row) != total or change.op not in (CHANGE_PUT, CHANGE_DELETE):
         return False
+    if not _is_linked_to_previous(txn, state, at, change):
+        return False
+
     if txn.get("next", key) is not None:
         return True
     if change.op == CHANGE_DELETE:
         return txn.get("tombstones", table_key(change.key)) == encode_pointer(*at)
+
     record = txn.get("kv", table_key(change.key))
     return record is not None and change_that_made(record) == at
 
 
 def _is_next_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
-    if (at := CHANGE_KEY.unpack(key))[0] <= state.compacted:
+    at = CHANGE_KEY.unpack(key)
+    if at[0] <= state.compacted:
         return True
-    earlier, later = txn.get("changes", key), txn.get("changes", change_key(*decode_pointer(row)))
+    earlier = txn.get("changes", key)
+    later = txn.get("changes", change_key(*decode_pointer(row)))
     if earlier is None or later is None:
         return False
     change = decode_change(later)
@@ -182,7 +207,8 @@ def _is_next_consistent(txn: ReadTransaction, state: State, _table: str, key: by
 
 
 def _is_tombstone_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
-    if (at := decode_pointer(row))[0] <= state.compacted:
+    at = decode_pointer(row)
+    if at[0] <= state.compacted:
         return True
     change = txn.get("changes", change_key(*at))
     return change is not None and decode_change(change)[:2] == (CHANGE_DELETE, key[1:]) and not txn.get("kv", key)

@@ -65,7 +65,7 @@ class Assembly:
         """Open storage, state machine and log.
 
         `make_engine` replaces the configured engine. Pass `begins_log` when another engine takes over the store: the
-        core's log then begins at the store's position, under the store's log id (epoch). `triage` decides how to
+        node's log then begins at the store's position, under the store's log id (epoch). `triage` decides how to
         handle a corrupt store. Only a running node passes it, and only with it may a directory be opened whose store
         is quarantined for repair.
 
@@ -79,6 +79,7 @@ class Assembly:
         self._leader_timer = LeaderTimer(self._publish_leader_state)
         self._opened = opened = ExitStack()
         """Closes storage and the log, which an engine may also open later."""
+
         with ExitStack() as on_failure:
             on_failure.push(opened)
             judge = triage or Triage(env.config, env.registry, env.data, env.logger)
@@ -95,6 +96,7 @@ class Assembly:
             self.damage = damage = RepairParts(
                 state, consensus, node_machine, reads, writes, spawn=spawn, on_unreadable_tables=self._on_visible
             )
+
             self.status = make_status(
                 state,
                 consensus,
@@ -112,7 +114,8 @@ class Assembly:
             damage.member_service.health = lambda: report_health(self.status.health_report, env.logger)
             damage.member_service.health_of = consensus.query_health
             state.on_watches = self._on_watches
-            state.committer.on_visible, state.committer.on_durable = self._on_visible, consensus.on_durable
+            state.committer.on_visible = self._on_visible
+            state.committer.on_durable = consensus.on_durable
             node_machine.on_applied += (
                 *writes.on_applied,
                 reads.digest_check.poll,
@@ -123,6 +126,7 @@ class Assembly:
             self.server.publish_visible(*self.machine.visible, state.storage.generation)
             self._publish_standing()
             on_failure.pop_all()
+
         self.closed_time = OfflineLeaseClock(env, self.machine, proposer, opened) if env.is_embedded else None
         if triage is not None:
             damage.guard_writes()
@@ -186,7 +190,9 @@ class Assembly:
 
     def _make_store(self) -> LocalStore:
         """Create the `Store` used by code in the node process."""
-        env, state, admission = self.env, self.state, self.writes.admission
+        env = self.env
+        state = self.state
+        admission = self.writes.admission
         return LocalStore(
             storage=state.reader,
             barrier=self.reads.barrier,

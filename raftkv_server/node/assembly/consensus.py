@@ -104,7 +104,8 @@ def _make_context(
 
 
 def _make_engine(env: NodeEnvironment, context: ConsensusContext, make_engine: EngineFactory | None) -> Consensus:
-    config, registry = env.config, env.registry
+    config = env.config
+    registry = env.registry
     plugin = registry.consensus(config.consensus.name)
     settings = registry.settings(plugin, config.consensus.settings)
     factory: EngineFactory = make_engine or registry.load(plugin)
@@ -151,7 +152,8 @@ async def inspecting_log(env: NodeEnvironment) -> AsyncIterator[SurvivingLog | N
         return task
 
     async with AsyncExitStack() as opened:
-        found, tasks = None, opened.enter_context(ExitStack())
+        found = None
+        tasks = opened.enter_context(ExitStack())
         with suppress(DirectoryFull, FileNotFoundError):
             if POINTER_NAME in env.log_disk.names(env.data.log):
                 log = _make_log(env, env.logger.error, env.config.log.segment_bytes, env.log_reserve_bytes)
@@ -179,7 +181,8 @@ class ConsensusParts:
         With `begins_log`, a new log begins at the store's position, as after a change of engine.
         """
         self._env = env = state.env
-        self._state, self._machine = state, state.machine
+        self._state = state
+        self._machine = state.machine
         self._callbacks = callbacks
         self._opened = opened
         self._begins_log = begins_log
@@ -265,9 +268,11 @@ class ConsensusParts:
         return not address
 
     async def _bootstrap(self) -> None:
-        members, node = configured_members(self._env.config), self._env.config.node
+        members = configured_members(self._env.config)
+        node = self._env.config.node
         if node.auto_join:  # its `cluster.members` only says where members have moved
             members = [member for member in members if member.node_id == node.id]
+
         if await self.engine.ask_before_bootstrap(members):
             if not self._machine.revision and self._env.data.unrestored_file.exists():
                 raise DataDirectoryError(
@@ -297,10 +302,13 @@ class ConsensusParts:
         return self._log
 
     def _open_log(self) -> DurableLog:
+        """Open the node's log for the engine, and reset it if it does not continue the store."""
         assert self._log is None, "an engine may open the log only once"
-        config, data = self._env.config, self._env.data
+        config = self._env.config
+        data = self._env.data
         if not self._begins_log:
             check_log_exists(self._env.log_disk, data.log, self._machine.visible)
+
         self.resize_log()
         log = _make_log(self._env, self._callbacks.fail, self._trimmer.segment_bytes, self._log_reserve_bytes)
         self._log = self._state.reserves.log = log
@@ -310,7 +318,9 @@ class ConsensusParts:
             log.release_reserve()
         if self._state.triage.is_repairing:
             return log
-        store, history_id = self._machine.visible, self._machine.history_id
+
+        store = self._machine.visible
+        history_id = self._machine.history_id
         goes_on = not self._begins_log and check_core_log(log, data.log, store, history_id)
         self._machine.settle()
         if not goes_on:
@@ -320,7 +330,7 @@ class ConsensusParts:
     async def surviving_log(self) -> SurvivingLog | None:
         """Describe the Raft log found on disk, before the engine starts; None if the engine does not expose it.
 
-        Raises DataDirectoryError if the log does not continue the store. The core's own log was checked when it was
+        Raises DataDirectoryError if the log does not continue the store. The node's own log was checked when it was
         opened.
         """
         log = await self.engine.surviving_log()
@@ -338,7 +348,8 @@ class ConsensusParts:
         return self._log is not None and self._log.full
 
     def resize_log(self) -> None:
-        if (env := self._env).is_embedded:
+        env = self._env
+        if env.is_embedded:
             self._trimmer.fit(env.used_bytes(env.data.path))
             self._log_reserve_bytes = min(env.log_reserve_bytes, self._trimmer.segment_bytes // 2)
             if self._log is not None:
@@ -358,9 +369,10 @@ class ConsensusParts:
 
     def on_durable(self, durable: Position) -> None:
         may_trim = self.started and not (self.stopping or self._state.triage.is_repairing)
-        if may_trim and (
-            index := self._trimmer.next_trim(durable.index, self._state.committer.logged_bytes, self._log)
-        ):
+        if not may_trim:
+            return
+        index = self._trimmer.next_trim(durable.index, self._state.committer.logged_bytes, self._log)
+        if index:
             self.engine.trim(index)
 
     def trim_after_start(self, store_bytes: int) -> None:
@@ -374,7 +386,8 @@ class ConsensusParts:
 
     def set_log_budget(self, store_bytes: int) -> None:
         if self.is_replicated and self.started and not self.stopping:
-            env, config = self._env, self._env.config
+            env = self._env
+            config = self._env.config
             directory = env.data.consensus if self._log is None else env.data.log
             spare = env.used_bytes(directory) + env.free_bytes(directory) - 2 * config.limits.space_low_bytes
             self.engine.set_log_budget(log_budget(config.log, store_bytes=store_bytes, spare_bytes=spare))
@@ -393,6 +406,7 @@ class ConsensusParts:
                     "clusters or restores; replace this node"
                 )
             self._log.set_history(history_id)
+
         self.engine.set_history(history_id)
         self._env.logger.info(
             "recorded the cluster id and history id", cluster_id=cluster_id.hex(), history_id=history_id.hex()

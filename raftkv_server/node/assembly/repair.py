@@ -38,8 +38,12 @@ class RepairParts:
 
         `on_unreadable_tables` is called when the set of tables in which corruption may hide rows changes.
         """
-        env, triage = state.env, state.triage
-        self._state, self._consensus, self._node_machine, self._writes = state, consensus, node_machine, writes
+        env = state.env
+        triage = state.triage
+        self._state = state
+        self._consensus = consensus
+        self._node_machine = node_machine
+        self._writes = writes
         self._digest_check = reads.digest_check
         self._spawn = spawn
         self._on_unreadable_tables = on_unreadable_tables
@@ -48,6 +52,7 @@ class RepairParts:
         self.reopenings = 0
         """Added to the storage generation sent to workers, to make them reopen the store."""
         self._write_gate: WriteGate | None = None
+
         self.scrubber = Scrubber(
             state.storage,
             state.snapshot_file,
@@ -59,6 +64,7 @@ class RepairParts:
         )
         self.scrubber.on_census = self._on_census
         reads.on_faulty = self.scrubber.suspect
+
         self.member_service = MemberService(
             self._begin_copy,
             self.scrubber.request,
@@ -95,13 +101,16 @@ class RepairParts:
         start.
         """
         unreadable_tables = self.scrubber.census.unreadable_tables
-        is_damaged, data = bool(self.scrubber.damage), self._state.env.data
+        is_damaged = bool(self.scrubber.damage)
+        data = self._state.env.data
         is_new = unreadable_tables != {*self._state.reader.unreadable_tables}
         if is_damaged and (is_new or not self._was_damaged):
             data.write_running(data.unreadable_tables_file, " ".join(unreadable_tables).encode())
         elif self._was_damaged and not is_damaged:
             data.unreadable_tables_file.unlink(missing_ok=True)
-        self._state.reader.unreadable_tables, self._was_damaged = unreadable_tables, is_damaged
+
+        self._state.reader.unreadable_tables = unreadable_tables
+        self._was_damaged = is_damaged
         self.guard_writes()
         if is_new:
             self.reopenings += 1
@@ -123,6 +132,7 @@ class RepairParts:
             )
             self._spawn(self._write_gate.pass_commands(), "writes to a damaged store")
             self._spawn(self._write_gate.poll_members(), "bad keys of members")
+
         self._writes.admission.write_gate = self._write_gate if is_damaged else None
 
     def _can_read(self, rows: NamedRows) -> bool:

@@ -41,16 +41,20 @@ class StateParts:
         self, env: NodeEnvironment, triage: Triage, opened: ExitStack, *, fail: Callable[[str], None]
     ) -> None:
         """Open storage, and register it with `opened` for closing. Raises DataDirectoryError or StorageError."""
-        config, data = env.config, env.data
-        self.env, self.triage = env, triage
+        config = env.config
+        data = env.data
+        self.env = env
+        self.triage = triage
         self.blame = Blame.of(env.registry.storage(config.storage.name), env.registry, env.logger)
         with self.blame.refusing("open"):
             self.storage, self.snapshot_file = self._open_storage(opened)
+
         self.is_durable = self.snapshot_file is None
         self.reader = CheckedReader(self.storage.engine, triage.note)
         """The reader for client requests. Unlike apply, these fail where corruption may hide a row."""
         with self.blame.refusing("read"):
             self.machine = machine = StateMachine(self.storage, storage_durable=self.is_durable, settled=False)
+
         if not self.is_durable:
             machine.mark_durable(machine.visible)
         self._check_identity()
@@ -68,6 +72,7 @@ class StateParts:
             on_exceeding=self._warn_of_excess if self.low_bytes else None,
             on_sync_time=partial(log_slow_sync, env.logger, "storage"),
         )
+
         self.on_watches: Callable[[bool], None] = lambda _is_watched: None
         """Called with whether any watch exists, whenever that may have changed."""
         self.notifier = RevisionNotifier(
@@ -75,6 +80,7 @@ class StateParts:
         )
         self.watched = WatchRegistry(machine.revision, lambda: machine.revision, self.committer.commit_soon)
         self.watched.on_ranges = self._report_watch_state
+
         self.reserves = Reserves(self.storage, self.snapshot_file, env.free_bytes)
         copies_go_to = data.storage if self.is_durable else data.streams
         self.incoming = SnapshotReceiver(
@@ -86,16 +92,19 @@ class StateParts:
             logger=env.logger,
         )
         self._sender_limits: list[SenderLimits] = []
-        self.begin_for_backup, self.begin_for_member = self._make_senders(), self._make_senders()
+        self.begin_for_backup = self._make_senders()
+        self.begin_for_member = self._make_senders()
         self.maintenance_due = False
         """A reader process exited, and may have left stale readers in storage."""
 
     def _open_storage(self, opened: ExitStack) -> tuple[CheckedStorage, SnapshotFile | None]:
-        config, data = self.env.config, self.env.data
+        config = self.env.config
+        data = self.env.data
         if self.triage.is_repairing:
             data.unreadable_tables_file.unlink(missing_ok=True)
         if data.unreadable_tables_file.exists():
             os.truncate(data.unreadable_tables_file, 0)  # the store may be another one by now
+
         storage, snapshot_file = make_storage(config, self.env.registry, data, self.env.logger)
         opened.callback(storage.close)
         storage.on_damage = self.triage.note
@@ -112,7 +121,8 @@ class StateParts:
         )
 
     def _check_identity(self) -> None:
-        known, stored = self.env.data.identity.cluster_id, self.machine.cluster_id.hex()
+        known = self.env.data.identity.cluster_id
+        stored = self.machine.cluster_id.hex()
         if stored and known and stored != known:
             raise IdentityMismatch(
                 f"the store in {self.env.data.storage} belongs to cluster {stored}, the data directory to {known}; "
@@ -123,7 +133,9 @@ class StateParts:
         """Return a snapshot factory with its own concurrency limit, so that backups never delay a member's
         snapshot.
         """
-        env, limits, limit_bytes = self.env, self.env.config.limits, self.storage.space().limit_bytes
+        env = self.env
+        limits = self.env.config.limits
+        limit_bytes = self.storage.space().limit_bytes
         allowed = SenderLimits(
             spool_directory=env.data.streams,
             store_directory=env.data.storage,

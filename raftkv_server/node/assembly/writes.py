@@ -31,7 +31,9 @@ __all__ = ["WriteParts"]
 
 class WriteParts:
     def __init__(self, state: StateParts, consensus: ConsensusParts, proposer: Proposer, reads: ReadParts) -> None:
-        self._env, self._machine, self._audit = state.env, state.machine, state.audit
+        self._env = state.env
+        self._machine = state.machine
+        self._audit = state.audit
         self._consensus = consensus
         self._member_ids = consensus.member_ids
         self._proposer = proposer
@@ -42,7 +44,10 @@ class WriteParts:
         self.on_applied = (self.genesis.poll, self.expirer.poll, self.quota_monitor.poll, self.space.check)
 
     def _build_space_monitor(self, state: StateParts) -> None:
-        config, data, logger, machine = self._env.config, self._env.data, self._env.logger, self._machine
+        config = self._env.config
+        data = self._env.data
+        logger = self._env.logger
+        machine = self._machine
         self.space = SpaceMonitor(
             machine,
             state.storage,
@@ -62,7 +67,10 @@ class WriteParts:
 
     def _build_background_tasks(self) -> None:
         """Build the background tasks that propose commands, such as lease expiry."""
-        config, data, logger, machine = self._env.config, self._env.data, self._env.logger, self._machine
+        config = self._env.config
+        data = self._env.data
+        logger = self._env.logger
+        machine = self._machine
         self.ticker = Ticker(machine, self._env.clock, self._proposer.propose)
         self.timekeeper = Timekeeper(
             machine,
@@ -71,6 +79,7 @@ class WriteParts:
             now_s=self._env.now_s,
             can_raise_format=partial(can_raise_format, machine, self._member_ids),
         )
+
         self.expirer = LeaseExpirer(machine, self._propose_expiry, self._can_raise_format)
         self.token_expirer = TokenExpirer(
             machine,
@@ -79,6 +88,7 @@ class WriteParts:
             monotonic=self._env.clock.monotonic,
             audit=self._audit.write,
         )
+
         self.quota_monitor = QuotaMonitor(machine, self._proposer.propose)
         self.genesis = Genesis(
             machine,
@@ -98,7 +108,8 @@ class WriteParts:
         )
 
     def _build_admission(self, state: StateParts, reads: ReadParts) -> None:
-        config, machine = self._env.config, self._machine
+        config = self._env.config
+        machine = self._machine
         self.revokes = RevokeGate(
             machine,
             self._proposer,
@@ -109,6 +120,7 @@ class WriteParts:
         self.removals = RemovalGate(
             machine, self.space, state.committer, reads.make_apply_barrier(), now=self._env.clock.boottime
         )
+
         self.admission = Admission(
             self._proposer,
             machine,
@@ -133,16 +145,20 @@ class WriteParts:
         self.genesis.on_leadership(term)
 
     def _propose_expiry(self, command: bytes, timeout_s: float, weight: int) -> asyncio.Future[Outcome]:
+        """Propose a lease's expiry, through the gates for corruption and low space if they are active."""
         gate = self.admission.write_gate
         if gate is None and self.space.removal_budget is None:
             return self._proposer.propose(command, timeout_s, weight)
+
         sink = FutureSink(asyncio.get_running_loop())
         batch = Batch(sink, 0, [command], self._env.clock.boottime() + timeout_s, [weight])
-        operation, forward = decode_command(command).operation, partial(self._proposer.add, always=True)
+        operation = decode_command(command).operation
+        forward = partial(self._proposer.add, always=True)
         if self.removals.concerns(operation):
             queue = partial(self.removals.add, batch, operation, forward)
         else:
             queue = partial(forward, batch)
+
         if gate is None:
             queue()
         else:

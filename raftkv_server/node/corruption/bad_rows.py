@@ -39,9 +39,9 @@ class NamedRows(msgspec.Struct, array_like=True):
     def include(self, keys: Collection[bytes], leases: Leases) -> bool:
         """Return whether the command touches any of these storage keys. Call it only after `can_read` has passed."""
         leased = map(table_key, leases.keys(self.ended_lease)) if self.ended_lease else ()
-        return any(key in keys for key in (*self.keys, *leased)) or any(
-            start <= key < end for start, end in self.ranges for key in keys
-        )
+        if any(key in keys for key in (*self.keys, *leased)):
+            return True
+        return any(start <= key < end for start, end in self.ranges for key in keys)
 
 
 def rows_of(operation: TypedOperation) -> NamedRows:
@@ -62,18 +62,24 @@ def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan
 
     Without `may_scan`, key ranges count as unreadable.
     """
-    if (rows.ranges and not may_scan) or (rows.ended_lease and "lease_keys" in reader.unreadable_tables):
+    if rows.ranges and not may_scan:
         return False
+    if rows.ended_lease and "lease_keys" in reader.unreadable_tables:
+        return False
+
     left_bytes = READ_BYTES_MAX
     try:
         with reader.read() as txn:
             txn.get_many("lease", [*map(lease_key, rows.leases)])
             for key, record in _read_records(txn, rows):
-                if lease := RECORD_HEAD.unpack_from(record)[5]:  # a write takes the key out of its lease
+                lease = RECORD_HEAD.unpack_from(record)[5]
+                if lease:  # a write takes the key out of its lease
                     txn.get("lease", lease_key(lease))
                     txn.get("lease_keys", lease_key(lease) + key[1:])
-                if (left_bytes := left_bytes - ROW_COST_BYTES - len(record)) < 0:
+                left_bytes = left_bytes - ROW_COST_BYTES - len(record)
+                if left_bytes < 0:
                     return False
+
         return not rows.ended_lease or leases.is_readable(rows.ended_lease)
     except (StorageError, *UNREADABLE):
         return False
@@ -81,7 +87,8 @@ def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan
 
 def _read_records(txn: ReadTransaction, rows: NamedRows) -> Iterator[tuple[bytes, bytes]]:
     for key in rows.keys:
-        if (record := txn.get("kv", key)) is None:
+        record = txn.get("kv", key)
+        if record is None:
             txn.get("tombstones", key)  # a put removes it
         else:
             yield key, record

@@ -81,14 +81,19 @@ class Triage:
         """
         if self.files.has_unrecorded_repair:
             self.files.record_repair()
-            self.scans_crash, self._failures = False, 0
-        self.met, self.is_repairing = "", self.files.is_set_aside
+            self.scans_crash = False
+            self._failures = 0
+
+        self.met = ""
+        self.is_repairing = self.files.is_set_aside
         package = Blame.of(self._registry.storage(self._config.storage.name), self._registry, self._logger).package
         if self.is_repairing:
             self.files.clear_store()
             return
+
         self.is_unusable = False
-        if len(crashes := read_crashes(self._data.crashes_file, package)) >= FAILURES_MAX:
+        crashes = read_crashes(self._data.crashes_file, package)
+        if len(crashes) >= FAILURES_MAX:
             self._data.crashes_file.write_bytes(b"")
             self.scans_crash = True
             if any(_OPTIONAL_READERS.isdisjoint(files) for files in crashes):
@@ -103,11 +108,15 @@ class Triage:
             if isinstance(error, StorageDamaged) and self.files.is_set_aside:
                 self.files.put_back()
             return False
+
         if self.repairs_loss(error):
             self._quarantine_store(LOST)
             return True
-        if not (damage := self._find_cause(error)):
+
+        damage = self._find_cause(error)
+        if not damage:
             return False
+
         self._failures += 1
         if self._failures < FAILURES_MAX:
             self._logger.warning("the store seems damaged, so the node retries to confirm it", damage=damage)
@@ -123,9 +132,8 @@ class Triage:
         """
         data = self._data
         had_store = self.has_old_entries and bool(data.identity.cluster_id) and not data.unrestored_file.exists()
-        return (
-            isinstance(error, StoreLost) or (isinstance(error, StreamNeeded) and had_store)
-        ) and self._can_repair()
+        is_lost = isinstance(error, StoreLost) or (isinstance(error, StreamNeeded) and had_store)
+        return is_lost and self._can_repair()
 
     def refusal(self, damage: str) -> StorageDamaged:
         """Build the error, with a remedy, for a node that cannot repair the corruption described by `damage`."""
@@ -141,7 +149,9 @@ class Triage:
         if not self._can_repair():
             raise self.refusal(damage)
         self.files.set_aside(damage)
-        self._failures, self.is_repairing, self.is_unusable = 0, True, True
+        self._failures = 0
+        self.is_repairing = True
+        self.is_unusable = True
 
     def _find_cause(self, error: BaseException | None) -> str:
         if isinstance(error, (OtherEngine, StorageFull)):

@@ -166,7 +166,8 @@ class MemberService:
         """Handle an encoded peer request. Implements `ConsensusContext.answer_member`."""
         answer = _Answer()
         try:
-            if isinstance(asked := _REQUESTS.decode(request), _Scrub):
+            asked = _REQUESTS.decode(request)
+            if isinstance(asked, _Scrub):
                 self._scrub()
             elif isinstance(asked, _Health):
                 report = await self.health_of(asked.of) if asked.of else self.health()
@@ -180,6 +181,7 @@ class MemberService:
                     answer.chunk = await self._next_chunk(asked)
         except (RaftkvError, msgspec.DecodeError) as error:
             answer.refusal = str(error)
+
         return msgspec.msgpack.encode(answer)
 
     async def drop_if_abandoned(self) -> None:
@@ -187,7 +189,8 @@ class MemberService:
             await self.drop_snapshot()
 
     async def drop_snapshot(self) -> None:
-        copy, self._copy = self._copy, None
+        copy = self._copy
+        self._copy = None
         if copy is not None:
             await copy[1].close()
 
@@ -203,9 +206,11 @@ class MemberService:
             await self.drop_snapshot()
             snapshot = await self._snapshot()
             self._copy = asked.copy_id, snapshot, snapshot.chunks()
+
         if self._copy is None or self._copy[0] != asked.copy_id:
             raise Unavailable("the member has abandoned this snapshot transfer")
         self._pulled_at = self._now()
-        if not (chunk := await anext(self._copy[2], b"")):
+        chunk = await anext(self._copy[2], b"")
+        if not chunk:
             await self.drop_snapshot()
         return chunk

@@ -57,7 +57,8 @@ class Repair:
         self._files = self.triage.files
         self._set_aside_for = self._files.read_damage() if self.triage.is_repairing else ""
         self._repaired_s = self._files.read_repair_time()
-        self._state, self._plan = "", ""
+        self._state = ""
+        self._plan = ""
         self._found = asyncio.Event()
         self.scrubber.on_damage = self._found.set
         self._installing = asyncio.Lock()
@@ -105,7 +106,8 @@ class Repair:
             await self._found.wait()
             self._found.clear()
             while self.damage:
-                others, miscount = await self._survey(), self.scrubber.miscount
+                others = await self._survey()
+                miscount = self.scrubber.miscount
                 is_bug = bool(miscount) and miscount in (
                     each.get("scrub", {}).get("miscount") for each in others.values()
                 )
@@ -113,6 +115,7 @@ class Repair:
                     return partial(self._files.set_aside, self.damage)
                 self.scrubber.keep_store(is_bug=is_bug)
                 await self.clock.sleep(POLL_INTERVAL_S)
+
             self._announce("", "", is_faulty=False)
 
     # ---------------------------------------------------------------- with the damaged store
@@ -128,18 +131,22 @@ class Repair:
         if not self.config.node.self_repair:
             self._announce("blocked", f"node.self_repair is off: turn it on, or {REPLACE}", is_faulty=False)
             return False
+
         if is_bug:
             plan = (
                 "another member recomputes the same digests, which points to a bug: report it. Nothing is overwritten"
             )
             self._announce("blocked", plan, is_faulty=False)
             return False
-        if not (sources := _sources(others)):
+
+        sources = _sources(others)
+        if not sources:
             plan = _why_no_source(others, self.damage)
         elif (lacking := self.lacking_bytes()) > 0:
             plan = f"repair starts once the disk has {lacking:,} more bytes for a snapshot"
         elif not (plan := self._repeat_repair_refusal()):
             return True
+
         serving = [name for name in (*sources, *_older(others)) if others[name]["ready"]]
         self._announce("blocked", plan, is_faulty=bool(serving))
         if serving and self.engine.status().role == "leader":
@@ -158,9 +165,12 @@ class Repair:
     # ---------------------------------------------------------------- with an empty store
 
     async def _refill(self) -> Callable[[], None]:
-        pause_s, give_up_at = POLL_INTERVAL_S, self.clock.monotonic() + PATIENCE_S
+        """Fetch another member's snapshot, retrying until that works or the old store must serve again."""
+        pause_s = POLL_INTERVAL_S
+        give_up_at = self.clock.monotonic() + PATIENCE_S
         while self._files.is_set_aside:
-            if why := self._repeat_repair_refusal():
+            why = self._repeat_repair_refusal()
+            if why:
                 self._announce("blocked", why, is_faulty=True)
             elif not (sources := _sources(others := await self._survey())):
                 self._announce("waiting", _why_no_source(others, self.damage), is_faulty=True)
@@ -170,9 +180,11 @@ class Repair:
                         break
                     pause_s = min(2 * pause_s, RETRY_INTERVAL_S_MAX)
                 give_up_at = self.clock.monotonic() + PATIENCE_S
+
             if self.clock.monotonic() > give_up_at and not (self.triage.is_unusable or self._installing.locked()):
                 break
             await self.clock.sleep(pause_s * self.random.random())
+
         return self._finish
 
     async def _claim_repair_slot(self, others: Mapping[str, Status]) -> bool:
@@ -205,7 +217,8 @@ class Repair:
             await self.clock.sleep(POLL_INTERVAL_S / 10)
 
     async def _install(self, chunks: AsyncIterator[bytes]) -> Position:
-        if why := self._repeat_repair_refusal():
+        why = self._repeat_repair_refusal()
+        if why:
             raise StorageFull(why)  # after this error, leaders wait before they send the next snapshot
         async with self._installing:
             position = await self.machine.restore(chunks)
@@ -239,9 +252,11 @@ class Repair:
         return f"the store in {self._files.store} is damaged ({self.damage})"
 
     def _announce(self, state: str, plan: str, *, is_faulty: bool) -> None:
-        if state and (state != self._state or (state == "waiting" and plan != self._plan)):
+        is_news = state != self._state or (state == "waiting" and plan != self._plan)
+        if state and is_news:
             self.logger.warning("repair", state=state, damage=self.damage, plan=plan)
-        self._state, self._plan = state, plan
+        self._state = state
+        self._plan = plan
         self.set_faulty(f"{self._describe_damage()}; {plan}" if is_faulty else "")
 
 
@@ -250,13 +265,13 @@ def _sources(others: Mapping[str, Status]) -> list[str]:
 
     A member qualifies even if it knows no leader.
     """
-    return [
-        name
-        for name, status in others.items()
-        if status.get("scrub", {}).get("passes")
-        and status["history_id"]
-        and not (status["scrub"]["damage"] or status["figures"]["digests"]["faulty"])
-    ]
+
+    def is_source(status: Status) -> bool:
+        if not status.get("scrub", {}).get("passes") or not status["history_id"]:
+            return False
+        return not (status["scrub"]["damage"] or status["figures"]["digests"]["faulty"])
+
+    return [name for name, status in others.items() if is_source(status)]
 
 
 def _older(others: Mapping[str, Status]) -> list[str]:
@@ -269,9 +284,11 @@ def _why_no_source(others: Mapping[str, Status], damage: str) -> str:
     A restore loses writes, so it is advised only if no responding member may be intact.
     """
     for name, status in others.items():
-        if (scrub := status.get("scrub")) and status["history_id"] and not (scrub["passes"] or scrub["damage"]):
+        scrub = status.get("scrub")
+        if scrub and status["history_id"] and not (scrub["passes"] or scrub["damage"]):
             return f"repair starts once {name} has passed its scrub"
-    if older := _older(others):
+    older = _older(others)
+    if older:
         return f"older releases cannot serve a repair: upgrade {older[0]}, or {REPLACE}"
     return f"no other member is known to be intact. Start those that are down. If none is, {last_resort(damage)}"
 

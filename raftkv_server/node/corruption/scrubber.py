@@ -70,6 +70,7 @@ class Scrubber:
         """The inventory of unreadable rows in a corrupt store that stays in use; otherwise empty."""
         self.on_census: Callable[[], None] = lambda: None
         """Called when `census` was replaced. May raise OSError or RaftkvError."""
+
         self._is_kept = asyncio.Event()
         self._is_bug = False
         self._generation = storage.generation
@@ -152,23 +153,35 @@ class Scrubber:
             self._is_running = False
 
     async def _scrub(self) -> None:
-        began, is_urgent = self._clock.monotonic(), self._is_suspected
-        self._triage.met, self._is_suspected = "", False
-        if (scrub := await self._read_store(is_urgent=is_urgent)).damage:
+        """Check the whole store, twice if it seems corrupt, and schedule the next check."""
+        began = self._clock.monotonic()
+        is_urgent = self._is_suspected
+        self._triage.met = ""
+        self._is_suspected = False
+        scrub = await self._read_store(is_urgent=is_urgent)
+        if scrub.damage:
             self._logger.warning("the store seems damaged, so the integrity check is repeated", damage=scrub.damage)
             scrub = await self._read_store(is_urgent=True)
+
         # Anybody may read why a node is not ready, and only admins may see its digests.
         self.damage = "its rows do not match its digests" if scrub.miscount else scrub.damage
         self.miscount = scrub.miscount
         if self.damage:
             self._logger.error("the store is damaged", folder=str(self._triage.files.store), damage=scrub.damage)
             self.on_damage()
+
         await self._take_census()
         if not self.damage and self._snapshot_file is not None:
             await self._repair_snapshot_file(self._snapshot_file)
+
         now = self._ended_at = self._clock.monotonic()
-        self._passes, self._ended_s, self._failure = self._passes + 1, int(self._now_s()), ""
-        self._due_at, self._rested_at = began + DAY_S, now + REST_FACTOR * (now - began) * is_urgent
+        self._passes += 1
+        self._ended_s = int(self._now_s())
+        self._failure = ""
+
+        self._due_at = began + DAY_S
+        rest_s = REST_FACTOR * (now - began) if is_urgent else 0.0
+        self._rested_at = now + rest_s
 
     async def _take_census(self) -> None:
         census = Census()
@@ -192,7 +205,8 @@ class Scrubber:
         """Scan the whole store once, starting over if a snapshot replaces it."""
         try:
             while True:
-                generation, scrub = storage.generation, kind()
+                generation = storage.generation
+                scrub = kind()
                 self._committer.before_commit = partial(self._follow_commit, scrub, storage)
                 while not scrub.is_done:
                     worked_s = await self._committer.run_in_writer(partial(self._work, scrub, storage))
@@ -209,7 +223,8 @@ class Scrubber:
 
     def _work(self, scrub: Scrub | Census, storage: Storage) -> float:
         """Continue the integrity scan `scrub` for about `WORK_S` seconds, and return the elapsed seconds."""
-        began, worked_s = self._clock.monotonic(), 0.0
+        began = self._clock.monotonic()
+        worked_s = 0.0
         with storage.read() as txn:
             while not scrub.is_done and worked_s < WORK_S:
                 scrub.step(txn)
@@ -217,7 +232,8 @@ class Scrubber:
         return worked_s
 
     async def _pause(self, worked_s: float, *, is_urgent: bool = False) -> None:
-        logged_bytes, self._logged_bytes = self._logged_bytes, self._committer.logged_bytes
+        logged_bytes = self._logged_bytes
+        self._logged_bytes = self._committer.logged_bytes
         factor = PAUSE_FACTOR if is_urgent or logged_bytes == self._logged_bytes else BUSY_PAUSE_FACTOR
         await self._clock.sleep(min(factor * worked_s, PAUSE_S_MAX))
 

@@ -56,10 +56,14 @@ class FactCollector:
         """The time of a poll, and the fsync latency that it saw."""
 
     def add(self, sample: Sample) -> None:
-        previous, self._previous = self._previous or sample, sample
-        before, now, facts = previous.engine, sample.engine, self.facts
+        previous = self._previous or sample
+        self._previous = sample
+        before = previous.engine
+        now = sample.engine
+        facts = self.facts
         self._elapsed_s += POLL_INTERVAL_S
-        if latency_s := _fsync_latency_s(before, now):
+        latency_s = _fsync_latency_s(before, now)
+        if latency_s:
             self._fsyncs.append((self._elapsed_s, latency_s))
 
         def has_changed(figure: str) -> bool:
@@ -72,6 +76,7 @@ class FactCollector:
         has_advanced = is_receiving or sample.applied_index != previous.applied_index
         if sample.snapshot_left_bytes == 0 or sample.snapshot_left_bytes != previous.snapshot_left_bytes:
             has_advanced = True  # the installation of a complete snapshot reports no progress
+
         self.stuck_s = inf if sample.refuses_snapshot else _extend(self.stuck_s, is_working and not has_advanced)
 
         leads = now.role == "leader" and now.term == before.term and sample.voters > 1
@@ -100,9 +105,11 @@ def _fsync_latency_s(before: ConsensusStatus, now: ConsensusStatus) -> float:
 
     If a slow fsync is still running and has already taken longer, its age is returned instead.
     """
-    (count_before, total_before_s), (count, total_s) = sync_totals(before.figures), sync_totals(now.figures)
+    count_before, total_before_s = sync_totals(before.figures)
+    count, total_s = sync_totals(now.figures)
     mean_s = (total_s - total_before_s) / (count - count_before) if count > count_before else 0.0
-    if (running_s := now.figures.get("waiting_s", 0.0)) > SLOW_FSYNC_S:
+    running_s = now.figures.get("waiting_s", 0.0)
+    if running_s > SLOW_FSYNC_S:
         return max(mean_s, running_s)
     was_counted_running = count == count_before + 1 and before.figures.get("waiting_s", 0.0) > SLOW_FSYNC_S
     return 0.0 if was_counted_running else mean_s

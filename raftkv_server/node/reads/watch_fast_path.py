@@ -41,11 +41,14 @@ def fast_path_pages(
             if place not in known:
                 if len(known) == CHANGES_MAX:
                     return {}
-                revision, first = changes[place][0], place
+                revision = changes[place][0]
+                first = place
                 while first and changes[first - 1][0] == revision:
                     first -= 1
                 known[place] = read(revision, place - first)
+
             size += bytes_of(known[place])
             if size > BYTES_MAX:
                 return {}
+
     return {wanted: ChangesPage([known[place] for place in some], changes[-1][0]) for wanted, some in places.items()}

@@ -114,7 +114,8 @@ class WatchRegistry:
 
     def raise_floor(self, revision: int) -> int:
         """Raise the minimum revision that stale reads must see, and return it. Implements `Store.raise_floor`."""
-        if (revision := min(revision, self._applied())) > self.floor:
+        revision = min(revision, self._applied())
+        if revision > self.floor:
             self.floor = revision
             self.on_floor(revision)
         return self.floor
@@ -140,11 +141,13 @@ class WatchRegistry:
             subscriber.due and subscriber.reported < self._visible_revision
         ):  # the confirmation must not overtake a failed report
             self._notify(watcher, subscriber)
+
         for wanted in end:
             if wanted in subscriber.ranges:
                 del subscriber.ranges[wanted]
                 subscriber.due.discard(wanted)
                 self._remove(watcher, wanted)
+
         applied = self._applied()
         for wanted in begin:
             if wanted not in self.ranges:
@@ -156,6 +159,7 @@ class WatchRegistry:
             subscriber.due.add(
                 RevisionSpan(wanted, self._visible_revision, watched.last)
             )  # these changes were not noted for it
+
         self.on_ranges()
         if wants_progress:
             subscriber.awaited = applied
@@ -165,7 +169,8 @@ class WatchRegistry:
 
     def leave(self, watcher: Watcher) -> None:
         """Remove all ranges of a watcher that is gone."""
-        if (subscriber := self._subscribers.pop(watcher, None)) is not None:
+        subscriber = self._subscribers.pop(watcher, None)
+        if subscriber is not None:
             self._remove_in_steps(watcher, subscriber)
 
     def _remove_in_steps(self, watcher: Watcher, subscriber: _Subscriber) -> None:
@@ -197,16 +202,19 @@ class WatchRegistry:
             if not changes or changes[0][0] > after + 1:
                 self._mark_all_changed(after, self._applied())
                 return
+
             places = self._match_changes(changes)
             if places is None:
                 self._record_changes(self._search(changes), {})
                 return
+
             self.on_changes(after, changes)
             if places:
                 spans = {
                     wanted: spans_of(wanted, [changes[place][0] for place in some]) for wanted, some in places.items()
                 }
-                if pages := fast_path_pages(changes, places, read):
+                pages = fast_path_pages(changes, places, read)
+                if pages:
                     self.raise_floor(changes[-1][0])
                 self._record_changes(spans, pages)
         except Exception:
@@ -225,6 +233,7 @@ class WatchRegistry:
                 matches += 1
             if matches > MATCHES_MAX + len(places):
                 return None
+
         return places
 
     def _search(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[RevisionSpan]]:
@@ -232,7 +241,8 @@ class WatchRegistry:
         keys.
         """
         by_key = sorted(changes, key=itemgetter(1))
-        revisions, keys = [*map(itemgetter(0), by_key)], [*map(itemgetter(1), by_key)]
+        revisions = [*map(itemgetter(0), by_key)]
+        keys = [*map(itemgetter(1), by_key)]
         found = {}
         for wanted in self.ranges:
             start, end = wanted
@@ -242,6 +252,7 @@ class WatchRegistry:
                 found[wanted] = [RevisionSpan(wanted, changes[0][0] - 1, changes[-1][0])]
             elif low < high:
                 found[wanted] = spans_of(wanted, sorted(revisions[low:high]))
+
         return found
 
     def _record_changes(self, spans: dict[KeyRange, list[RevisionSpan]], pages: dict[KeyRange, ChangesPage]) -> None:
@@ -251,13 +262,16 @@ class WatchRegistry:
         requested.
         """
         for wanted, some in spans.items():
-            watched, page = self.ranges[wanted], pages.get(wanted)
-            after, watched.last = watched.last, max(watched.last, some[-1].last)
+            watched = self.ranges[wanted]
+            page = pages.get(wanted)
+            after = watched.last
+            watched.last = max(watched.last, some[-1].last)
             for watcher, subscriber in watched.watchers.items():
                 for span in some:
                     subscriber.due.add(span)
                 if page is not None:
                     watcher.applied(wanted, after, page)
+
         if len(pages) < len(spans):
             self._commit_soon()
 
@@ -272,7 +286,8 @@ class WatchRegistry:
 
         If the store was replaced, any key may have changed.
         """
-        before, self._visible_revision = self._visible_revision, revision
+        before = self._visible_revision
+        self._visible_revision = revision
         if is_store_replaced:
             self._mark_all_changed(before, revision)
         for watcher, subscriber in list(self._subscribers.items()):

@@ -163,25 +163,32 @@ class DigestCheck:
         A member that matches is not queried again before the next entry. `ask` returns a member's
         `StateMachine.digests_at`, or raises Unavailable.
         """
-        machine, position = self._machine, Position(0, 0)
+        machine = self._machine
+        position = Position(0, 0)
         reported: dict[str, Digests] = {}
 
         async def collect_digests(member: str) -> None:
             with suppress(Unavailable):
-                if (digests := await ask(member, machine.history_id, position)) is not None:
+                digests = await ask(member, machine.history_id, position)
+                if digests is not None:
                     reported[member] = digests
 
         while True:
             await clock.sleep(ASK_INTERVAL_S)
-            if not (asked := others()) or (own := machine.digests_at(machine.history_id, machine.applied)) is None:
+            asked = others()
+            own = machine.digests_at(machine.history_id, machine.applied) if asked else None
+            if own is None:
                 continue
+
             agreeing = [each for each in reported if reported[each] == own and position == machine.applied]
-            position, reported = machine.applied, dict.fromkeys([self._node_id, *agreeing], own)
+            position = machine.applied
+            reported = dict.fromkeys([self._node_id, *agreeing], own)
             await asyncio.gather(*(collect_digests(each) for each in asked if each not in reported))
             members = self._members()
             heard = {each: reported[each] for each in members if each in reported}
+            largest_group = max(Counter(heard.values()).values(), default=0)
             # If two digests differ, wait for a third, so that the alarm can name the member that diverged.
-            if len(heard) == len(members) or max(Counter(heard.values()).values(), default=0) > len(members) // 2:
+            if len(heard) == len(members) or largest_group > len(members) // 2:
                 self._compare(position.index, heard, len(members))
                 self._compare_observer(position.index, own, heard, members)
 
@@ -197,17 +204,21 @@ class DigestCheck:
         self._propose(commands.check(self._node_id, index, digests), TIMEOUT_S).add_done_callback(ended)
 
     def _record_digests(self, check: Check) -> None:
+        """Store a member's report, and compare it with the other reports for the same index."""
         is_own = check.node_id == self._node_id
         if is_own and self.was_repaired and self._machine.digests().get(check.index) != check.digests:
             return
+
         reports = self._reports.setdefault(check.index, {})
         reports[check.node_id] = check.digests
         while len(self._reports) > INDEXES_KEPT:
             self._reports.popitem(last=False)
+
         members = self._members()
         heard = {member: reports[member] for member in members if member in reports}
         self._compare(check.index, heard, len(members))
-        if (own := self._machine.digests().get(check.index)) is not None:
+        own = self._machine.digests().get(check.index)
+        if own is not None:
             self._compare_observer(check.index, own, heard, members)
 
     def _compare_observer(
@@ -223,20 +234,25 @@ class DigestCheck:
                     self._become_faulty(index)
 
     def _compare(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
+        """Record agreement, or log the members that differ. A node that differs from a majority is faulty."""
         counted = Counter(reported.values())
         if len(counted) <= 1:
             if len(reported) > members // 2 and index >= self._found.index:
                 self._record_agreement(index, reported, members)
             return
+
         [(commonest, count)] = counted.most_common(1)
         majority = count > members // 2
         differing = sorted(member for member, digests in reported.items() if not majority or digests != commonest)
         found = _Difference(index, majority, differing)
         if index <= self.agreed_index or index < self._found.index or found == self._found:
             return
-        is_known, self._found = differing == self._differing and majority == self._found.majority, found
+
+        is_known = differing == self._differing and majority == self._found.majority
+        self._found = found
         if is_known:
             return
+
         self._logger.error(
             "members hold different data after the same entries",
             index=index,
@@ -252,7 +268,8 @@ class DigestCheck:
         """Clear the alarm for members whose digests match a majority, even while another member is down."""
         if len(reported) == members:
             self.agreed_index = max(self.agreed_index, index)
-        if (left := [each for each in self._differing if each not in reported]) != self._differing:
+        left = [each for each in self._differing if each not in reported]
+        if left != self._differing:
             self._found = _Difference(self._found.index if left else index, self._found.majority, left)
 
     def _become_faulty(self, index: int) -> None:

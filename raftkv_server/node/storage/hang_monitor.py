@@ -44,10 +44,13 @@ class HangMonitor:
             await self._clock.sleep(POLL_INTERVAL_S)
 
     def _poll(self) -> None:
-        job, was_stuck = self._current_job(), bool(self.reason())
+        job = self._current_job()
+        was_stuck = bool(self.reason())
         self._job_s = self._job_s + POLL_INTERVAL_S if job is not None and job is self._job else 0.0
         self._job = job
-        set_stuck(bool(reason := self.reason()))
+
+        reason = self.reason()
+        set_stuck(bool(reason))
         if reason and not was_stuck:
             self._logger.error(reason)
 
@@ -63,10 +66,12 @@ class HangMonitor:
 
     def refuse(self) -> None:
         """Raise Unavailable if storage hangs, since a read would block."""
-        if reason := self.reason():
+        reason = self.reason()
+        if reason:
             raise Unavailable(f"this node cannot read, as {reason}; use another member")
 
     def findings(self) -> Iterator[Finding]:
-        if reason := self.reason():
+        reason = self.reason()
+        if reason:
             remedy = "Check its disk. Unless the node is restarted by its supervisor soon, restart it"
             yield Finding("hung_storage", "critical", reason, remedy)

@@ -83,25 +83,34 @@ class SnapshotReceiver:
             self._failures = 0
         head = b""
         async for chunk in chunks:
-            if len(head := head + chunk) >= HEAD.size:
+            head = head + chunk
+            if len(head) >= HEAD.size:
                 break
-        self._done_bytes, self._total_bytes = 0, read_header(head).length_bytes
-        floor_bytes, began_bytes = self._floor_bytes(), self._used()
-        if (lacking := self.lacking_bytes(self._total_bytes)) > 0:
+
+        self._total_bytes = read_header(head).length_bytes
+        self._done_bytes = 0
+        floor_bytes = self._floor_bytes()
+        began_bytes = self._used()
+        lacking = self.lacking_bytes(self._total_bytes)
+        if lacking > 0:
             raise self._refuse(lacking)
+
         self._lacking_bytes = 0
         self._samples.append((self._now(), 0))
         self._done_bytes = len(head)
         yield head
         async for chunk in chunks:
             needed = _needed_bytes(self._total_bytes) - int(STORED_FACTOR * self._done_bytes)
-            if (lacking := floor_bytes + needed - self._free()) > 0:
+            lacking = floor_bytes + needed - self._free()
+            if lacking > 0:
                 self._extra_bytes = max(0, self._used() - began_bytes - int(STORED_FACTOR * self._done_bytes))
                 raise self._refuse(lacking)
             self._done_bytes += len(chunk)
-            if (now := self._now()) >= self._samples[-1][0] + 1:
+            now = self._now()
+            if now >= self._samples[-1][0] + 1:
                 self._samples.append((now, self._done_bytes))
             yield chunk
+
         self._extra_bytes = 0
 
     def end(self, error: BaseException | None = None) -> None:
@@ -112,7 +121,8 @@ class SnapshotReceiver:
         else:
             self._failures += 1
             reason = "" if isinstance(error, (EOFError, ConnectionError)) else str(error)
-            self._failure, self._failed_at = reason or "the snapshot transfer was interrupted", self._now()
+            self._failure = reason or "the snapshot transfer was interrupted"
+            self._failed_at = self._now()
 
     @property
     def _is_failing(self) -> bool:
@@ -134,7 +144,8 @@ class SnapshotReceiver:
 
     def _refuse(self, lacking_bytes: int) -> StorageFull:
         is_news = not self._is_refusing
-        self._lacking_bytes, self._refused_at = lacking_bytes, self._now()
+        self._lacking_bytes = lacking_bytes
+        self._refused_at = self._now()
         if is_news:
             self._logger.warning(
                 "no disk space to receive a snapshot", copy_bytes=self._total_bytes, lacking_bytes=lacking_bytes
@@ -156,8 +167,12 @@ class SnapshotReceiver:
         if not self._samples and not self._is_refusing:
             return None
         rate = 0
-        if self._samples and (seconds := self._now() - self._samples[0][0]) > 0:
-            rate = int((self._done_bytes - self._samples[0][1]) / seconds)
+        if self._samples:
+            sampled_at, sampled_bytes = self._samples[0]
+            seconds = self._now() - sampled_at
+            if seconds > 0:
+                rate = int((self._done_bytes - sampled_bytes) / seconds)
+
         return CopyStatus(
             node_id=self._node_id,
             done_bytes=self._done_bytes if self._samples else 0,
@@ -169,7 +184,8 @@ class SnapshotReceiver:
 
     def reason(self) -> str:
         """Describe the running or rejected snapshot transfer that keeps the node unready, or return ""."""
-        if (copy := self.status()) is None:
+        copy = self.status()
+        if copy is None:
             return ""
         if copy["lacking_bytes"]:
             return f"{self._refusal()}; give it more space"
@@ -190,6 +206,7 @@ class SnapshotReceiver:
                 f"{self._failures} snapshot transfers to the node have failed in a row; the last: {self._failure}",
                 "Each starts over. If they are interrupted, check the leader's log, its free space, and the link",
             )
+
         remedy = "A member keeps its old store until a snapshot is complete. Give it more space; no restart is needed"
         if self._is_refusing:
             yield Finding("copy_room", "critical", self._refusal(), remedy)

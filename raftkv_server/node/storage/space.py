@@ -202,6 +202,7 @@ class SpaceMonitor:
         self._logger = logger
         self._free = free
         self._committer = committer
+
         self._measured_at_bytes = 0
         """`committer.logged_bytes` at the last measurement."""
         self._measured_history_total = 0
@@ -216,6 +217,7 @@ class SpaceMonitor:
 
         Polls and full compactions reset it.
         """
+
         self.low = False
         """This member is below its threshold."""
         self.may_refuse = False
@@ -279,11 +281,13 @@ class SpaceMonitor:
         """
         if self.low:
             return None
-        kept_bytes, limit_bytes = self._machine.history_bytes, self._machine.settings.get("history_bytes", 0)
+        kept_bytes = self._machine.history_bytes
+        limit_bytes = self._machine.settings.get("history_bytes", 0)
         if limit_bytes <= DEFAULTS["history_bytes"] or not 0 < self._room_bytes < kept_bytes:
             return None
         if kept_bytes + self._room_bytes >= limit_bytes:
             return None
+
         return (
             f"the history fills the disk: it has {kept_bytes} bytes, and writes are refused after {self._room_bytes} "
             "more; see why no client compacts, run `raftkv compact`, or lower history_bytes with `raftkv settings`"
@@ -338,6 +342,7 @@ class SpaceMonitor:
             usable_bytes = space.free_bytes + space.reserve_bytes
             self._own_budget = budget_of(usable_bytes, space.page_bytes)
             self._committer.limit_buffer(max(BUFFER_BYTES_MIN, usable_bytes // COMMITS_IN_ROOM))
+
         was = self.low
         self.low = any(free < low * (_RECOVERED if was else 1) for free, low in places)
         self._machine.trims_first = self.low and self._is_critical(self._own_budget)
@@ -349,6 +354,7 @@ class SpaceMonitor:
             )
         elif was and not self.low:
             self._logger.info("there is enough disk space again", free_bytes=self.free_bytes)
+
         self._update_limits()
 
     def _update_limits(self) -> None:
@@ -371,7 +377,8 @@ class SpaceMonitor:
         if self._own_budget is not None:
             yield self._own_budget
         for node_id, report in self._machine.members.items():
-            if node_id != self._node_id and (budget := reported_budget(report.formats)) is not None:
+            budget = reported_budget(report.formats)
+            if node_id != self._node_id and budget is not None:
                 yield budget
 
     def check(self) -> None:
@@ -446,10 +453,13 @@ class SpaceMonitor:
             return
         if not self.growth_refused():
             return
+
         if self._has_history_outgrown() or self._is_history_in_reserve():
-            revision, self._sizes_before = machine.revision, (machine.state.history_total, machine.state.live_bytes)
+            revision = machine.revision
+            self._sizes_before = (machine.state.history_total, machine.state.live_bytes)
         else:
             revision = min(self._polled[0], machine.revision) if len(self._polled) > KEPT_POLLS else 0
+
         if revision > machine.compacted:
             self._compactions.send(commands.compact(revision))
 

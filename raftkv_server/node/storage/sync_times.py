@@ -37,12 +37,14 @@ class Durations:
 
     def __init__(self, of: str) -> None:
         self._of = of
-        self._counts, self._sum_s = [0] * (len(_BOUNDS_S) + 1), 0.0
+        self._counts = [0] * (len(_BOUNDS_S) + 1)
+        self._sum_s = 0.0
         self._seen: tuple[float, float] = 0, 0.0
 
     def note(self, total_count: float, total_s: float) -> None:
         before_count, before_s = self._seen if total_count >= self._seen[0] else (0, 0.0)
-        if count := int(total_count - before_count):
+        count = int(total_count - before_count)
+        if count:
             self._counts[bisect_left(_BOUNDS_S, (total_s - before_s) / count)] += count
             self._sum_s += total_s - before_s
         self._seen = total_count, total_s
@@ -72,5 +74,6 @@ class RecentSyncs:
         self.durations.note(*self._totals[-1])
 
     def metrics(self) -> dict[str, float]:
-        (syncs_before, seconds_before), (syncs, seconds) = self._totals[0], self._totals[-1]
+        syncs_before, seconds_before = self._totals[0]
+        syncs, seconds = self._totals[-1]
         return {"syncs": syncs - syncs_before, "sync_s": seconds - seconds_before}

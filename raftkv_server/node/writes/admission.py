@@ -93,6 +93,7 @@ class Admission:
         """
         self.write_gate: WriteGate | None = None
         """Set while the store is corrupt."""
+
         self._proposer = proposer
         self._machine = machine
         self._cost_estimator = CostEstimator(machine, logger)
@@ -117,28 +118,28 @@ class Admission:
         if self._digest_check.faulty:
             sink.failed(Batch(sink, token, commands, deadline), self._digest_check.refusal())
             return
+
         try:
-            operations = [command[1] for command in commands]
-            if _AS_USER in operations and self._machine.state.format_version < PERSONS_FORMAT:
+            opcodes = [command[1] for command in commands]  # a prefix may hide the real one
+            if _AS_USER in opcodes and self._machine.state.format_version < PERSONS_FORMAT:
                 commands = [*map(self._without_label, commands)]
-                operations = [command[1] for command in commands]
-            if _AS_USER in operations and self._machine.state.format_version >= _USERS_FORMAT:
-                operations = [*map(operation_of, commands)]
-            elif _SEQUENCED in operations:
+                opcodes = [command[1] for command in commands]
+
+            if _AS_USER in opcodes and self._machine.state.format_version >= _USERS_FORMAT:
+                opcodes = [*map(operation_of, commands)]
+            elif _SEQUENCED in opcodes:
                 if self._machine.state.format_version < _SEQUENCES_FORMAT and not self._supports_sequences():
                     commands = [
                         command[INNER_OFFSET:] if command[1] == _SEQUENCED else command for command in commands
                     ]
-                operations = [command[_INNER_OPERATION if command[1] == _SEQUENCED else 1] for command in commands]
-            puts = operations.count(Op.PUT) == len(commands) and self._are_within_limits(commands)
+                opcodes = [command[_INNER_OPERATION if command[1] == _SEQUENCED else 1] for command in commands]
+
+            are_valid_puts = opcodes.count(Op.PUT) == len(commands) and self._are_within_limits(commands)
         except IndexError:
-            puts = False
-        if (
-            puts
-            and self.write_gate is None
-            and not self._machine.is_sealed
-            and not (self._space.may_refuse and self._space.growth_refused())
-        ):
+            are_valid_puts = False
+
+        needs_no_checks = are_valid_puts and self.write_gate is None and not self._machine.is_sealed
+        if needs_no_checks and not (self._space.may_refuse and self._space.growth_refused()):
             self._proposer.add(Batch(sink, token, commands, deadline))
         else:
             self._admit_individually(sink, token, commands, deadline)
@@ -153,10 +154,13 @@ class Admission:
 
         The details (person, audit label) only serve the audit log. `on_unlabelled` is called when one is removed.
         """
-        if person := person_of(data):
-            self.on_unlabelled(data := without_person(data), person)
+        person = person_of(data)
+        if person:
+            data = without_person(data)
+            self.on_unlabelled(data, person)
         if self._machine.state.format_version >= LABELS_FORMAT:
             return data
+
         principal_id, command = split_principal(data)
         if not is_label(principal_id):
             return data
@@ -205,24 +209,29 @@ class Admission:
                 end_run(number)
                 self._defer(partial(self._admit_individually, sink, number, commands[number - token :], deadline))
                 return
+
             try:
                 principal_id, operation, lacking = self._check(command)
-                weight, cost = operation.weight(), self._cost_estimator.cost_of(operation)
+                weight = operation.weight()
+                cost = self._cost_estimator.cost_of(operation)
                 growth = self._cost_estimator.make_growth_estimator(operation, cost) if cost else None
             except Exception as error:  # noqa: BLE001 - even a bug fails only this command
                 end_run(number)
                 sink.failed(Batch(sink, number, [command], deadline), self._refusal_for(error))
                 continue
+
             self._checked_parts += self._cost_estimator.take_scanned_rows()
             is_revoke = isinstance(operation, LeaseRevoke)
             needs_space = self._removals.concerns(operation)
-            if not (cost or is_revoke or needs_space or lacking or self.write_gate):
+            needs_own_gate = is_revoke or needs_space or lacking
+            if not (cost or needs_own_gate or self.write_gate):
                 if renews != isinstance(operation, LeaseKeepalive):
                     end_run(number)
                     renews = not renews
                 run.append(command)
                 weights.append(weight)
                 continue
+
             end_run(number)
             alone = Batch(sink, number, [command], deadline, [weight])
             alone.cost = cost and max(cost, cost_of_bytes(len(command)))
@@ -233,10 +242,12 @@ class Admission:
                 queue = partial(self._removals.add, alone, operation, forward, partial(self._was_applied, command))
             else:
                 queue = partial(forward, alone)
+
             if self.write_gate is None:
                 queue()
             else:
                 self.write_gate.add(alone, operation, queue)
+
         end_run(token + len(commands))
 
     def _was_applied(self, data: bytes) -> bool:
@@ -245,9 +256,12 @@ class Admission:
         """
         principal_id, command = split_user(data)
         decoded = decode_command(command)
-        if (key := decoded.idempotency_key) is None:
+        key = decoded.idempotency_key
+        if key is None:
             return False
-        if principal_id and (principal := self._machine.users.principals.get(principal_id)):
+
+        principal = self._machine.users.principals.get(principal_id) if principal_id else None
+        if principal:
             key = principal.scope + key
         return self._machine.remembers(key, decoded.sequence)
 
@@ -294,9 +308,11 @@ class Admission:
                 f"the command has {len(command)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",
                 code="command_too_large",
             )
+
         self._checked_parts += len(command) // PART_BYTES
         decoded = decode_command(command)
-        operation, key = decoded.operation, decoded.idempotency_key
+        operation = decoded.operation
+        key = decoded.idempotency_key
         self._checked_parts += operation.count_parts()
         if decoded.data[1] != operation.op:  # members check this byte to see whether they know the command
             raise BadCommand("the command's operation code must be encoded as one byte")
@@ -305,24 +321,40 @@ class Admission:
                 "this command is reserved for nodes; use put, delete, txn, compact or settings",
                 code="internal_command",
             )
+
         format_version = max(_USERS_FORMAT, decoded.format_version) if principal_id else decoded.format_version
         self._check_format(format_version, is_finishing=isinstance(operation, FinishUpgrade))
         if key is None:  # a command with an idempotency key may have been applied before the seal
             self.refuse_if_sealed()
-        if len(command) > self._value_bytes and (largest := largest_value(operation)) > self._value_bytes:
+
+        largest = largest_value(operation) if len(command) > self._value_bytes else 0
+        if largest > self._value_bytes:
             raise InvalidRequest(
                 f"the value has {largest} bytes; this node accepts at most {self._value_bytes} (limits.value_bytes)",
                 code="value_too_large",
             )
-        if (
-            (growth := operation.growth())
-            and (reason := self._space.growth_refused())
-            and (key is None or not self._was_applied(data))
-            and not (growth is Growth.CLAIM and self._space.accepts_claims())
-            and (self._machine.state.revision or not is_put_then_delete(operation))
-        ):
-            raise NoSpace(f"{reason}, then retry")
-        if lacking := required_sizes(decoded) & ~self._machine.state.sizes:
+
+        self._check_space(data, operation, may_be_retry=key is not None)
+
+        lacking = required_sizes(decoded) & ~self._machine.state.sizes
+        if lacking:
             self.refuse_if_sealed()
             self._size_gate.check(lacking)
         return principal_id, operation, lacking
+
+    def _check_space(self, data: bytes, operation: TypedOperation, *, may_be_retry: bool) -> None:
+        """Raise NoSpace if the command would add data while space is low."""
+        growth = operation.growth()
+        if not growth:
+            return
+        reason = self._space.growth_refused()
+        if not reason:
+            return
+
+        if may_be_retry and self._was_applied(data):
+            return
+        if growth is Growth.CLAIM and self._space.accepts_claims():
+            return
+        if not self._machine.state.revision and is_put_then_delete(operation):
+            return
+        raise NoSpace(f"{reason}, then retry")

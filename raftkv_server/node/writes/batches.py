@@ -104,7 +104,8 @@ class Batch(Struct, eq=False):
         first = Batch(self.sink, self.token, self.commands[:count], self.deadline)
         others = Batch(self.sink, self.token + count, self.commands[count:], self.deadline)
         if self.weights is not None:
-            first.weights, others.weights = self.weights[:count], self.weights[count:]
+            first.weights = self.weights[:count]
+            others.weights = self.weights[count:]
         first.renews = others.renews = self.renews
         first.queued_at = others.queued_at = self.queued_at
         return first, others
@@ -175,9 +176,11 @@ def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: in
     room_bytes = limits.ENTRY_BYTES_MAX - header_bytes
     if bytes_max is not None:
         room_bytes = min(room_bytes, max(bytes_max, len(queue[0].commands[0]) + COMMAND_OVERHEAD_BYTES))
+
     room_weight = ENTRY_WEIGHT_MAX
     horizon = now + ENOUGH_TIME_S
-    earliest, latest = inf, -inf
+    earliest = inf
+    latest = -inf
     skipped: list[Batch] = []
     while queue:
         batch = queue.popleft()
@@ -185,6 +188,7 @@ def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: in
         if batches and not latest - OVERDUE_S_MAX <= deadline <= earliest + OVERDUE_S_MAX:
             skipped.append(batch)
             continue
+
         count = len(batch.commands)
         weight = count if batch.weights is None else sum(batch.weights)
         if count > room_commands or batch.bytes > room_bytes or weight > room_weight:
@@ -194,12 +198,15 @@ def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: in
                 continue
             assert batches, "every admitted command fits into an empty entry"
             break
+
         commands += batch.commands
         batches.append(batch)
         size += batch.bytes
         room_commands -= count
         room_bytes -= batch.bytes
         room_weight -= weight
-        earliest, latest = min(earliest, deadline), max(latest, deadline)
+        earliest = min(earliest, deadline)
+        latest = max(latest, deadline)
+
     queue.extendleft(reversed(skipped))
     return Proposal(batches, commands, size)

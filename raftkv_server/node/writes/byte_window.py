@@ -56,12 +56,14 @@ class ByteWindow:
             self._latencies_s = deque([0.0], maxlen=RECENT_ENTRIES)
         hopeless = []  # never the last batch, whose latency keeps the estimate current
         latency_s = median_low(self._latencies_s)
-        while len(queue) > 1 and not _may_pass(head := queue[0]):
+        while len(queue) > 1 and not _may_pass(queue[0]):
+            head = queue[0]
             newest = next(batch for batch in reversed(queue) if not _may_pass(batch))
             margin = LATENCY_MARGIN if newest.deadline - head.deadline >= BURST_S else 1
             if head.deadline >= now + margin * latency_s:
                 break
             hopeless.append(queue.popleft())
+
         return hopeless
 
     def take_next(self, queue: deque[Batch], now: float) -> Proposal | None:
@@ -83,6 +85,7 @@ class ByteWindow:
         small = deque(sorted(filter(_may_pass, queue), key=lambda batch: not batch.renews))
         if not small:
             return None
+
         proposal = take_entry(small, now, self._header_bytes, PASSING_BYTES)
         left = [*(batch for batch in queue if not _may_pass(batch)), *small]
         queue.clear()
@@ -96,13 +99,16 @@ class ByteWindow:
         `applied_after_s` is None if the entry was not applied, which resets the limit to its minimum.
         """
         self.passing.discard(proposal)
-        if (sent_bytes := self.in_flight.pop(proposal, None)) is None:
+        sent_bytes = self.in_flight.pop(proposal, None)
+        if sent_bytes is None:
             return
+
         self._used_bytes -= proposal.bytes
         self._ended_at = now
         if applied_after_s is None:
             self._size_bytes = BYTES_MIN
             return
+
         self._latencies_s.append(applied_after_s)
         fitting = int(sent_bytes * TARGET_S / max(applied_after_s, TARGET_S / GROWTH_MAX))
         self._size_bytes = max(fitting, BYTES_MIN if applied_after_s > TARGET_S else self._size_bytes)

@@ -171,6 +171,7 @@ class RemovalGate:
     async def _admit(
         self, batch: Batch, operation: TypedOperation, forward: Forward, was_applied: Callable[[], bool]
     ) -> None:
+        """Measure a delete and forward it. Small ones share an entry; large ones go one at a time, if they fit."""
         if not isinstance(operation, Expire) and not await catch_up(self._barrier, batch.deadline, self._now):
             raise _deadline_error()
         keys_max = max(SMALL_KEYS_MAX, self._budget // _BUDGET_BYTES_PER_SMALL_KEY)
@@ -183,6 +184,7 @@ class RemovalGate:
             self._unsent.remove(batch)
             forward(self._weigh(batch, fit.size_bytes))
             return
+
         await self._before(batch.deadline, self._large.acquire())
         try:
             fitting = await self._fit_large(batch, operation, was_applied)
@@ -226,6 +228,7 @@ class RemovalGate:
             return self._weigh(batch, fit.size_bytes)
         if not isinstance(operation, Expire):
             raise _too_large(operation, fit, budget)
+
         if can_split:
             part = commands.expire_part(operation.lease, operation.expiry_ms, max(1, fit.keys))
             batch = Batch(batch.sink, batch.token, [part], batch.deadline)

@@ -78,6 +78,7 @@ class Dispatcher:
         self._refuse = refuse
         self._window = window
         self._header_bytes = header_bytes
+
         self._cooldown_timer: asyncio.TimerHandle | None = None
         self._group_timer: asyncio.TimerHandle | None = None
         """Sends a group that is still too small."""
@@ -108,6 +109,7 @@ class Dispatcher:
             self.schedule()
         if latency_s is None:
             return
+
         self._is_uncontended = len(proposal.commands) == 1 and not backlog.commands
         self._latencies_s.append(latency_s)
         if latency_s > SLOW_S and proposal.batches[0].cost and self._cooldown_timer is None:
@@ -134,18 +136,22 @@ class Dispatcher:
                 timer.cancel()
 
     def _dispatch(self, *, is_overdue: bool = False) -> None:
+        """Send the queued commands, unless their group is still too small beside the entries in flight."""
         if self._backoff_until:
             if self._loop.time() < self._backoff_until:
                 self._loop.call_at(self._backoff_until, self._dispatch)
                 return
             self._backoff_until = 0.0
+
         self._is_scheduled = False
         now = self._deadlines.now()
         if now >= self._deadlines.due_at:  # the timer is late, for example because the process was suspended
             self._deadlines.fire()
         if not self.history_id:
             return
-        backlog, in_flight = self._backlog, self._in_flight
+
+        backlog = self._backlog
+        in_flight = self._in_flight
         queued = backlog.commands - in_flight.commands
         if backlog.bytes > BYTES_MIN:
             self._dispatch_by_bytes(now)
@@ -162,18 +168,26 @@ class Dispatcher:
                 self._send(self.history_id, take_entry(backlog.queue, now, self._header_bytes))
         elif backlog.queue and self._group_timer is None and backlog.commands < GROUP_COMMANDS:
             self._start_group_timer()
+
         if backlog.costly.queues and self._cooldown_timer is None:
             self._dispatch_costly(now)
 
     def _dispatch_by_bytes(self, now: float) -> None:
-        window, backlog, in_flight = self.byte_window, self._backlog, self._in_flight
-        if hopeless := window.take_expiring(backlog.queue, now):
+        """Send as much as the link can carry in time, and let small writes overtake large ones."""
+        window = self.byte_window
+        backlog = self._backlog
+        in_flight = self._in_flight
+        hopeless = window.take_expiring(backlog.queue, now)
+        if hopeless:
             report("overload", "writes were refused, as they could not be replicated before their deadline")
             self._refuse(hopeless, Overloaded("this write cannot be replicated in time; retry later"))
-        while len(in_flight.proposals) - in_flight.entries_in_doubt < self._window + len(window.passing) and (
-            proposal := window.take_next(backlog.queue, now)
-        ):
+
+        while len(in_flight.proposals) - in_flight.entries_in_doubt < self._window + len(window.passing):
+            proposal = window.take_next(backlog.queue, now)
+            if not proposal:
+                break
             self._send(self.history_id, proposal)
+
         while proposal := window.take_priority_entry(backlog.queue, now):
             self._send(self.history_id, proposal)
 
@@ -193,7 +207,8 @@ class Dispatcher:
         This spreads the allowed number of entries in flight over one round trip. There is no delay if so few commands
         are pending that each can have its own entry.
         """
-        if (round_trip_s := min(self._latencies_s)) >= DISTANT_S:
+        round_trip_s = min(self._latencies_s)
+        if round_trip_s >= DISTANT_S:
             delay_s = round_trip_s / self._window if self._backlog.commands > self._window else 0.0
             self._group_timer = self._loop.call_later(delay_s, self._send_small_group)
 

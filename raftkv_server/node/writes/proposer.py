@@ -90,6 +90,7 @@ class Proposer:
         self._node_id = node_id
         self._incarnation = incarnation
         self._on_bug = on_bug
+
         self._backlog = Backlog(queue_commands, queue_bytes)
         self._in_flight = InFlight()
         self._deadlines = DeadlineTimer(now, self._expire)
@@ -125,17 +126,21 @@ class Proposer:
         if self._stopping:
             self._refuse(batch, node_stopping())
             return
+
         now = self._now()
         if batch.deadline <= now:
             self._refuse(batch, _deadline_error())
             return
+
         if not always:
             batch.queued_at = now
-            if (fitting := self._backlog.count_fitting(batch)) < len(batch.commands):
+            fitting = self._backlog.count_fitting(batch)
+            if fitting < len(batch.commands):
                 batch, excess = batch.cut(fitting)
                 self._refuse_excess(excess)
                 if not fitting:
                     return
+
         self._backlog.append(batch)
         self._deadlines.arm(batch.deadline)
         self._dispatcher.on_queued()
@@ -177,6 +182,7 @@ class Proposer:
         in_flight.applied = max(in_flight.applied, position)
         if not in_flight.proposals:
             return
+
         for result in results:
             origin = result.proposal
             if origin is None or origin.incarnation != self._incarnation or origin.node_id != self._node_id:
@@ -188,6 +194,7 @@ class Proposer:
                 self._stats.count_applied(proposal, latency_s)
                 proposal.resolve(result.outcomes)
                 self._stats.log_if_slow(proposal.batches, "applied", proposal)
+
         if in_flight.proposals:
             self._detect_lost()
 
@@ -227,10 +234,13 @@ class Proposer:
     # ---------------------------------------------------------------- calls to the engine
 
     def _send(self, history_id: bytes, proposal: Proposal) -> None:
+        """Encode a proposal as a log entry, and pass it to the engine: by `place` if possible, else in a task."""
         self._in_flight.add(proposal)
         proposal.sent_at = self._loop.time()
-        if (slow_writes := self._stats.slow_writes) is not None:
+        slow_writes = self._stats.slow_writes
+        if slow_writes is not None:
             proposal.totals = slow_writes.sample(proposal.sent_at)
+
         origin = new(ProposalId, (self._node_id, self._incarnation, proposal.sequence))
         data = encode_entry(history_id, origin, proposal.commands)
         try:
@@ -244,10 +254,10 @@ class Proposer:
                 task.add_done_callback(self._tasks.discard)
 
     async def _submit(self, proposal: Proposal, data: bytes) -> None:
-        deadlines = [batch.deadline for batch in proposal.batches]
-        deadline = min(max(deadlines), min(deadlines) + OVERDUE_S_MAX)
+        """Submit an entry, and record its position. Its outcome comes from apply."""
+        timeout_s = self._submit_timeout_s(proposal)
         try:
-            position = await self.engine.submit(data, max(0.001, deadline - RESPONSE_MARGIN_S - self._now()))
+            position = await self.engine.submit(data, timeout_s)
         except NotApplied as error:
             self._retry_or_fail(proposal, error)
         except OutcomeUnknown:
@@ -257,9 +267,18 @@ class Proposer:
         else:
             if position is not None and proposal.sequence in self._in_flight.proposals:
                 proposal.position = position
-                if not position.index:
+                if position.index == 0:  # the engine knows only the term in which it forwarded the entry
                     self._set_in_doubt(proposal)
                 self._detect_lost()
+
+    def _submit_timeout_s(self, proposal: Proposal) -> float:
+        """Wait for the most patient caller, unless that makes the least patient one too late."""
+        deadlines = [batch.deadline for batch in proposal.batches]
+        latest_allowed = min(deadlines) + OVERDUE_S_MAX
+        deadline = min(max(deadlines), latest_allowed)
+
+        remaining_s = deadline - RESPONSE_MARGIN_S - self._now()
+        return max(0.001, remaining_s)
 
     def _report_engine_bug(self, proposal: Proposal, call: str, error: Exception) -> None:
         self._set_in_doubt(proposal)
@@ -300,6 +319,7 @@ class Proposer:
         if proposal.is_retryable and is_transient and not self._stopping:
             self._dispatcher.back_off(backoff_s)
             batches = proposal.take_retryable(self._now() + backoff_s + RETRY_BUDGET_MIN_S)
+
         self._fail(proposal, error)
         if batches:
             self._backlog.requeue(batches)
@@ -330,15 +350,21 @@ class Proposer:
 
     def _expire(self) -> None:
         """Fail all commands whose deadline has passed, and set the timer for the next deadline."""
-        backlog, now = self._backlog, self._now()
-        if expired := backlog.take_expired(now):
+        backlog = self._backlog
+        now = self._now()
+        expired = backlog.take_expired(now)
+        if expired:
             self._refuse_queued(expired, _deadline_error())
-        if expired := backlog.costly.take_expired(now):
+
+        expired = backlog.costly.take_expired(now)
+        if expired:
             self._refuse_queued(expired, _deadline_error())
             self._dispatcher.schedule()  # another costly batch may be next now
+
         deadlines = [batch.deadline for batch in (*backlog.queue, *backlog.costly)]
         for proposal in list(self._in_flight.proposals.values()):
             deadlines += self._expire_proposal(proposal, now)
+
         if deadlines:
             self._deadlines.arm(min(deadlines))
 
@@ -347,9 +373,11 @@ class Proposer:
         unknown = OutcomeUnknown(f"the deadline passed before the outcome was known; {UNKNOWN_REMEDY}")
         self._stats.log_if_slow([batch for batch in proposal.batches if batch.deadline <= now], "unknown", proposal)
         self._stats.count_failed(unknown, proposal.fail(unknown, now))
+
         deadlines = [batch.deadline for batch in proposal.batches if not batch.ended]
         if proposal in self._dispatcher.byte_window.in_flight or any(batch.cost for batch in proposal.batches):
-            deadlines += [end for batch in proposal.batches if (end := batch.deadline + LINGER_S) > now]
+            linger_ends = [batch.deadline + LINGER_S for batch in proposal.batches]
+            deadlines += [end for end in linger_ends if end > now]
         if not deadlines:
             self._remove(proposal)
         return deadlines

@@ -44,13 +44,16 @@ class ProposerStats:
 
     def log_if_slow(self, batches: list[Batch], outcome: str, proposal: Proposal | None = None) -> None:
         """Log one line if any of these completing batches was slow. `proposal` is None if they were never sent."""
-        if (slow_writes := self.slow_writes) is None:
+        slow_writes = self.slow_writes
+        if slow_writes is None:
             return
+
         now = self._now()
         slow_before = now - slow_writes.threshold_s
         for batch in batches:
             if batch.queued_at <= slow_before and not batch.ended:
-                commands, duration_s = sum(len(each.commands) for each in batches), now - batch.queued_at
+                commands = sum(len(each.commands) for each in batches)
+                duration_s = now - batch.queued_at
                 if proposal is None:
                     slow_writes.report(outcome, commands, duration_s)
                 else:

@@ -66,11 +66,16 @@ def cost_of(
         return COST_MAX
     if any(isinstance(each, KeyRead) and each.reads_history() for each in operation.key_operations()):
         return COST_MAX
+
     ranges = _ranges_of(operation)
-    costs = dict.fromkeys(ranges, whole := _cost_of_store(state))
-    for bounds in costs if whole > COST_MIN and len(costs) <= SCANNED_RANGES_MAX else ():
-        if (keys := count_few(bounds)) is not None:
-            costs[bounds] = min(whole, max(COST_MIN, keys * _KEY_COST))
+    whole = _cost_of_store(state)
+    costs = dict.fromkeys(ranges, whole)
+    if whole > COST_MIN and len(costs) <= SCANNED_RANGES_MAX:
+        for bounds in costs:
+            keys = count_few(bounds)
+            if keys is not None:
+                costs[bounds] = min(whole, max(COST_MIN, keys * _KEY_COST))
+
     cost = sum(map(costs.__getitem__, ranges)) + _cost_of_single_keys(operation, len(ranges))
     return cost if cost >= COST_MIN else 0
 
@@ -102,7 +107,8 @@ class CostEstimator:
 
     def take_scanned_rows(self) -> int:
         """Return how many rows were scanned to estimate transactions' costs since the last call."""
-        rows, self._scanned_rows = self._scanned_rows, 0
+        rows = self._scanned_rows
+        self._scanned_rows = 0
         return rows
 
     def make_growth_estimator(self, operation: TypedOperation, cost: int) -> Callable[[], int]:
@@ -111,7 +117,8 @@ class CostEstimator:
         Its ranges may grow while it waits. Uncommitted writes count as growth, because the scans behind `cost` did
         not see them. No range grows beyond the whole store.
         """
-        machine, ranges = self._machine, len(_ranges_of(operation))
+        machine = self._machine
+        ranges = len(_ranges_of(operation))
         ranges_cost = cost - _cost_of_single_keys(operation, ranges)
         seen_history_bytes = machine.state.history_total - machine.pending_bytes
         seen_live_bytes = machine.state.live_bytes - machine.pending_bytes
@@ -126,8 +133,10 @@ class CostEstimator:
         return measure_growth
 
     def _count_small_range(self, bounds: Bounds) -> int | None:
+        """Return the number of keys in a range; None if it is too large or cannot be read."""
         self._scanned_rows += _SCAN_ROWS_MIN
-        keys, rows_max = 0, self._scanned_rows + SCANNED_ROWS_MAX
+        keys = 0
+        rows_max = self._scanned_rows + SCANNED_ROWS_MAX
         try:
             for key, _head, size in self._machine.scan_sizes(*bounds):
                 keys += 1
@@ -139,6 +148,7 @@ class CostEstimator:
                 self._logged_faults.add(type(error))
                 self._logger.exception("cannot read a key range to estimate its cost; assuming the whole store")
             return None
+
         return keys
 
 
@@ -180,13 +190,20 @@ class CostlyQueue:
             key, queue = next(iter(self.queues.items()))
             if _current_cost(queue[0]) > room:
                 break
-            while queue and (cost := _current_cost(queue[0])) <= room:
-                room -= cost
-                taken.append(batch := queue.popleft())
+
+            while queue:
+                cost = _current_cost(queue[0])
+                if cost > room:
+                    break
+                batch = queue.popleft()
                 batch.cost = cost
+                taken.append(batch)
+                room -= cost
+
             del self.queues[key]
             if queue:
                 self.queues[key] = queue
+
         return taken
 
     def take_expired(self, now: float) -> list[Batch]:

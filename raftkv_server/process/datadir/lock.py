@@ -43,9 +43,11 @@ class DirectoryLock:
             try:
                 owner = other_owner(layout.path)
                 make_folder(layout.path)
-                undo.callback(os.close, file := system.open_file(layout.lock_file, os.O_RDWR | os.O_CREAT))
+                file = system.open_file(layout.lock_file, os.O_RDWR | os.O_CREAT)
+                undo.callback(os.close, file)
                 system.lock(file)
-                undo.callback(os.close, guard := system.guard_lock_file(layout.lock_file))
+                guard = system.guard_lock_file(layout.lock_file)
+                undo.callback(os.close, guard)
             except BlockingIOError:
                 raise DirectoryLocked(
                     f"data directory {layout.path} is in use by process {layout.lock_holder()}; "
@@ -56,11 +58,13 @@ class DirectoryLock:
                     f"data directory {layout.path} is unusable: {error.strerror}; "
                     "make it writable for this user or choose another directory"
                 ) from error
+
             lock = cls((guard, file), owner)
             lock._restore_ownership()  # now too, so that the next command still finds the owner if this one is killed
             if layout.identity_file.exists() or read_pid(file) is not None:  # otherwise the file is not RaftKV's
                 layout.write_using_reserve(layout.lock_file, lambda: write_pid(file))
             undo.pop_all()
+
         return lock
 
     @classmethod
@@ -69,9 +73,11 @@ class DirectoryLock:
         numbers = environ.get(LOCK_FD)
         if numbers is None:
             return None
+
         descriptors = [int(number) for number in numbers.split(",")]
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
+
         first = (
             layout.path if len(descriptors) > 1 else layout.lock_file
         )  # a supervisor of 0.1.5 passes only the file
@@ -100,7 +106,8 @@ class DirectoryLock:
         self.close()
 
     def _restore_ownership(self) -> None:
-        if (owner := self._owner) is None:
+        owner = self._owner
+        if owner is None:
             return
         try:
             owner.restore_ownership()

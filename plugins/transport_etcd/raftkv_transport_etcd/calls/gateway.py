@@ -76,9 +76,11 @@ class Gateway:
         found: list[RequestT] = []
         while len(found) < count_max and exchange.body:
             text = exchange.body[:STREAMED_BYTES_MAX].decode("latin-1")  # one character per byte; no field holds text
-            if blank := len(text) - len(text.lstrip()):
+            blank = len(text) - len(text.lstrip())
+            if blank:
                 exchange.take(blank)
                 continue
+
             try:
                 document, length = _decode_first(text)
             except (ValueError, RecursionError):
@@ -87,8 +89,10 @@ class Gateway:
                 raise InvalidRequest(
                     f"each request in a stream must be JSON of at most {STREAMED_BYTES_MAX} bytes", code="malformed"
                 ) from None
+
             found.append(message_of(kind, document))
             exchange.take(length)
+
         return found
 
     def answer(self, exchange: Exchange, response: Message) -> None:
@@ -99,7 +103,8 @@ class Gateway:
 
     async def answer_long(self, exchange: Exchange, response: LongRange) -> None:
         exchange.begin(_OK)
-        gathered, separator = bytearray(_encode(document_of(response.summary))[:-1]), b',"kvs":['
+        gathered = bytearray(_encode(document_of(response.summary))[:-1])
+        separator = b',"kvs":['
         async for part in response.parts:
             until = monotonic() + TIME_SLICE_S
             for row in RangeResponse.FromString(part).kvs:
@@ -111,6 +116,7 @@ class Gateway:
                     await asyncio.sleep(0)
                     await exchange.drained()
                     until = monotonic() + TIME_SLICE_S
+
         exchange.send(bytes(gathered) + b"]}")
         exchange.end()
 
@@ -130,7 +136,9 @@ class Gateway:
             exchange.answer(_OK, b"")
 
     def refuse(self, exchange: Exchange, failure: Failure) -> None:
-        status, code, text = _HTTP_STATUS[failure.status], int(failure.status), failure.text
+        status = _HTTP_STATUS[failure.status]
+        code = int(failure.status)
+        text = failure.text
         if exchange.has_begun:
             error = {"code": code, "grpc_code": code, "http_code": status, "message": text}
             exchange.send(_encode({"error": error}) + b"\n")
@@ -141,7 +149,8 @@ class Gateway:
 
 def _gather(parts: Iterable[bytes], send: Callable[[bytes], None]) -> Iterator[None]:
     """Concatenate `parts` and send them, yielding after each time slice so that other clients are served."""
-    gathered, until = bytearray(), monotonic() + TIME_SLICE_S
+    gathered = bytearray()
+    until = monotonic() + TIME_SLICE_S
     for part in parts:
         gathered += part
         if monotonic() > until:

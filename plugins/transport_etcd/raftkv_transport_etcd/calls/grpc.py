@@ -42,7 +42,8 @@ class Grpc:
 
     def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
         found: list[RequestT] = []
-        body, at = exchange.body, 0
+        body = exchange.body
+        at = 0
         while len(found) < count_max and len(body) - at >= 5:
             is_compressed, length = _PREFIX.unpack_from(body, at)
             if length > COMMAND_BYTES_MAX:
@@ -52,6 +53,7 @@ class Grpc:
             found.append(_message(kind, body[at + 5 : at + 5 + length], is_compressed))
             exchange.worker.grpc_counts[RECEIVED_BYTES] += length
             at += 5 + length
+
         exchange.take(at)
         if not found and exchange.is_complete and exchange.body:
             raise InvalidRequest("the stream ended in the middle of a message", code="malformed")

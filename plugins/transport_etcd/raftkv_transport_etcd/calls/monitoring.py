@@ -36,7 +36,8 @@ _HISTOGRAMS: Final = {
 
 def monitoring_routes(node: Node, authenticator: Authenticator) -> dict[str, Route]:
     """Return the monitoring routes by path. As in etcd, the probes need no token."""
-    health, page = Health(node), partial(_Page, authenticator)
+    health = Health(node)
+    page = partial(_Page, authenticator)
     routes: dict[str, Route] = {
         "/version": page(_version),
         "/health": page(partial(_health, health)),
@@ -69,7 +70,8 @@ async def _version(exchange: Exchange) -> None:
 
 async def _health(health: Health, exchange: Exchange) -> None:
     is_local = _query_of(exchange).get("serializable") == ["true"]
-    if reason := await health.failure_of("serializable_read" if is_local else "linearizable_read"):
+    reason = await health.failure_of("serializable_read" if is_local else "linearizable_read")
+    if reason:
         answer_document(exchange, 503, {"health": "false", "reason": reason})
     else:
         answer_document(exchange, 200, {"health": "true"})
@@ -94,6 +96,7 @@ class _Metrics(BaseRoute):
                 status = await store.status()
             except RequestError:  # reported by `raftkv_node_up`
                 status = None
+
             families = [
                 *node_metrics(status),
                 *(_etcd_metrics(status) if status else ()),
@@ -131,22 +134,26 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
         ("debugging_mvcc_compact_revision", "The compacted revision", status["compacted_revision"]),
     ):
         yield GaugeMetricFamily(f"etcd_{name}", help_text, value)
+
     version = GaugeMetricFamily("etcd_server_version", "The version reported to clients", labels=["server_version"])
     version.add_metric([VERSION], 1)
     yield version
     with suppress(OSError):  # the node process has just exited
         memory_bytes = resident_bytes(status["pid"])
         yield GaugeMetricFamily("process_resident_memory_bytes", "Memory of all processes of the node", memory_bytes)
+
     consensus = status["figures"].get("consensus", {})
     for name in "peer_sent_bytes", "peer_received_bytes":
         if name in consensus:
             yield CounterMetricFamily(f"etcd_network_{name}", "Traffic with all peers together", consensus[name])
+
     for each in status["durations"]:
         name = _HISTOGRAMS[each["of"]]
         yield HistogramMetricFamily(name, "Each counts at the average of its second", each["buckets"], each["sum_s"])
 
 
 def _calls(metrics: SharedMetrics) -> Iterator[Any]:
+    """Yield the metrics of gRPC calls and traffic, under the names that etcd uses."""
     from prometheus_client.metrics_core import CounterMetricFamily  # noqa: PLC0415 - most workers never show metrics
 
     totals = [metrics.total(name) for name in GRPC_COUNTS]
@@ -157,6 +164,7 @@ def _calls(metrics: SharedMetrics) -> Iterator[Any]:
         for status, code in _CODES.items():
             handled.add_metric([*labels, code], totals[counters.handled[status]])
         started.add_metric(labels, totals[counters.started])
+
     yield started
     yield handled
     for direction, counter in ("received", RECEIVED_BYTES), ("sent", SENT_BYTES):

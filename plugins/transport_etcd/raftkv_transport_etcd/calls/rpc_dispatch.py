@@ -73,15 +73,18 @@ class BaseRoute:
 
     def admit(self, exchange: Exchange) -> LimitedStore:
         """Authenticate the client, and return the store restricted to its permissions."""
-        head, connection = exchange.head, exchange.connection
+        head = exchange.head
+        connection = exchange.connection
         if head.is_from_browser:
             self._check_origin(head)
+
         try:
             store = self._authenticator.enter(head.token, connection.subject, connection.address)
         except Unauthorized as error:
             if head.token:
                 raise
             raise Unauthorized(str(error), code="no_token") from None
+
         if not (self._authenticator.is_open or connection.is_closing):
             connection.worker.shares.assign(connection, store.share)
         return store
@@ -116,18 +119,27 @@ class UnaryRoute(BaseRoute):
         self._leader = store.leader_monitor()
         self._failures = failures_of(store)
         self._method = method
-        self.is_write, self.waits = method.kind == "write", method.kind == "wait"
+        self.is_write = method.kind == "write"
+        self.waits = method.kind == "wait"
         if method.answer is None:  # Authenticate: the password may be as long as a token header
             self.small_bytes = HEAD_BYTES_MAX
 
     async def run(self, exchange: Exchange) -> None:  # noqa: PLR0912 - hot path; function calls are costly
-        method, codec, store = self._method, self.codec, None
-        began, outcome = perf_counter(), "cancelled"
+        method = self._method
+        codec = self.codec
+        store = None
+        began = perf_counter()
+        outcome = "cancelled"
+
         try:
-            if needs_leader := exchange.head.needs_leader:
+            needs_leader = exchange.head.needs_leader
+            if needs_leader:
                 self._leader.require_leader()
+
             if method.answer is not None and (method.answer_anonymous is None or self._is_authenticated(exchange)):
-                store, request = self.admit(exchange), codec.request(exchange, method.request)
+                admitted = self.admit(exchange)
+                request = codec.request(exchange, method.request)
+                store = admitted  # only now, as the handlers below tell by it whether the method has started
                 store.begin_request()
                 if needs_leader and self.waits:
                     with self._leader.guard():
@@ -139,11 +151,13 @@ class UnaryRoute(BaseRoute):
                 self._check_origin(exchange.head)
                 request = codec.request(exchange, method.request)
                 response = await method.answer_anonymous(request, exchange.connection.address)
+
             if isinstance(response, LongRange):
                 with closing(response):
                     await codec.answer_long(exchange, response)
             else:
                 codec.answer(exchange, response)
+
             outcome = "ok"
         except SignInPending as pending:
             if store is None:
@@ -159,7 +173,8 @@ class UnaryRoute(BaseRoute):
                 self._count_early_failure(error)
             self.refuse(exchange, error)
         finally:
-            if (duration_s := perf_counter() - began) >= slow_requests.threshold_s and not self.waits:
+            duration_s = perf_counter() - began
+            if duration_s >= slow_requests.threshold_s and not self.waits:
                 slow_requests.log(
                     operation=exchange.head.path.decode("latin-1"),
                     user="" if store is None else store.name,
@@ -197,7 +212,8 @@ class ServerStreamRoute(BaseRoute):
         self._leader = leader
 
     async def run(self, exchange: Exchange) -> None:
-        method, codec = self._method, self.codec
+        method = self._method
+        codec = self.codec
         try:
             if exchange.head.needs_leader:
                 self._leader.require_leader()
@@ -208,6 +224,7 @@ class ServerStreamRoute(BaseRoute):
             else:
                 assert method.serve_anonymous is not None
                 responses = method.serve_anonymous(codec.request(exchange, method.request))
+
             async with aclosing(responses):
                 async for response in responses:
                     codec.send(exchange, response, method.response)
@@ -233,7 +250,8 @@ class StreamRoute(BaseRoute):
 
     async def run(self, exchange: Exchange) -> None:
         try:
-            if needs_leader := exchange.head.needs_leader:
+            needs_leader = exchange.head.needs_leader
+            if needs_leader:
                 if self._leader.state is LeaderState.ELECTION:
                     await asyncio.sleep(ELECTION_WAIT_S)
                 self._leader.require_leader()
@@ -261,11 +279,12 @@ class _Call(Generic[RequestT]):
         exchange = self._exchange
         if exchange.body:
             await asyncio.sleep(0)
-        while not (found := self._codec.requests(exchange, self._method.request, RECEIVED_MAX)):
-            if exchange.is_complete:
-                break
+
+        while True:
+            found = self._codec.requests(exchange, self._method.request, RECEIVED_MAX)
+            if found or exchange.is_complete:
+                return found
             await exchange.arrival()
-        return found
 
     def send(self, response: bytes) -> None:
         self._codec.send(self._exchange, response, self._method.response)

@@ -99,7 +99,8 @@ class ClientSocket(asyncio.Protocol):
         `is_stale` means that it may have been queued during a process pause (see `Acceptor`).
         """
         self.worker = worker
-        self._http1, self._http2 = http1, http2
+        self._http1 = http1
+        self._http2 = http2
         self.is_closing = False
         self.open_count = self.bodies_bytes = 0
         """This connection's share of the worker's counters with the same names."""
@@ -176,7 +177,8 @@ class ClientSocket(asyncio.Protocol):
 
     def flush(self) -> None:
         if self._write_buffer:
-            gathered, self._write_buffer = self._write_buffer, bytearray()
+            gathered = self._write_buffer
+            self._write_buffer = bytearray()
             self.write(bytes(gathered))
 
     def check_fresh(self) -> None:
@@ -186,7 +188,8 @@ class ClientSocket(asyncio.Protocol):
         """
         if self._is_stale:
             raise PauseDetector.refusal()
-        if (state := state_of(self.transport)) == ESTABLISHED:
+        state = state_of(self.transport)
+        if state == ESTABLISHED:
             self.checked_until = self.worker.loop.time() + STATE_CACHE_S
         elif state == RESET or not self.eof_received():
             self.close()
@@ -215,7 +218,8 @@ class ClientSocket(asyncio.Protocol):
         Each timeout starts at the first call that finds the connection in the corresponding state, so requests need
         not read the clock.
         """
-        settings, version = self.worker.settings, self._version
+        settings = self.worker.settings
+        version = self._version
         if self.output.is_full or self.is_closing:
             self.full_at = now
             if self.output.stalled_s(now) >= settings.write_timeout_s:
@@ -244,16 +248,21 @@ class ClientSocket(asyncio.Protocol):
     # ---------------------------------------------------------------- steps
 
     def _choose_version(self, data: bytes) -> None:
+        """Buffer a connection's first bytes until they show whether it speaks HTTP/2 or HTTP/1.1."""
         data = self._first = self._first + data
         if len(data) < len(PREFACE) and PREFACE.startswith(data):
             return
+
         self._first = b""
         if self._is_stale:
             self.worker.loop.call_later(DISTRUST_S, self._clear_stale)
+
         if data.startswith(PREFACE):
             self._version = self._http2(self)
         else:
-            self._version, self.write = self._http1(self), self.output.write
+            self._version = self._http1(self)
+            self.write = self.output.write
+
         self._feed = self._version.feed
         self._feed(data.removeprefix(PREFACE))
 

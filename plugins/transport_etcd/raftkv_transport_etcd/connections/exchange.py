@@ -165,8 +165,10 @@ class Exchange(ABC):
     def open(self) -> None:
         worker = self.worker
         worker.requests_total[0] += 1
-        if (counters := self.route.counters) is not None:
+        counters = self.route.counters
+        if counters is not None:
             worker.grpc_counts[counters.started] += 1
+
         worker.open_count += 1
         self.connection.open_count += 1
         streams_max = worker.settings.streams_max
@@ -175,12 +177,14 @@ class Exchange(ABC):
                 raise node_stopping()
             if worker.open_count > streams_max or len(worker.running) >= streams_max:
                 raise Overloaded(f"this worker already has {streams_max} open requests and streams; retry later")
+
             if worker.open_count > CROWDED * streams_max:
                 if self.head.token or self.connection.subject:  # a new connection has no user yet
                     with suppress(RequestError):  # the route rejects it later if it needs credentials
                         self.route.admit(self)
                 held_by = attrgetter("open_count")
                 worker.shares.require_room(self.connection, "streams_max", worker.open_count, streams_max, held_by)
+
             if self.route.is_stream:
                 self._admit()
                 self._start()
@@ -197,6 +201,7 @@ class Exchange(ABC):
                 self._append(data)
             except RequestError as error:
                 self.fail(error)
+
         if self._arrival is not None:
             self._wake()
 
@@ -216,11 +221,14 @@ class Exchange(ABC):
         self.connection.open_count -= 1
         if not self.is_complete and self not in self.worker.running:
             self.body = b""  # a closed connection may stay in memory until the next garbage collection
+
         if not self.is_answered:
             self.is_answered = True
-            if (counters := self.route.counters) is not None:
+            counters = self.route.counters
+            if counters is not None:
                 self.worker.grpc_counts[counters.cancelled] += 1
             self._interrupt()
+
         if self._buffered_bytes and self not in self.worker.running:
             self._set_buffered_bytes(0)
 
@@ -265,19 +273,23 @@ class Exchange(ABC):
                 self.fail(error)
 
     def _append(self, data: bytes) -> None:
+        """Add received bytes to the body, within the limits of the request and of the worker."""
         length = len(self.body) + len(data)
         if length > BODY_BYTES_MAX:
             raise InvalidRequest(f"the request has more than {BODY_BYTES_MAX} bytes", code="command_too_large")
+
         if length > self.route.small_bytes:
             if not self._buffered_bytes:
                 self._admit()
-            used, most = self.worker.bodies_bytes + len(data), self.worker.settings.bodies_bytes_max
+            used = self.worker.bodies_bytes + len(data)
+            most = self.worker.settings.bodies_bytes_max
             self.worker.shares.require_room(
                 self.connection, "bodies_bytes_max", used, most, attrgetter("bodies_bytes")
             )
             if used > most:
                 raise Overloaded("this worker is receiving too many large requests; retry later")
             self._set_buffered_bytes(length)
+
         if not isinstance(self.body, bytearray):
             self.body = bytearray(self.body)
         self.body += data
@@ -290,7 +302,8 @@ class Exchange(ABC):
         self._buffered_bytes = length
 
     def _wake(self) -> None:
-        arrival, self._arrival = self._arrival, None
+        arrival = self._arrival
+        self._arrival = None
         if arrival is not None and not arrival.done():
             arrival.set_result(None)
 
@@ -298,6 +311,7 @@ class Exchange(ABC):
         self.worker.running[self] = self.worker.loop.create_task(self._run())
 
     async def _run(self) -> None:
+        """Run the request's handler, and run it again after each pause that it asks for."""
         self._is_running = True
         try:
             while True:
@@ -305,7 +319,8 @@ class Exchange(ABC):
                     self._check_fresh()
                 if not self.is_answered:
                     await self.route.run(self)
-                if (pause := self.pause) is None:
+                pause = self.pause
+                if pause is None:
                     break
                 self.pause = None
                 await pause()

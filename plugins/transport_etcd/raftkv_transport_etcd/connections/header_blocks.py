@@ -41,16 +41,20 @@ class HeaderBlocks:
     def decode(self, block: bytes) -> Head | None:
         """Decode request headers; None if method or path is missing, as in trailers. Raises ProtocolViolation."""
         around = None
-        if (timeout := _TIMEOUT.search(block)) is not None:
+        timeout = _TIMEOUT.search(block)
+        if timeout is not None:
             around = block[: timeout.start(1)], block[timeout.end() + (timeout[1][0] & 127) :]
-            if (head := self._cache_timed.get(around)) is not None:
+            head = self._cache_timed.get(around)
+            if head is not None:
                 return head
+
         had_table = self._decoder.header_table_size
         headers = self._headers(block)
         if self._decoder.header_table_size:  # cached blocks may mean something else now
             self._clear_cache()
         if not headers.get(b":method") or not headers.get(b":path"):
             return None
+
         head = head_of(headers[b":method"], headers[b":path"], headers.items())
         if not had_table and not self._decoder.header_table_size and len(block) <= CACHED_BYTES_MAX:
             if len(self.cache) + len(self._cache_timed) >= CACHED_MAX:
@@ -59,6 +63,7 @@ class HeaderBlocks:
                 self._cache_timed[around] = head
             else:
                 self.cache[block] = head
+
         return head
 
     def _headers(self, block: bytes) -> dict[bytes, bytes]:

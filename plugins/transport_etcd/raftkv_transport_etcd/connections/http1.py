@@ -151,6 +151,7 @@ class Http1:
                 self._pipelined.popleft()()
             else:
                 break
+
         self._is_advancing = False
 
     def expire(self, now: float) -> None:
@@ -181,8 +182,10 @@ class Http1:
     # ---------------------------------------------------------------- the parser
 
     def on_message_begin(self) -> None:
-        self._target, self._headers = b"", []
-        self._is_receiving, self._receiving_since = True, None
+        self._target = b""
+        self._headers = []
+        self._is_receiving = True
+        self._receiving_since = None
         self.connection.idle_since = None
 
     def on_url(self, part: bytes) -> None:
@@ -207,19 +210,22 @@ class Http1:
         self._step(partial(self._feed_body, part))
 
     def on_message_complete(self) -> None:
-        self._is_receiving, self._unparsed_bytes = False, 0
+        self._is_receiving = False
+        self._unparsed_bytes = 0
         if not self._parser.should_upgrade():
             self._step(self._complete)
 
     # ---------------------------------------------------------------- steps
 
     def _parse(self, data: bytes) -> None:
+        """Feed received bytes to the parser. An offer to upgrade the protocol is ignored."""
         while data:
             parser = self._parser
             try:
                 parser.feed_data(data)
             except httptools.HttpParserUpgrade as offer:
-                method, version = parser.get_method(), parser.get_http_version()
+                method = parser.get_method()
+                version = parser.get_http_version()
                 if method != b"CONNECT":
                     self._parser = httptools.HttpRequestParser(self)
                     data = head_without_upgrade(method, self._target, version, self._headers) + data[offer.args[0] :]
@@ -229,6 +235,7 @@ class Http1:
                 raise
             except httptools.HttpParserError:
                 self._reject(400, "malformed request; this port serves gRPC, and JSON over HTTP")
+
             return
 
     def _must_wait(self) -> bool:
@@ -241,7 +248,8 @@ class Http1:
             step()
 
     def _open(self, request: Request, *, expects: bool) -> None:
-        self._request, self._discarded_bytes = request, 0
+        self._request = request
+        self._discarded_bytes = 0
         if expects:
             self.connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         request.open()
@@ -261,12 +269,12 @@ class Http1:
         if self.connection.is_closing:
             return
         request = self._request
-        if not self._pipelined and not (
-            request and (request.is_complete or request.has_begun or request.is_answered)
-        ):
+        has_own_response = request and (request.is_complete or request.has_begun or request.is_answered)
+        if not self._pipelined and not has_own_response:
             fields = Fields(status, (b"content-type", b"text/plain"), (b"connection", b"close"))
             self.connection.write(
                 b"%bcontent-length: %d\r\n\r\n%b\n" % (fields.lines, len(reason) + 1, reason.encode())
             )
+
         self.connection.count_dropped(reason)
         self.connection.close()

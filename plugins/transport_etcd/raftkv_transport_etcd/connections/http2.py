@@ -94,19 +94,23 @@ class Http2(Sender):
     def feed(self, data: bytes) -> None:
         if self._partial_frame:
             data = self._partial_frame + data
-        at, end = 0, len(data)
+        at = 0
+        end = len(data)
         self.credit = min(self.credit, CREDIT_MAX + 4 * len(self._streams))
         try:
             while end - at >= 9 and not self.connection.is_closing:
                 both, flags, stream_id = _unpack(data, at)
-                kind, after = both & 255, at + 9 + (both >> 8)
+                kind = both & 255
+                after = at + 9 + (both >> 8)
                 if both >> 8 > FRAME_BYTES_MAX:
                     raise ProtocolViolation(
                         Code.FRAME_SIZE_ERROR, f"an HTTP/2 frame has more than {FRAME_BYTES_MAX} bytes"
                     )
                 if after > end:
                     break
-                payload, at = data[at + 9 : after], after
+
+                payload = data[at + 9 : after]
+                at = after
                 if self._partial_headers is not None:
                     self._continue(kind, flags, stream_id & NUMBER_MAX, payload)
                 elif kind == DATA:
@@ -119,6 +123,7 @@ class Http2(Sender):
             self._go_away(violation.code, str(violation))
             self.connection.count_dropped(str(violation))
             self.connection.close()
+
         self._partial_frame = data[at:]
 
     def on_half_close(self) -> bool:
@@ -147,23 +152,28 @@ class Http2(Sender):
     # ---------------------------------------------------------------- requests
 
     def _headers(self, flags: int, stream_id: int, block: bytes) -> None:
+        """Handle a HEADERS frame, which opens a stream or carries its trailers."""
         if flags & (PADDED | PRIORITIZED):
             block = unpadded(flags, block, 5 if flags & PRIORITIZED else 0)
         if not flags & END_HEADERS:
             self._partial_headers = stream_id, flags & END_STREAM, block
             return
+
         head = self._blocks.cache.get(block) or self._blocks.decode(block)
         if not stream_id & 1:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "client stream ids must be odd")
+
         if stream_id <= self._last_id:
             self._trailers(flags, stream_id)
             return
+
         self._last_id = stream_id
         if head is None or len(self._streams) >= STREAMS_MAX or self._is_ending:
             self._spend_credit(1)
             code = Code.PROTOCOL_ERROR if head is None else Code.REFUSED_STREAM
             self.connection.write(frame(frames.RST_STREAM, 0, stream_id, NUMBER.pack(code)))
             return
+
         self.connection.idle_since = None
         stream = self._streams[stream_id] = Stream(self, stream_id, head, self._route(head))
         stream.open()
@@ -172,7 +182,8 @@ class Http2(Sender):
 
     def _continue(self, kind: int, flags: int, stream_id: int, more: bytes) -> None:
         assert self._partial_headers is not None
-        (expected_id, first_flags, block), self._partial_headers = self._partial_headers, None
+        expected_id, first_flags, block = self._partial_headers
+        self._partial_headers = None
         if kind != CONTINUATION or stream_id != expected_id:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "another frame interrupts an HTTP/2 header block")
         if len(block) + len(more) > HEAD_BYTES_MAX:
@@ -182,7 +193,8 @@ class Http2(Sender):
 
     def _trailers(self, flags: int, stream_id: int) -> None:
         self._spend_credit(1)
-        if (stream := self._streams.get(stream_id)) is None:
+        stream = self._streams.get(stream_id)
+        if stream is None:
             return
         if stream.is_complete:
             stream.reset(Code.STREAM_CLOSED)
@@ -192,53 +204,64 @@ class Http2(Sender):
             stream.reset(Code.PROTOCOL_ERROR)
 
     def _data(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handle a DATA frame."""
         length = len(payload)
         self._received_bytes += length
         if self._received_bytes > CONNECTION_WINDOW >> 2:  # the limits on bodies protect memory, not this window
             self.connection.write(frame(frames.WINDOW_UPDATE, 0, 0, NUMBER.pack(self._received_bytes)))
             self._received_bytes = 0
+
         stream = self._streams.get(stream_id)
         if stream is None or stream.is_complete:
-            self._spend_credit(
-                length < REWARDED_BYTES
-            )  # the rest of a large request that was refused early is no flood
-            if (stream := self._stream(stream_id)) is not None:
+            # The rest of a large request that was refused early is no flood.
+            self._spend_credit(1 if length < REWARDED_BYTES else 0)
+            stream = self._stream(stream_id)
+            if stream is not None:
                 stream.reset(Code.STREAM_CLOSED)
             return
+
         if flags & PADDED:
             payload = unpadded(flags, payload)
             stream.reopen(length - len(payload))
+
         if payload and not stream.is_answered:
             stream.feed(payload)
         else:
             self._spend_credit(0 if flags & END_STREAM else 1)
+
         if flags & END_STREAM:
             stream.complete()
 
     # ---------------------------------------------------------------- other frames
 
     def _control(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handle any frame that is neither HEADERS nor DATA."""
         self._spend_credit(1)
         if len(payload) != _LENGTHS.get(kind, len(payload)):
             raise ProtocolViolation(Code.FRAME_SIZE_ERROR, f"an HTTP/2 frame of type {kind} has the wrong length")
+
         is_misplaced = stream_id and kind in (frames.PING, frames.SETTINGS, frames.GOAWAY)
         if is_misplaced or kind in (frames.PUSH_PROMISE, CONTINUATION):
             raise ProtocolViolation(Code.PROTOCOL_ERROR, f"an HTTP/2 frame of type {kind} is not allowed here")
+
         if kind == frames.WINDOW_UPDATE:
             self._update_window(stream_id, NUMBER.unpack(payload)[0] & NUMBER_MAX)
         elif kind == frames.PING and not flags & ACK:
             self._ping_acks += frame(frames.PING, ACK, 0, payload)
             if self._ping_timer is None:
                 self._send_ping_acks()
-        elif kind == frames.RST_STREAM and (stream := self._stream(stream_id)) is not None:
-            stream.close()
+        elif kind == frames.RST_STREAM:
+            stream = self._stream(stream_id)
+            if stream is not None:
+                stream.close()
         elif kind == frames.SETTINGS and not flags & ACK:
             self._settings(payload)
 
     def _send_ping_acks(self) -> None:
         self._ping_timer = None
         if self._ping_acks:
-            replies, self._ping_acks = self._ping_acks, bytearray()
+            replies = self._ping_acks
+            self._ping_acks = bytearray()
             self._ping_timer = self.connection.worker.loop.call_later(PING_REPLY_INTERVAL_S, self._send_ping_acks)
             self.connection.write(bytes(replies))
 
@@ -249,18 +272,24 @@ class Http2(Sender):
             self.window = _checked(self.window + more)
             self.has_moved = True
             self.resume()
-        elif (stream := self._stream(stream_id)) is not None:
+            return
+
+        stream = self._stream(stream_id)
+        if stream is not None:
             stream.window = _checked(stream.window + more)
             stream.flush()
 
     def _settings(self, payload: bytes) -> None:
+        """Apply and acknowledge the client's SETTINGS frame."""
         self._spend_credit(SETTINGS_COST)
         if len(payload) % SETTING.size:
             raise ProtocolViolation(Code.FRAME_SIZE_ERROR, "SETTINGS has the wrong length")
+
         theirs = dict(SETTING.iter_unpack(payload))
         frame_bytes = theirs.get(frames.MAX_FRAME_SIZE, FRAME_BYTES_MAX)
         if theirs.get(frames.ENABLE_PUSH, 0) > 1 or not FRAME_BYTES_MAX <= frame_bytes < 1 << 24:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "an HTTP/2 SETTINGS value is out of range")
+
         more = _checked(theirs.get(frames.INITIAL_WINDOW, self.first_window)) - self.first_window
         self.first_window += more
         self.connection.flush()  # the buffered data was framed under the old settings
@@ -280,7 +309,8 @@ class Http2(Sender):
         self.credit -= cost
         if self.credit >= 0:
             return
-        before, self._credited_at = self._credited_at, self.connection.worker.loop.time()
+        before = self._credited_at
+        self._credited_at = self.connection.worker.loop.time()
         self.credit += min(CREDIT_MAX, int((self._credited_at - before) * CREDIT_PER_S))
         if self.credit < 0:
             raise ProtocolViolation(Code.ENHANCE_YOUR_CALM, "too many HTTP/2 frames without a request")

@@ -106,7 +106,10 @@ class Stream(Exchange):
     def answer(self, fields: Fields, body: bytes, trailers: Fields | None = None) -> None:
         if self.is_answered:
             return
-        sender, length, stream_id = self._sender, len(body), self.id
+
+        sender = self._sender
+        length = len(body)
+        stream_id = self.id
         fits = length <= sender.window and length <= self.window and length <= WRITE_BYTES_MAX
         if not length:
             self.is_answered = True
@@ -116,7 +119,9 @@ class Stream(Exchange):
             self.is_answered = True
             sender.window -= length
             sender.credit += REWARD * (1 + length // FRAME_BYTES_MAX)
-            first, last = fields.block, trailers.block
+
+            first = fields.block
+            last = trailers.block
             parts = (
                 _pack(len(first) << 8 | HEADERS, END_HEADERS, stream_id),
                 first,
@@ -147,7 +152,8 @@ class Stream(Exchange):
 
     def end(self, trailers: Fields | None = None) -> None:
         if not self.is_answered:
-            self.is_answered, self._trailers = True, trailers
+            self.is_answered = True
+            self._trailers = trailers
             self.flush()
 
     @property
@@ -174,7 +180,9 @@ class Stream(Exchange):
 
     def flush(self) -> None:
         """Send as much as flow control allows. If only the connection blocks, join its send queue."""
-        sender, connection, pending = self._sender, self.connection, self._pending
+        sender = self._sender
+        connection = self.connection
+        pending = self._pending
         while pending is not None and pending.size and self.window > 0:
             if connection.output.is_full or sender.window <= 0:
                 sender.queue[self] = None
@@ -186,6 +194,7 @@ class Stream(Exchange):
             sender.credit += REWARD * ((length + FRAME_BYTES_MAX - REWARDED_BYTES) // FRAME_BYTES_MAX)
             self._stalled_since = None
             connection.write(data_frames(self.id, data))
+
         self.notify_drained()
         if self.is_answered and not self.is_closed and not self.unread_bytes:
             if self._trailers is None:
@@ -198,10 +207,12 @@ class Stream(Exchange):
         if not self.unread_bytes or (self.window > 0 and self._sender.has_moved):  # it may wait behind other streams
             self._stalled_since = None
             return
+
         self._stalled_since = self._stalled_since or now
         timeout_s = self.worker.settings.write_timeout_s
         if now - self._stalled_since < timeout_s:
             return
+
         self._discard()
         if not self.is_answered:  # trailers need no window
             self.fail(Unavailable(f"the client read nothing for {timeout_s:g} s; read faster", code="slow_client"))

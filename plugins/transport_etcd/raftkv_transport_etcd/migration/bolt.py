@@ -55,17 +55,20 @@ class Bolt:
     """A read-only bbolt database. Methods raise StreamInvalid or OSError. The caller closes the file."""
 
     def __init__(self, file: BinaryIO, name: str) -> None:
-        self._file, self._name = file, name
+        self._file = file
+        self._name = name
         size = file.seek(0, os.SEEK_END) if file.seekable() else 0
         if size < _PAGE.size + _META.size or self.read(_PAGE.size, len(_MAGIC)) != _MAGIC:
             raise StreamInvalid(
                 f"{name} is not an etcd snapshot; pass the plain file that `etcdctl snapshot save` writes"
             )
+
         self.has_checksum = size % 512 == _CHECKSUM_BYTES
         first = self._read_meta(0)
         second = self._read_meta(first[2] if first else _USUAL_PAGE_BYTES)
         if not (first and second):  # the other meta page could be outdated or point to reused pages
             raise self.damaged("one of the bbolt file's two meta pages is invalid")
+
         _magic, _version, self._page_bytes, _flags, root, *_, self._pages, _txn, _sum = max(
             first, second, key=lambda meta: meta[8]
         )
@@ -77,15 +80,18 @@ class Bolt:
 
     def rows(self, bucket: bytes) -> Iterator[Row]:
         """Yield the rows of a top-level bucket in order; none if it does not exist."""
-        if (found := self._buckets.get(bucket)) is None:
+        found = self._buckets.get(bucket)
+        if found is None:
             return iter(())
-        if root := int.from_bytes(found.value[:8], "little"):
+        root = int.from_bytes(found.value[:8], "little")
+        if root:
             return self._walk(*self._read_page(root))
         return self._walk(found.value[_BUCKET_BYTES:], found.offset + _BUCKET_BYTES)
 
     def read(self, offset: int, length: int) -> bytes:
         self._file.seek(offset)
-        if len(data := self._file.read(length)) != length:
+        data = self._file.read(length)
+        if len(data) != length:
             raise StreamInvalid(f"{self._name} is truncated; copy or save it again")
         return data
 
@@ -93,7 +99,8 @@ class Bolt:
         return StreamInvalid(f"{self._name} is damaged: {why}. Copy or save it again, or take another member's")
 
     def _read_meta(self, offset: int) -> tuple[int, ...] | None:
-        data, checksum = self.read(offset + _PAGE.size, _META.size), 0xCBF29CE484222325
+        data = self.read(offset + _PAGE.size, _META.size)
+        checksum = 0xCBF29CE484222325
         for byte in data[:-8]:  # FNV-1a
             checksum = (checksum ^ byte) * 0x100000001B3 % (1 << 64)
         meta = _META.unpack(data)
@@ -127,16 +134,23 @@ class Bolt:
             yield row
 
     def _descend(self, page: bytes, offset: int, depth: int) -> Iterator[Row]:
+        """Yield the rows of the B-tree below `page` in key order, validating each page."""
         _number, kind, count, _further = _PAGE.unpack_from(page.ljust(_PAGE.size, b"\0"))
         end = _PAGE.size + count * _LEAF.size
-        if kind not in (_IS_BRANCH, _IS_LEAF) or end > len(page) or depth > _DEPTH_MAX or (depth and not count):
+        is_tree_page = kind in (_IS_BRANCH, _IS_LEAF) and end <= len(page)
+        is_empty_child = depth > 0 and count == 0
+        if not is_tree_page or is_empty_child or depth > _DEPTH_MAX:
             raise self.damaged(f"the page at byte {offset} is not a B-tree page")
+
         for at in range(_PAGE.size, end, _LEAF.size):
             if kind == _IS_BRANCH:
                 yield from self._descend(*self._read_page(_BRANCH.unpack_from(page, at)[2]), depth + 1)
                 continue
             _flags, distance, key_bytes, value_bytes = _LEAF.unpack_from(page, at)
-            start, middle = at + distance, at + distance + key_bytes
-            if start < end or (end := middle + value_bytes) > len(page):
+            start = at + distance
+            middle = at + distance + key_bytes
+            overlaps_previous = start < end
+            end = middle + value_bytes
+            if overlaps_previous or end > len(page):
                 raise self.damaged(f"a row of the page at byte {offset} is out of bounds")
             yield Row(page[start:middle], page[middle:end], offset + middle)

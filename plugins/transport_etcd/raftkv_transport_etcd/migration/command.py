@@ -44,7 +44,8 @@ def convert_command(
 
     snapshot = find_database(snapshot)
     if file.exists() and (not force or file.samefile(snapshot)):
-        raise ConfigError(f"{file} exists; choose another file" + ", or pass --force" * (not force))
+        hint = "" if force else ", or pass --force"
+        raise ConfigError(f"{file} exists; choose another file{hint}")
     if not file.parent.is_dir():
         raise ConfigError(f"the folder {file.parent} does not exist")
     convert(snapshot, file, remedy="Pass --accept to continue anyway", accept=accept, with_subjects=certificates)
@@ -120,10 +121,9 @@ def move_command(
         user = None  # admin.env has put the whole token file there, and etcd would write it to its log
     if key and not cert:
         raise ConfigError("--key needs its certificate; pass --cert too")
-    theirs, ours = (
-        Credentials(cacert, cert, key, _login(user)),
-        Credentials(ca_file, Path(own_cert) if own_cert else None, token=token),
-    )
+
+    theirs = Credentials(cacert, cert, key, _login(user))
+    ours = Credentials(ca_file, Path(own_cert) if own_cert else None, token=token)
     with closing(Server("etcd", endpoints, theirs)) as etcd, closing(Server("RaftKV", to, ours)) as raftkv:
         Move(etcd, raftkv, check, accept, certificates, history, cut, switch, quiet, linger, ignore_streams).run()
 
@@ -132,7 +132,8 @@ def _login(user: str | None) -> tuple[str, str] | None:
     """Return the etcd user and password, prompting if needed. Accepts `user:password` like etcdctl."""
     if not user:
         return None
-    if password := os.environ.get("ETCDCTL_PASSWORD"):
+    password = os.environ.get("ETCDCTL_PASSWORD")
+    if password:
         return user, password
     name, colon, password = user.partition(":")
     if not (colon or sys.stdin.isatty()):

@@ -34,25 +34,31 @@ _REMEDY: Final = (
 
 def compare(etcd: Server, raftkv: Server, follower: Follower) -> None:
     """Compare all keys while replication continues, each page at RaftKV's current revision. Raises RaftkvError."""
-    start, limit, count = b"\0", 16, 0
+    start = b"\0"
+    limit = 16
+    count = 0
     while True:
         follower.step(0)
         page = {"key": start, "range_end": b"\0", "limit": limit, "revision": follower.revision}
         try:
-            there, here = etcd.range(**page), raftkv.range(**page)
+            there = etcd.range(**page)
+            here = raftkv.range(**page)
         except CallFailed as error:
             if not error.is_compacted:
                 raise
             follower.step(0.1)
             continue
+
         for ours, theirs in zip_longest(map(moved_key, here.kvs), map(moved_key, there.kvs)):
             if ours != theirs:
                 key = min(each.key for each in (ours, theirs) if each)
                 raise RaftkvError(f"etcd and RaftKV differ at {quoted(key)}, revision {page['revision']}. {_REMEDY}")
+
         count += len(there.kvs)
         if not there.more:
             say(f"compared {count:,} keys: both stores agree")
             return
+
         start = there.kvs[-1].key + b"\0"
         limit = max(1, min(2 * limit, _PAGE_KEYS_MAX, limit * _PAGE_BYTES // there.ByteSize()))
 
@@ -74,7 +80,9 @@ def cut_over(
     follower.sync_leases(only_adds=True)
     sync_users()
     at = {**ALL_KEYS, "count_only": True, "revision": follower.revision}
-    if (there := etcd.range(**at).count) != (here := raftkv.range(**at).count):
+    there = etcd.range(**at).count
+    here = raftkv.range(**at).count
+    if there != here:
         raise RaftkvError(f"etcd has {there:,} keys at revision {follower.revision}, and RaftKV {here:,}. {_REMEDY}")
     follower.propose([commands.move_end(follower.source, follower.revision)])
 
@@ -87,7 +95,9 @@ def find_renewals(etcd: Server, wait_s: float) -> str:
     if wait_s < 1:
         time.sleep(wait_s)
         return ""
-    term, before = etcd.header().raft_term, etcd.read_leases(etcd.lease_ids())
+
+    term = etcd.header().raft_term
+    before = etcd.read_leases(etcd.lease_ids())
     time.sleep(wait_s)
     renewed = [
         f"{lease:x}"
@@ -102,13 +112,16 @@ def report_later_writes(etcd: Server, revision: int) -> None:
     """Raise RaftkvError if a client has written to etcd after `revision`."""
     writes = 0
     for number, key in _later_writes(etcd, revision):
-        if (writes := writes + 1) <= _WRITES_SHOWN:
+        writes = writes + 1
+        if writes <= _WRITES_SHOWN:
             say(f"only in etcd: revision {number} changes {quoted(key)}")
+
     if writes:
         raise RaftkvError(
             f"{writes:,} writes have reached etcd after the cutover at revision {revision}, and are not in RaftKV. "
             f"Cut that client off; `etcdctl watch '' --prefix --rev {revision + 1}` shows them all"
         )
+
     say(f"no client has written to etcd after revision {revision}")
 
 
@@ -128,7 +141,8 @@ def _drain(etcd: Server, follower: Follower, quiet_s: float, *, ignores_streams:
 
     Later revisions are skipped: they only expire leases that disconnected clients could not renew.
     """
-    cut, deadline = etcd.header().revision, time.monotonic() + SETTLE_S
+    cut = etcd.header().revision
+    deadline = time.monotonic() + SETTLE_S
     streams = None if ignores_streams else Streams(etcd.members(), etcd.urls, etcd.credentials)
     while True:
         has_settled = time.monotonic() > deadline
@@ -142,6 +156,7 @@ def _drain(etcd: Server, follower: Follower, quiet_s: float, *, ignores_streams:
         if verdict is not Verdict.SETTLING:
             raise _refuse_cut(verdict, activity)
         cut = activity.last_write
+
     for line in streams.warnings() if streams else ():
         say(line)
 
@@ -155,6 +170,7 @@ def _observe(etcd: Server, copied_revision: int, streams: Streams | None, quiet_
 
 
 def _refuse_cut(verdict: Verdict, activity: Activity) -> RaftkvError:
+    """Return the error for a cutover that cannot finish, because clients still use etcd."""
     override = ""
     if verdict is Verdict.STILL_WRITTEN:
         sign = "write to"
@@ -163,6 +179,7 @@ def _refuse_cut(verdict: Verdict, activity: Activity) -> RaftkvError:
     else:
         sign = f"have watches or keep-alives ({activity.open_streams}) in"
         override = ". If they are dead, as behind a firewall, or may stay at etcd, pass --ignore-streams"
+
     return RaftkvError(
         f"clients still {sign} etcd, so RaftKV stays read-only. To reopen etcd, undo your cut now: point the proxy "
         "at etcd again, which has all data. Then find the clients that keep their connections or go around the "

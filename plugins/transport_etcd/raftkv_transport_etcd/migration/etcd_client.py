@@ -66,7 +66,9 @@ class Server:
 
         `name` is "etcd" or "RaftKV". Raises ConfigError or OSError.
         """
-        self._name, self.credentials, self._token = name, credentials, credentials.token
+        self._name = name
+        self.credentials = credentials
+        self._token = credentials.token
         self.urls = [self._parse(url.strip()) for url in urls.split(",")]
         self._channels = [self._open(url) for url in self.urls]
         self._current = 0
@@ -83,7 +85,8 @@ class Server:
         """Send the requests concurrently, and return their responses in order."""
 
         def send() -> list[MessageT]:
-            method, metadata = self._unary(path, kind), self._metadata()
+            method = self._unary(path, kind)
+            metadata = self._metadata()
             return [each.result() for each in [method.future(request, ANSWER_S, metadata) for request in requests]]
 
         return self.repeat(send)
@@ -113,7 +116,8 @@ class Server:
 
     def read_leases(self, ids: Collection[int]) -> dict[int, pb.LeaseTimeToLiveResponse]:
         """Return the TTLs of the given leases. An expired lease has no `grantedTTL`."""
-        requests, answers = [pb.LeaseTimeToLiveRequest(ID=lease) for lease in ids], []
+        requests = [pb.LeaseTimeToLiveRequest(ID=lease) for lease in ids]
+        answers = []
         for start in range(0, len(requests), _LEASES_AT_ONCE):
             some = requests[start : start + _LEASES_AT_ONCE]
             answers += self.call_many("Lease/LeaseTimeToLive", some, pb.LeaseTimeToLiveResponse)
@@ -128,7 +132,9 @@ class Server:
 
     def repeat(self, attempt: Callable[[], T]) -> T:
         """Call `attempt`, and retry transient failures on the next member."""
-        began, failures, logins = time.monotonic(), 0, 0
+        began = time.monotonic()
+        failures = 0
+        logins = 0
         while True:
             try:
                 result = attempt()
@@ -136,13 +142,17 @@ class Server:
                 if self.credentials.login and "authentication is not enabled" in str(error.details()):
                     self.credentials = replace(self.credentials, login=None)  # as etcdctl does
                     continue
+
                 if self.credentials.login and logins < 3 and any(each in str(error.details()) for each in _OLD_TOKEN):
-                    self._token, logins = "", logins + 1
+                    self._token = ""
+                    logins += 1
                     continue
+
                 failures += 1
                 is_over = time.monotonic() - began > PATIENCE_S if self._has_answered else failures >= len(self.urls)
                 if is_over or not _is_transient(error):
                     raise self._failure(error) from None
+
                 self.turn()
                 time.sleep(_RETRY_INTERVAL_S)
             else:
@@ -172,22 +182,30 @@ class Server:
         return self._channels[self._current].unary_unary(_full_method_path(path), _serialize, kind.FromString)
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
-        if not self._token and (login := self.credentials.login):
+        login = self.credentials.login
+        if login and not self._token:
             request = pb.AuthenticateRequest(name=login[0], password=login[1])
             self._token = self._unary("Auth/Authenticate", pb.AuthenticateResponse)(request, ANSWER_S).token
-        return (("hasleader", "true"), *([("token", self._token)] if self._token else []))
+
+        metadata = [("hasleader", "true")]
+        if self._token:
+            metadata.append(("token", self._token))
+        return tuple(metadata)
 
     def _failure(self, error: Any) -> CallFailed:
+        """Convert a gRPC error to a CallFailed that names the remedy."""
         trailers = dict(error.trailing_metadata() or ())
         why = unquote(trailers.get("raftkv-detail", "")) or str(error.details())
         if why == error.details() and why.endswith(_NEEDS_ROOT):
             why += "; pass --user with a user that has the role root"
+
         url = self.urls[self._current]
         if why.endswith(_LEARNER):
             why += "; add a running voter to --from"
         elif error.code() == grpc.StatusCode.UNAVAILABLE and refuses_certificate(url, self.credentials):
             cause = "refuses the" if self.credentials.cert_file else "asks for a"
             why = f"it {cause} client certificate; {_CERTIFICATE_REMEDIES[self._name]}"
+
         failure = CallFailed(f"{self._name} at {url.geturl()}: {why}")
         failure.is_compacted = "has been compacted" in str(error.details())
         failure.is_unknown_method = error.code() == grpc.StatusCode.UNIMPLEMENTED

@@ -65,7 +65,10 @@ class Follower:
         A copy includes up to `history` earlier revisions.
         """
         self._history = history
-        self._etcd, self._raftkv, self.source, self.revision = etcd, raftkv, source, revision
+        self._etcd = etcd
+        self._raftkv = raftkv
+        self.source = source
+        self.revision = revision
         self._watch: Revisions | None = None
         self._silence_s = SILENCE_S
         self._known_leases: set[int] = set()
@@ -81,37 +84,44 @@ class Follower:
         for command in sent:
             if len(batch) == ENTRY_COMMANDS_MAX or (batch and size_bytes + len(command) > _REQUEST_BYTES):
                 self._send(batch)
-                batch, size_bytes = [], 0
+                batch = []
+                size_bytes = 0
             batch.append(command)
             size_bytes += len(command)
+
         if batch:
             self._send(batch)
 
     def copy(self, snapshot: Snapshot) -> None:
         """Copy a snapshot with its history: load the keys at an earlier revision, then replay the later ones."""
         newest = snapshot.revision
-        if (start := self._find_history_start(snapshot)) < newest:
+        start = self._find_history_start(snapshot)
+        if start < newest:
             try:
                 snapshot.show_revision(start)
                 self._copy_keys(snapshot)
                 self.propose(self._replay_command(number, [*keys]) for number, keys in snapshot.changes(start))
             except RaftkvError as error:  # the check has only seen the newest keys
                 self._raise_if_ended()
-                why = f" ({error})" * isinstance(error, CallFailed)
+                why = f" ({error})" if isinstance(error, CallFailed) else ""
                 say(f"the history since revision {start} cannot be migrated{why}; copying the newest keys")
-                snapshot.show_revision(start := newest)
+                start = newest
+                snapshot.show_revision(start)
                 self._delete_outdated_keys(snapshot)
         if start == newest:
             self._copy_keys(snapshot)
+
         self.revision = newest
         self._known_leases.clear()  # an id may have been granted again
         say(f"copied revision {newest}; revisions before {start} count as compacted here")
 
     def step(self, wait_s: float, until: int | None = None) -> None:
         """Apply to RaftKV the next revisions from the watch on etcd, up to `until`; wait `wait_s` for some."""
-        if (revisions := self._take(wait_s)) and until is not None and revisions[-1][0] > until:
+        revisions = self._take(wait_s)
+        if revisions and until is not None and revisions[-1][0] > until:
             revisions = [each for each in revisions if each[0] <= until]
             self.close()
+
         if revisions:
             try:
                 self.propose(
@@ -125,6 +135,7 @@ class Follower:
                 self.revision = revisions[-1][0]
                 # A client may have granted the same id again, with another time to live.
                 self._known_leases -= {each.kv.lease for _number, events in revisions for each in events}
+
         if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
             self._raise_if_ended()
             self.sync_leases()
@@ -137,7 +148,8 @@ class Follower:
 
     def sync_leases(self, *, only_adds: bool = False) -> None:
         """Copy etcd's current leases to RaftKV. They must be polled, because they produce no watch events."""
-        there, here = self._etcd.lease_ids(), self._raftkv.lease_ids()
+        there = self._etcd.lease_ids()
+        here = self._raftkv.lease_ids()
         ttls_s = dict.fromkeys(() if only_adds else here - there, 0)
         new = self._etcd.read_leases(there - (here & self._known_leases))
         ttls_s |= {lease: answer.grantedTTL for lease, answer in new.items()}
@@ -190,6 +202,7 @@ class Follower:
                 f"etcd's newest revision puts {len(newest):,} keys, too many for the last step of the copy. Put any "
                 "key in etcd, and repeat this command"
             ) from None
+
         self.propose([last])
 
     def _differences(self, snapshot: Snapshot) -> Iterator[tuple[MovedKey, bool]]:
@@ -202,8 +215,10 @@ class Follower:
         )
         for count, (name, found) in enumerate(groupby(both, lambda each: each[0].key)):
             sides = {is_here: key for key, is_here in found}
-            there, here = sides.get(False, MovedKey(name)), sides.get(True)
-            if why := find_obstacle(there):
+            there = sides.get(False, MovedKey(name))
+            here = sides.get(True)
+            why = find_obstacle(there)
+            if why:
                 raise RaftkvError(
                     f"the key {quoted(name)} cannot be migrated: {why}. Delete it in etcd, and repeat this"
                 )
@@ -219,26 +234,34 @@ class Follower:
             start = page[-1].key + b"\0"
 
     def _take(self, wait_s: float) -> list[Revision]:
+        """Return etcd's next revisions, waiting up to `wait_s`. A closed or silent watch is opened again."""
         if self._watch is None or not self._watch.is_open:
             self.close()
             try:
-                self._watch, self._heard_at = Revisions(self._etcd, self.revision), time.monotonic()
+                self._watch = Revisions(self._etcd, self.revision)
+                self._heard_at = time.monotonic()
             except CallFailed as error:
                 if not error.is_compacted:
                     raise
                 self._copy_again(f"etcd has compacted revision {self.revision}")
                 return []
-        if revisions := self._watch.take(wait_s):
-            self._heard_at, self._silence_s = time.monotonic(), SILENCE_S
+
+        revisions = self._watch.take(wait_s)
+        if revisions:
+            self._heard_at = time.monotonic()
+            self._silence_s = SILENCE_S
         elif not self._watch.is_open:
             self._etcd.turn()
             time.sleep(wait_s)
         elif time.monotonic() - self._heard_at > self._silence_s:
             self._heard_at = time.monotonic()
-            if self._etcd.header().revision > self.revision and not (revisions := self._watch.take(SILENCE_S)):
-                self._silence_s *= 2
-                self._etcd.turn()
-                self.close()
+            if self._etcd.header().revision > self.revision:
+                revisions = self._watch.take(SILENCE_S)
+                if not revisions:
+                    self._silence_s *= 2
+                    self._etcd.turn()
+                    self.close()
+
         return revisions
 
     def _replay_command(self, number: int, keys: list[MovedKey]) -> bytes:

@@ -61,12 +61,14 @@ class Move:
 
     def run(self) -> None:
         """Run or resume the migration. Raises RaftkvError or OSError."""
-        header, state = self.etcd.header(), self._read_state()
+        header = self.etcd.header()
+        state = self._read_state()
         source = f"etcd {header.cluster_id:x}"
         if header.cluster_id == state.header.cluster_id:
             raise ConfigError("--from and --to lead to the same cluster; pass etcd's own members as --from")
         if state.source and state.source != source:
             raise ConfigError(f"RaftKV was copied from {state.source}, but --from is {source}; use a new cluster")
+
         if state.phase == "ended":
             say(f"the move has ended at revision {state.revision}, and RaftKV takes writes")
             if self.switch and not self.only_checks:  # the previous run may have died before --switch
@@ -74,18 +76,22 @@ class Move:
                 _run("--switch", self.switch)
             self._linger(state.revision)
             return
+
         if state.header.revision > self.etcd.header().revision or (not state.source and self._has_keys(state)):
             raise ConfigError("RaftKV already has keys, or a higher revision than etcd; migrate to a new cluster")
-        revision = state.header.revision * (state.phase == "following")
+
+        revision = state.header.revision if state.phase == "following" else 0
         follower = Follower(self.etcd, self.raftkv, source, revision, self.history)
         with closing(follower):
             with download(self.etcd) as snapshot:
                 findings = self._check(snapshot, state)
                 if self.only_checks:
                     return
+
                 findings.confirm(accept=self.accept)
                 if not follower.revision:
                     follower.copy(snapshot)
+
                 self._send_users(follower, findings.users)
                 sync_users = partial(
                     self._sync_users,
@@ -95,9 +101,11 @@ class Move:
                     snapshot.auth_revision,
                     with_roles=state.takes_roles,
                 )
+
             self._follow(follower)
             began = time.monotonic()
             cut_over(self.etcd, self.raftkv, follower, sync_users, self.quiet_s, ignores_streams=self.ignores_streams)
+
         say(f"RaftKV takes writes since revision {follower.revision}, {time.monotonic() - began:.1f} s after the cut")
         if self.switch:
             _run("--switch", self.switch)
@@ -126,6 +134,7 @@ class Move:
         return bool(state.header.revision and self.raftkv.range(**ALL_KEYS, limit=1, keys_only=True).kvs)
 
     def _check(self, snapshot: Snapshot, state: pb.MoveResponse) -> Findings:
+        """Check and print whether the snapshot can be migrated. Raises ConfigError if a part cannot."""
         findings = check_snapshot(
             snapshot,
             with_subjects=self.with_subjects,
@@ -134,7 +143,9 @@ class Move:
         )
         if state.phase != "following":
             findings.obstacles += check_quotas(snapshot, state.quotas)
-            findings.obstacles += ask_write_checks(snapshot, self.raftkv) if state.has_write_checks else ()
+            if state.has_write_checks:
+                findings.obstacles += ask_write_checks(snapshot, self.raftkv)
+
         findings.differences += check_logins(self.raftkv, has_auth=snapshot.has_auth)
         findings.differences += check_tls(
             self.etcd, self.raftkv, has_auth=snapshot.has_auth, with_subjects=self.with_subjects
@@ -142,6 +153,7 @@ class Move:
         findings.differences += check_v2_keys(self.etcd.urls, self.etcd.credentials)
         operations_max = state.txn_operations_max or EtcdSettings().txn_operations_max
         findings.differences += check_transactions(snapshot, operations_max)
+
         taken = sorted({*state.own_names} & {each.name for each in findings.users.names})
         findings.obstacles += [f"the user {name}: RaftKV has a conflicting user; remove it there" for name in taken]
         taken = sorted({*state.own_roles} & {each.name for each in findings.users.roles})
@@ -150,6 +162,7 @@ class Move:
             say("roles will become user permissions. To keep them, upgrade RaftKV and run `raftkv finish-upgrade`")
         if not self.ignores_streams:
             self._announce_streams()
+
         findings.show()
         if findings.obstacles:
             raise ConfigError("some etcd data cannot be migrated, so nothing was changed. Remove it, and retry")
@@ -216,6 +229,7 @@ class Move:
             began = time.monotonic()
             follower.catch_up(self.etcd.header().revision)
             took_s = time.monotonic() - began
+
         say(f"following at revision {follower.revision}; clients can read from RaftKV, but not write")
         is_cut: Future[None] = Future()
         if self.cut:
@@ -224,6 +238,7 @@ class Move:
             _in_background(_ask_for_cut, is_cut)
         else:
             say("to cut over, run this command on a terminal, or with --cut")
+
         while not is_cut.done():
             follower.step(0.02)
         is_cut.result()
@@ -237,7 +252,8 @@ def _ask_for_cut() -> None:
 
 
 def _run(option: str, command: str) -> None:
-    if status := subprocess.run(command, shell=True, check=False).returncode:  # noqa: S602 - operator's command
+    status = subprocess.run(command, shell=True, check=False).returncode  # noqa: S602 - operator's command
+    if status:
         state = "RaftKV stays read-only" if option == "--cut" else "RaftKV takes writes, so send the clients there"
         raise RaftkvError(f"the command given as {option} exited with status {status}; {state}")
 

@@ -53,7 +53,7 @@ def find_obstacle(key: MovedKey, value_bytes_max: int = LARGE_VALUE_BYTES_MAX) -
     if len(key.key) > LONG_KEY_BYTES_MAX:
         return f"it has {len(key.key):,} bytes, and the limit is {LONG_KEY_BYTES_MAX:,}"
     if len(key.value or b"") > value_bytes_max:
-        option = " (limits.value_bytes)" * (value_bytes_max < LARGE_VALUE_BYTES_MAX)
+        option = " (limits.value_bytes)" if value_bytes_max < LARGE_VALUE_BYTES_MAX else ""
         return f"its value has {len(key.value or b''):,} bytes, and the limit is {value_bytes_max:,}{option}"
     return "its lease has a negative id" if key.lease < 0 else ""
 
@@ -87,26 +87,36 @@ def check_snapshot(
     snapshot: Snapshot, *, with_subjects: bool, with_roles: bool = True, value_bytes_max: int = LARGE_VALUE_BYTES_MAX
 ) -> Findings:
     """Scan the snapshot, print a summary, and return its users and migration problems."""
-    findings, count, size_bytes = Findings(), 0, 0
+    findings = Findings()
+    count = 0
+    size_bytes = 0
 
     def note(difference: str) -> bool:
-        findings.differences += [difference] * (difference not in findings.differences)
+        if difference not in findings.differences:
+            findings.differences.append(difference)
         return True
 
     def obstacles() -> Iterator[str]:
         nonlocal count, size_bytes
         for key in snapshot.keys():  # noqa: SIM118 - not a dict
-            count, size_bytes = count + 1, size_bytes + len(key.key) + len(key.value or b"")
-            if why := find_obstacle(key, value_bytes_max):
+            count += 1
+            size_bytes += len(key.key) + len(key.value or b"")
+            why = find_obstacle(key, value_bytes_max)
+            if why:
                 yield f"the key {quoted(key.key)}: {why}"
 
-    findings.obstacles = [*islice(found := obstacles(), _KEYS_SHOWN)]
-    if more := sum(1 for _ in found):
+    found = obstacles()
+    findings.obstacles = [*islice(found, _KEYS_SHOWN)]
+    more = sum(1 for _ in found)
+    if more:
         findings.obstacles.append(f"{more:,} more keys")
+
     findings.users = plan_users(snapshot, note, with_subjects=with_subjects, with_roles=with_roles)
     leases = [each.ID for each in snapshot.leases()]
-    if negative := sum(each <= 0 for each in leases):
+    negative = sum(each <= 0 for each in leases)
+    if negative:
         note(f"{negative:,} leases have negative ids, and are left out")
+
     about = f"{count:,} keys, {size_bytes / 1e6:,.1f} MB, {len(leases):,} leases, {len(findings.users.names):,} users"
     say(f"etcd at revision {snapshot.revision}: {about}")
     return findings
@@ -114,13 +124,17 @@ def check_snapshot(
 
 def check_quotas(snapshot: Snapshot, quotas: Sequence[pb.MoveResponse.Quota]) -> Iterator[str]:
     """Yield a message for each RaftKV quota that the snapshot's keys would exceed."""
-    lengths, used = {len(each.prefix) for each in quotas}, {each.prefix: Counter[str]() for each in quotas}
+    lengths = {len(each.prefix) for each in quotas}
+    used = {each.prefix: Counter[str]() for each in quotas}
     for key in snapshot.keys() if quotas else ():
         for prefix in {key.key[:length] for length in lengths} & used.keys():
             used[prefix].update(keys=1, bytes=len(key.key) + len(key.value or b""))
+
     for quota in quotas:
         for unit, amount in used[quota.prefix].items():
-            if quota.HasField(limit := f"{unit}_max") and amount > (most := getattr(quota, limit)):
+            field = f"{unit}_max"
+            most = getattr(quota, field)
+            if quota.HasField(field) and amount > most:
                 yield f"{amount:,} {unit} below {quoted(quota.prefix)}: their quota is {most:,} (raftkv quota set)"
 
 
@@ -178,9 +192,11 @@ def check_tls(etcd: Server, raftkv: Server, *, has_auth: bool, with_subjects: bo
             except OSError as error:
                 say(f"warning: cannot check the certificate of {url.geturl()}: {error}")
 
-    theirs, ours = [*read_ports(etcd)], [*read_ports(raftkv)]
+    theirs = [*read_ports(etcd)]
+    ours = [*read_ports(raftkv)]
     if not (theirs and ours):
         return ["the certificates cannot be compared; try one of etcd's clients on RaftKV before the cutover"]
+
     hosts = own_hosts(etcd.members(), etcd.urls)
     lines = [line for there in theirs for here in ours for line in compare_ports(there, here, hosts)]
     if has_auth:

@@ -42,7 +42,8 @@ class MovedUsers(NamedTuple):
 
 def quoted(text: bytes) -> str:
     """Quote, escape and truncate a key or name for display."""
-    return repr(text[:80].decode(errors="backslashreplace")) + "…" * (len(text) > 80)
+    shown = repr(text[:80].decode(errors="backslashreplace"))
+    return f"{shown}…" if len(text) > 80 else shown
 
 
 def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_roles: bool) -> MovedUsers:
@@ -62,15 +63,19 @@ def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_
             permissions = [each for role in user.roles for each in stored.get(role, ())]
             read, write = _plan_rules(quoted(user.name), permissions, accept)
             moved = moved._replace(read=read, write=write)
+
         held = [role for role in user.roles if role in roles]
-        if obstacle := _find_obstacle(moved, [roles[role] for role in held]):
+        obstacle = _find_obstacle(moved, [roles[role] for role in held])
+        if obstacle:
             accept(f"the user {quoted(user.name)} is left out: {obstacle}")
             continue
+
         if not (moved.password_hash or with_subjects):
             accept(f"the user {quoted(user.name)} has no password, and cannot log in without --certificates")
         names.append(moved)
         for role in held:
             holders[role].append(moved.name)
+
     users = MovedUsers(names, [role._replace(holders=holders[name]) for name, role in roles.items()])
     if users.estimate_bytes() > VALUE_BYTES_MAX:
         accept("users, roles and logins need over 1 MiB, so the move or later logins will fail; remove some in etcd")
@@ -106,6 +111,7 @@ def _plan_roles(snapshot: Snapshot, accept: Accept) -> dict[bytes, MovedRole]:
             accept(f"the role {quoted(role.name)} is left out: {error}")
         else:
             roles[role.name] = moved
+
     return roles
 
 
@@ -130,15 +136,18 @@ def _plan_rules(user: str, permissions: list[pb.Permission], accept: Accept) -> 
     for each in sorted(filter(_allows_something, permissions), key=lambda each: each.permType == pb.Permission.WRITE):
         start, end = _permission(each).bounds()
         rules = _cover(start, end)
-        shown, verb = " and ".join(map(repr, rules)), "read" if each.permType == pb.Permission.READ else "write"
+        shown = " and ".join(map(repr, rules))
+        verb = "read" if each.permType == pb.Permission.READ else "write"
         if Rules(rules).bounds != ([start] if end is None else [start, end]):
             keys = f"from {quoted(start)} {'on' if end is None else f'to {quoted(end)}'}"
             keys = quoted(start) if end == start + b"\0" else f"the keys {keys}"
             if not accept(f"the user {user} may {verb} {keys}, but in RaftKV all of {shown}"):
                 continue
+
         is_blind = each.permType == pb.Permission.WRITE and not Rules(read | write).cover(start, end)
         if not is_blind or accept(f"the user {user} may only write {shown}, but could also read it here"):
             (read if verb == "read" else write).update(rules)
+
     return sorted(read - write), sorted(write)
 
 
@@ -146,7 +155,8 @@ def _cover(start: bytes, end: bytes | None) -> list[str]:
     """Return key patterns that cover a range: `a*` and `b*` for `a` to `c`, but usually a wider prefix."""
     if end is not None and start and start[:-1] == end[:-1] and len(start) == len(end):
         steps = [start[:-1] + bytes([last]) for last in range(start[-1], end[-1] + 1)]
-        if Rules(rules := [rule_for(*each) for each in pairwise(steps)]).bounds == [start, end]:
+        rules = [rule_for(*each) for each in pairwise(steps)]
+        if Rules(rules).bounds == [start, end]:
             return rules
     return [rule_for(start, end) or rule_for(start, start + b"\0\0")]
 

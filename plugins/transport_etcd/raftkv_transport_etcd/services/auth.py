@@ -58,15 +58,20 @@ class Auth:
         return await self._sign_in(name, password, address)
 
     async def _sign_in(self, name: str, password: bytes, address: str) -> tuple[str, bytes]:
-        if token := await self._authenticator.log_in(name, password, address):
+        """Return the user and token for a login, whose password may also be an external credential or a token."""
+        token = await self._authenticator.log_in(name, password, address)
+        if token:
             return name, token
+
         try:
-            if exchanged := await self._authenticator.exchange(password, address):
+            exchanged = await self._authenticator.exchange(password, address)
+            if exchanged:
                 return exchanged.name, exchanged.token
         except Refused as error:
             _logger.warning(
                 "token exchange failed, so this login expires with the token given as password: %s", error
             )
+
         return self._authenticator.enter(password, "", address).name, password
 
     async def enable(self, store: LimitedStore, _request: pb.AuthEmptyRequest) -> pb.AuthChangeResponse:
@@ -79,6 +84,7 @@ class Auth:
                 'access = "names" in [transport.etcd] and [transport.http] on every node, and restart the nodes',
                 code="open_listener",
             )
+
         roles_of_root = (await store.roles()).of_users.get(ROOT_USER)
         if roles_of_root is not None and ROOT_ROLE not in roles_of_root:  # etcdctl grants it after this error
             raise Refused("user root is not an admin; run `etcdctl user grant-role root root`", code="root_no_admin")

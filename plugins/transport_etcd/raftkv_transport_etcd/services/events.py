@@ -41,7 +41,8 @@ class EventOptions(NamedTuple):
     @classmethod
     def of(cls, request: WatchCreateRequest) -> EventOptions:
         filters = set(request.filters)
-        puts, deletes = WatchCreateRequest.NOPUT not in filters, WatchCreateRequest.NODELETE not in filters
+        puts = WatchCreateRequest.NOPUT not in filters
+        deletes = WatchCreateRequest.NODELETE not in filters
         return cls(puts, deletes, request.prev_kv, request.fragment)
 
 
@@ -65,27 +66,35 @@ class Events:
                 or change.key == FIRST_KEY
             ):
                 continue
+
             event = self._event(change, wants_previous=options.wants_previous)
             splits = change.revision == revision
             if run and len(run) + len(event) > RUN_BYTES and (options.takes_fragments or not splits):
                 runs.append(bytes(run) + _FRAGMENT * splits)
                 run.clear()
+
             run += event
             revision = change.revision
+
         return [*runs, bytes(run)] if run else runs
 
     def _event(self, change: Change, *, wants_previous: bool) -> bytes:
+        """Return a change as an encoded event. The result is cached, as many watches may need it."""
         revision, sub, key, record, previous = change
         name = revision, sub, key, wants_previous and previous is not None
-        if (encoded := self._cache.get(name)) is not None:
+        encoded = self._cache.get(name)
+        if encoded is not None:
             return encoded
+
         serialized = Event(
             type=Event.DELETE if record is None else Event.PUT,
             kv=KeyValue(key=key, mod_revision=revision) if record is None else key_value(key, record),
             prev_kv=key_value(key, previous) if wants_previous and previous is not None else None,
         ).SerializeToString()
         if self._cache_bytes > CACHE_BYTES_MAX:
-            self._cache, self._cache_bytes = {}, 0
+            self._cache = {}
+            self._cache_bytes = 0
+
         encoded = self._cache[name] = _EVENT_TAG + varint(len(serialized)) + serialized
         self._cache_bytes += len(encoded) + CACHE_OVERHEAD_BYTES
         return encoded

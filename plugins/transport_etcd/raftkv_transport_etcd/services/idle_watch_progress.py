@@ -52,7 +52,8 @@ class IdleWatches:
         if not self._stores:
             self._task = asyncio.ensure_future(self._run())
         if not self._stores or watch.resumes_after < self._oldest:
-            self._oldest, self._safe_at = watch.resumes_after, 0
+            self._oldest = watch.resumes_after
+            self._safe_at = 0
         self._stores[watch] = store
 
     def remove(self, watch: Watch) -> None:
@@ -73,7 +74,9 @@ class IdleWatches:
         self._compacted_polls = self._compacted_polls + 1 if is_compacted else 0
         if newest <= self._oldest or (newest == self._safe_at and not is_compacted):
             return
-        limits, oldest = await store.history_room(newest), self._oldest
+
+        limits = await store.history_room(newest)
+        oldest = self._oldest
         if min(limits) < _UNLIMITED and await self._is_at_risk(oldest, limits):
             await self._notify_before(await self._first_safe(newest, limits))
         elif oldest == self._oldest:
@@ -93,7 +96,8 @@ class IdleWatches:
 
     async def _first_safe(self, newest: int, limits: tuple[int, int]) -> int:
         """Bisect for the oldest revision not close to compaction: the first in the newer half of the history."""
-        at_risk, safe = self._oldest, newest
+        at_risk = self._oldest
+        safe = newest
         while safe - at_risk > 1:
             middle = (at_risk + safe) // 2
             if await self._is_at_risk(middle, limits):
@@ -106,7 +110,8 @@ class IdleWatches:
         await self._node.store.progress()
         pacer = Pacer()
         for watch, store in [*self._stores.items()]:
-            if is_at_risk := watch.resumes_after < safe:
+            is_at_risk = watch.resumes_after < safe
+            if is_at_risk:
                 self._notify(watch, store)
             if pacer.is_due(SEND_COST if is_at_risk else 1):
                 await asyncio.sleep(0)
@@ -115,8 +120,10 @@ class IdleWatches:
 
     def _notify(self, watch: Watch, store: LimitedStore) -> None:
         """Send a progress notification. A watch that is behind is skipped until a later poll."""
-        if watch.is_ended or not watch.is_in_group or watch.held is not None or watch.call.is_congested:
+        is_behind = not watch.is_in_group or watch.held is not None
+        if watch.is_ended or is_behind or watch.call.is_congested:
             return
+
         start, end = watch.span
         revision = store.quiet_until(watch.after, start=start, end=end)
         if revision > watch.resumes_after:

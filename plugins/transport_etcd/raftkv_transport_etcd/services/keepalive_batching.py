@@ -30,17 +30,20 @@ class Renewals:
 
     async def renew(self, store: LimitedStore, leases: Collection[int]) -> _Renewed:
         """Renew leases in a shared batch. If the batch fails, the other streams retry alone. Raises RequestError."""
-        if (group := self._open_batches.get(store)) is None:
+        group = self._open_batches.get(store)
+        if group is None:
             renewed = await self._run_batch(store, leases)
         elif len(group.leases) + len(leases) <= LEASES_MAX:
             group.leases.update(leases)
-            group.waiters.append(waiter := asyncio.get_running_loop().create_future())
+            waiter = asyncio.get_running_loop().create_future()
+            group.waiters.append(waiter)
             renewed = await waiter
         else:
             renewed = None
         return renewed or await _propose(store, leases)
 
     async def _run_batch(self, store: LimitedStore, leases: Collection[int]) -> _Renewed | None:
+        """Let other streams join for one loop iteration, then renew for all. None tells each to renew alone."""
         group = self._open_batches[store] = _Batch()
         renewed = None
         try:
@@ -57,6 +60,7 @@ class Renewals:
             for waiter in group.waiters:
                 if not waiter.done():
                     waiter.set_result(renewed)
+
         return renewed
 
 

@@ -38,6 +38,7 @@ class Keys:
             command = commands.put(request.key, request.value, lease=request.lease, want_previous=request.prev_kv)
             outcome = raise_for_status(await store.propose(command))
             previous = outcome.payload
+
         header = self._node.header(outcome.revision)
         if previous is None:
             return pb.PutResponse(header=header)
@@ -46,10 +47,12 @@ class Keys:
     async def delete_range(self, store: Store, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
         if is_long(request):
             as_txn = pb.TxnRequest(success=[pb.RequestOp(request_delete_range=request)])
-            if (answer := await self._with_short_bounds(store, as_txn)) is not None:
+            answer = await self._with_short_bounds(store, as_txn)
+            if answer is not None:
                 response = answer.responses[0].response_delete_range
                 response.header.CopyFrom(answer.header)
                 return response
+
         if not is_one_key(request.key, request.range_end):
             outcome = raise_for_status(await store.propose(commands.txn([], [transactions.delete(request)])))
             _succeeded, ((deleted, rows),) = outcome.payload
@@ -58,23 +61,31 @@ class Keys:
                 await store.propose(commands.delete(request.key, want_previous=request.prev_kv))
             )
             deleted, rows = outcome.payload
+
         response = pb.DeleteRangeResponse(header=self._node.header(outcome.revision), deleted=deleted)
         if rows:
             await build_from(rows, lambda: add_rows(response.prev_kvs, decoded(rows)))
         return response
 
     async def txn(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
-        if self._node.has_sent_revision and (gets := transactions.plain_gets(request)):
-            return await self._get_all(store, gets)
+        if self._node.has_sent_revision:
+            gets = transactions.plain_gets(request)
+            if gets:
+                return await self._get_all(store, gets)
+
         command = transactions.command_of(request, self._operations_max)
         if not self._node.has_sent_revision:  # Go's locks wait for ever if their key has revision 1
             await self._node.revision()
+
         if only_reads(command):
             outcome = await transactions.execute(store.query, command)
-        elif len(command) > KEY_BYTES_MAX and (answer := await self._with_short_bounds(store, request)) is not None:
-            return answer
         else:
+            if len(command) > KEY_BYTES_MAX:
+                response = await self._with_short_bounds(store, request)
+                if response is not None:
+                    return response
             outcome = await transactions.execute(store.propose, command)
+
         return await self._response_to(request, outcome.payload, outcome.revision)
 
     async def _with_short_bounds(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse | None:
@@ -82,7 +93,8 @@ class Keys:
 
         Returns None if that is impossible. Nothing has changed then, and the original request must be proposed.
         """
-        if (guarded := shortened(request)) is None:
+        guarded = shortened(request)
+        if guarded is None:
             return None
         outcome = await transactions.execute(store.propose, commands.txn(*transactions.parts_of(guarded)))
         is_done, results = outcome.payload

@@ -72,15 +72,20 @@ class Locks:
 
     async def observe(self, store: LimitedStore, call: Call[pb.LeaderRequest]) -> None:
         """Serve the election's Observe RPC: send the leader, then each new leader and each proclaimed value."""
-        if not (requests := await call.receive()):
+        requests = await call.receive()
+        if not requests:
             raise InvalidRequest("the Observe stream ended before its request was sent", code="malformed")
+
         name = requests[0].name
         await store.wait_for_rate("reads")
         claims, after = await _read_claims(store, name)
         sent = pb.KeyValue()
 
         def send_leader(revision: int) -> None:
-            if claims and (response := self._leader(claims, revision)).kv != sent:
+            if not claims:
+                return
+            response = self._leader(claims, revision)
+            if response.kv != sent:
                 sent.CopyFrom(response.kv)
                 call.send(response.SerializeToString())
 
@@ -115,10 +120,12 @@ class Locks:
         key = name + b"/%x" % lease
         command = put_and_list(commands.op_put(key, value, lease=lease, want_previous=True), name + b"/")
         put = asyncio.ensure_future(store.propose(command))
+
         has_waited = False
         try:
             outcome = raise_for_status(await asyncio.shield(put))
-            token, rows = _previous_create_revision(outcome) or outcome.revision, listed_claims(outcome)
+            token = _previous_create_revision(outcome) or outcome.revision
+            rows = listed_claims(outcome)
             claims, revision = await _read_claims(store, name) if rows is None else (dict(rows), outcome.revision)
             while True:
                 if key not in claims or claims[key].create_revision != token:
@@ -130,6 +137,7 @@ class Locks:
                     await store.raise_floor(revision)
                     store.require_range("write", name + b"/", name + b"0")
                     return pb.LeaderKey(name=name, key=key, rev=token, lease=lease), revision
+
                 has_waited = True
                 await _until_deleted(store, max(older)[1], revision)
                 claims, revision = await _read_claims(store, name)

@@ -41,12 +41,14 @@ def shortened(request: pb.TxnRequest) -> pb.TxnRequest | None:
 
 def _shorten(place: _Ranged) -> list[bytes]:
     """Shorten the bounds in place, covering the same short keys. Return the truncated prefixes of the old bounds."""
-    key, end = place.key, place.range_end
+    key = place.key
+    end = place.range_end
     start = _above(key)
     if start is None or not end:
         place.key = place.range_end = key[:KEY_BYTES_MAX]
     else:
-        place.key, place.range_end = start, _above(end) or b"\0"
+        place.key = start
+        place.range_end = _above(end) or b"\0"
     return [bound[:KEY_BYTES_MAX] for bound in (key, end) if len(bound) > KEY_BYTES_MAX]
 
 

@@ -47,13 +47,16 @@ class Ranges:
         check_range(request)
         if not self._node.has_sent_revision:
             await self._make_first_revision(request)
+
         if not is_one_key(request.key, request.range_end):
             selection = self._select(store, request)
-            if (short := await selection.read_if_short()) is None:
+            short = await selection.read_if_short()
+            if short is None:
                 return await self._read_all(selection, request)
             response = self._summary(selection)
             add_rows(response.kvs, short, keys_only=request.keys_only)
             return response
+
         record, info = await store.get(
             request.key,
             level="stale" if request.serializable else "linearizable",
@@ -73,7 +76,8 @@ class Ranges:
         check_range(request)
         if not self._node.has_sent_revision:
             await self._make_first_revision(request)
-        selection, part = self._select(store, request), b""
+        selection = self._select(store, request)
+        part = b""
         async for rows in selection:
             if part:
                 yield _as_stream_response(part)
@@ -96,8 +100,10 @@ class Ranges:
         return pb.RangeResponse(header=header, more=selection.more, count=selection.count)
 
     async def _read_all(self, selection: Selection, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
+        """Read a range that needs several pages. If it does not fit the buffer, it is read again while it is sent."""
         kept: deque[bytes] = deque()
-        size, is_kept = 0, True
+        size = 0
+        is_kept = True
         try:
             async for rows in selection:
                 part = encode_rows(rows, keys_only=request.keys_only)
@@ -107,7 +113,9 @@ class Ranges:
                         "the range has more than 2 GiB; read it in parts with a limit, or with RangeStream",
                         code="too_large",
                     )
-                if is_kept := is_kept and (size <= SHORT_BYTES or len(part) <= self._free_buffer_bytes):
+
+                is_kept = is_kept and (size <= SHORT_BYTES or len(part) <= self._free_buffer_bytes)
+                if is_kept:
                     self._free_buffer_bytes -= len(part)
                     kept.append(part)
                 else:
@@ -115,11 +123,13 @@ class Ranges:
         except BaseException:
             self._release(kept)
             raise
+
         summary = self._summary(selection)
         if size <= MERGED_BYTES and is_kept:
             while kept:
                 summary.MergeFromString(self._take(kept))
             return summary
+
         parts = self._replay(kept) if is_kept else _read_again(selection, request, size)
         return LongRange(summary, size, parts, partial(self._release, kept))
 

@@ -26,7 +26,8 @@ _LOWEST_BYTE: Final = 0 if sys.byteorder == "little" else 7
 
 def encode_rows(rows: Sequence[Row], *, keys_only: bool = False) -> bytes:
     """Serialize a `RangeResponse` with only these rows. Concatenating such messages merges their rows."""
-    page, encoder = Columns.from_rows(rows), _Encoder(len(rows))
+    page = Columns.from_rows(rows)
+    encoder = _Encoder(len(rows))
     created, modified, versions, leases = map(_as_integer, page.numbers)
     key = encoder.add_lengths(_KEY, page.keys)
     middle = encoder.add(_CREATED, created) + encoder.add(_MODIFIED, modified) + encoder.add(_VERSION, versions)
@@ -34,6 +35,7 @@ def encode_rows(rows: Sequence[Row], *, keys_only: bool = False) -> bytes:
     if not keys_only:
         middle += encoder.add_lengths(_VALUE, page.values)
         last.append(page.values)
+
     if leases:
         last.append(encoder.split(encoder.add(_LEASE, leases)))
     columns = [encoder.split(encoder.add(_ROW, encoder.sizes) + key), page.keys, encoder.split(middle), *last]
@@ -51,7 +53,8 @@ class _Encoder:
     def __init__(self, count: int) -> None:
         self._count = count
         self._ones = _as_integer(array("Q", [1]) * count)
-        self._low_7, self._low_63 = 0x7F * self._ones, (self._ones << 63) - self._ones
+        self._low_7 = 0x7F * self._ones
+        self._low_63 = (self._ones << 63) - self._ones
         self.sizes = 0
         """The encoded size of each row so far, packed at 64 bits per row."""
 

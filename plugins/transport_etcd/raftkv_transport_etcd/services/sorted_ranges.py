@@ -12,6 +12,7 @@ from typing import Final
 
 from raftkv_core.errors import Compacted, Unavailable
 from raftkv_core.interfaces.transport import Store
+from raftkv_core.values import Record
 from raftkv_server.frontend import paging
 from raftkv_server.frontend.requests import build_from
 from raftkv_transport_etcd.generated.etcd_pb2 import RangeRequest
@@ -74,8 +75,10 @@ class Selection:
         is_sorted = request.sort_target != RangeRequest.KEY and not request.count_only
         try:
             async for rows in self._sorted(left) if is_sorted else self._scan():
-                self.more |= len(rows) > left
-                if chosen := rows[:left]:
+                if len(rows) > left:
+                    self.more = True
+                chosen = rows[:left]
+                if chosen:
                     left -= len(chosen)
                     yield chosen
         except Compacted:
@@ -83,6 +86,7 @@ class Selection:
             raise
         finally:
             self._memory.large_sorts.discard(self)
+
         if self._is_in_key_order and not request.count_only:
             self.more = 0 < request.limit < self.count
 
@@ -104,7 +108,8 @@ class Selection:
 
     async def _scan(self) -> AsyncIterator[list[Row]]:
         """Yield the rows that pass the range request's filters, in key order."""
-        (pages, rows), self._begun = self._begun or (self._begin_scan(), []), None
+        pages, rows = self._begun or (self._begin_scan(), [])
+        self._begun = None
         while rows or not pages.is_over:
             yield filtered(self._request, rows or await self._read(pages))
             rows = []
@@ -131,7 +136,9 @@ class Selection:
             self.revision = self.revision or pages.revision
             self._raise_if_compacted_mid_read()
             raise
-        self.revision, self.count = self.revision or pages.revision, pages.count
+
+        self.revision = self.revision or pages.revision
+        self.count = pages.count
         return rows
 
     def _raise_if_compacted_mid_read(self) -> None:
@@ -141,36 +148,43 @@ class Selection:
 
     async def _sorted(self, limit: int) -> AsyncIterator[list[Row]]:
         """Yield sorted pages, up to one row beyond the limit. Each scan finds as many next rows as fit in memory."""
-        last, total = None, 0
+        last = None
+        total = 0
         while total <= limit:
             rows, is_rest = await self._next_run(last)
             async for page in self._pages_of(rows[: limit + 1 - total]):
                 yield page
             if is_rest:
                 return
-            last, total = rows[-1], total + len(rows)
+            last = rows[-1]
+            total = total + len(rows)
             del rows
 
     async def _pages_of(self, rows: list[Row]) -> AsyncIterator[list[Row]]:
+        """Split sorted rows into pages, and read the values that the scan left out."""
         page: list[Row] = []
-        size, revision = 0, max(0, self._request.revision) or self.revision
+        size = 0
+        revision = max(0, self._request.revision) or self.revision
         for key, scanned in rows:
-            record = (
-                (await self._store.get(key, level="stale", revision=revision))[0] if self._defers_values else scanned
-            )
+            record: Record | None = scanned
+            if self._defers_values:
+                record, _info = await self._store.get(key, level="stale", revision=revision)
             assert record is not None
             page.append((key, record))
             size += _size_of(page[-1])
             if size >= paging.PAGE_BYTES:
                 yield page
-                page, size = [], 0
+                page = []
+                size = 0
                 await asyncio.sleep(0)
+
         yield page
 
     async def _next_run(self, last: Row | None) -> tuple[list[Row], bool]:
         """Scan for the next sorted batch after `last`. Return it, and whether it is the final batch."""
         run: list[Row] = []
-        size, edge = 0, None
+        size = 0
+        edge = None
         async for rows in self._scan():
             if last or edge:
                 rows = [row for row in rows if self._is_between(last, row, edge)]  # noqa: PLW2901
@@ -184,6 +198,7 @@ class Selection:
                     return await self._next_run(last)
                 size = await build_from(run, partial(self._shorten, run, sort_bytes))
                 edge = run[-1]
+
         await build_from(run, partial(self._sort, run))
         return run, edge is None
 
@@ -203,7 +218,8 @@ class Selection:
 
     def _precedes(self, one: Row, other: Row) -> bool:
         order = ORDERS[self._request.sort_target]
-        first, second = order(one), order(other)
+        first = order(one)
+        second = order(other)
         return one[0] < other[0] if first == second else (first < second) != self._is_descending
 
 

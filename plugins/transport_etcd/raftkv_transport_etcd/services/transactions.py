@@ -90,6 +90,7 @@ def _count(request: pb.TxnRequest, operations_max: int) -> int:
         raise InvalidRequest(
             "a txn branch has more operations than transport.etcd.txn_operations_max", code="txn_too_large"
         )
+
     total = sum(lengths)
     for each in (*request.success, *request.failure):
         if each.HasField("request_txn"):
@@ -98,6 +99,7 @@ def _count(request: pb.TxnRequest, operations_max: int) -> int:
             raise InvalidRequest(
                 f"a transaction may have at most {WIDE_PARTS_MAX} compares and operations", code="txn_too_large"
             )
+
     return total
 
 
@@ -107,15 +109,19 @@ def parts_of(request: pb.TxnRequest) -> tuple[list[Compare], list[Operation], li
 
 
 def _compares(compare: pb.Compare) -> list[Compare]:
+    """Translate one of etcd's compares to RaftKV's: none if it is always true, and two if it needs them."""
     if compare.target not in _TARGETS or compare.result not in _OPERATORS:
         raise InvalidRequest("a compare has an unknown target or result", code="bad_compare")
     key, end = _bounds(compare.key, compare.range_end)
-    (target, field), operator = _TARGETS[compare.target], _OPERATORS[compare.result]
+    target, field = _TARGETS[compare.target]
+    operator = _OPERATORS[compare.result]
     operand = getattr(compare, field)
     if target != Target.VALUE and operand < 0:  # every key's number is greater
         if operator in (Operator.GREATER, Operator.NOT_EQUAL):
             return []
-        operator, operand = Operator.LESS, 0
+        operator = Operator.LESS
+        operand = 0
+
     made = [commands.compare(key, target, operator, operand, end=end)]
     if (target, operator, end) == (Target.VALUE, Operator.NOT_EQUAL, None):  # for etcd, a missing key fails it too
         made.append(commands.compare(key, Target.VERSION, Operator.GREATER, 0))
@@ -136,7 +142,9 @@ def _operation(each: pb.RequestOp) -> Operation:
 
 
 def put(request: pb.PutRequest) -> Operation:
-    key, value, lease = _key(request.key), request.value, request.lease
+    key = _key(request.key)
+    value = request.value
+    lease = request.lease
     if request.ignore_value and value:
         raise InvalidRequest("a put with ignore_value must have no value", code="value_provided")
     if request.ignore_lease and lease:
@@ -145,6 +153,7 @@ def put(request: pb.PutRequest) -> Operation:
         raise Refused("a lease id must not be negative", code="lease_not_found")
     if not request.ignore_value and not request.ignore_lease:
         return commands.op_put(key, value, lease=lease, want_previous=request.prev_kv)
+
     return commands.op_put_keeping(
         key,
         None if request.ignore_value else value,
@@ -164,11 +173,18 @@ def _range(request: pb.RangeRequest) -> Operation:
     check_range(request)
     if _is_one_key(request):
         return commands.op_get(request.key)
+
     wants_first = request.limit > 0 and is_in_key_order(request) and request.sort_order != pb.RangeRequest.DESCEND
+    limit = None
+    if request.count_only:
+        limit = 0
+    elif wants_first:
+        limit = request.limit
+
     return commands.op_range(
         *_bounds(request.key, request.range_end),
         revision=max(0, request.revision),
-        limit=0 if request.count_only else request.limit if wants_first else None,
+        limit=limit,
         keys_only=request.keys_only and request.sort_target != pb.RangeRequest.VALUE,
         count=True,
     )
@@ -207,6 +223,7 @@ def _check_writes(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], list[tupl
                 deletes.append((deleted.key, deleted.range_end or deleted.key + b"\0"))
             case "request_txn":
                 nested.append(each.request_txn)
+
     claimed: set[bytes] = set()
 
     def claim(keys: Collection[bytes]) -> None:
@@ -216,9 +233,11 @@ def _check_writes(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], list[tupl
             raise InvalidRequest("a transaction must not write a key twice", code="duplicate_key")
 
     for inner in nested:
-        then, otherwise = _check_writes(inner.success), _check_writes(inner.failure)
+        then = _check_writes(inner.success)
+        otherwise = _check_writes(inner.failure)
         claim(then[0] | otherwise[0])  # only one of them runs, so both may put the same key
         deletes += then[1] + otherwise[1]
+
     if puts:
         claim(puts)
     return claimed, deletes
@@ -234,12 +253,13 @@ def response_to(request: pb.TxnRequest, payload: Any, header: pb.ResponseHeader)
         same = pb.ResponseOp()
         same.response_put.header.revision = header.revision
         return pb.TxnResponse(header=header, succeeded=succeeded, responses=[same] * len(results))
+
     response = pb.TxnResponse(header=header)
     steps: list[tuple[pb.ResponseHeader, bool]] = []
     _answer(response, request, payload, steps)
     first_change = next((number for number, (_header, changes) in enumerate(steps) if changes), 0)
     for number, (own, _changes) in enumerate(steps):
-        own.revision = header.revision - (number < first_change)
+        own.revision = header.revision - 1 if number < first_change else header.revision
     return response
 
 

@@ -72,6 +72,7 @@ class Watch:
         self.options = EventOptions.of(request)
         self.wants_progress = request.progress_notify
         self.encoded_id = WatchResponse(watch_id=watch_id).SerializeToString()
+
         self.skips = request.start_revision - 1
         """Events up to this revision (`start_revision - 1`) are not sent. It may be in the future."""
         self.after = self.skips if request.start_revision > 0 else revision
@@ -104,10 +105,12 @@ class Watch:
         """Leave the group of synced watches, either to catch up from the history or to fail with `error`."""
         if self.held:
             self.skip_quiet_part(self.held[0])
-        self.is_in_group, self.held = False, None
+        self.is_in_group = False
+        self.held = None
         self.moved.set()
         if self.left.done():
             return
+
         if error is None:
             self.left.set_result(None)
         else:
@@ -150,6 +153,7 @@ class WatchGroups:
             group.task = asyncio.ensure_future(self._run_group(store, watch.span, group, is_ahead=is_ahead))
             if not is_ahead:
                 self._groups[name] = group
+
         watch.left = asyncio.get_running_loop().create_future()
         watch.is_in_group = True
         watch.moved.set()
@@ -170,7 +174,8 @@ class WatchGroups:
         The page must not start after the watch's revision.
         """
         header = WatchResponse(header=self._node.header(page.revision)).SerializeToString()
-        changes, now = page.changes, monotonic()
+        changes = page.changes
+        now = monotonic()
         first, last = (changes[0].revision, changes[-1].revision) if changes else (0, 0)
         shared: dict[tuple[EventOptions, int], list[bytes]] = {}
         for watch in watches:
@@ -178,14 +183,17 @@ class WatchGroups:
                 known = 0
                 if watch.after >= first:
                     known = bisect_right(changes, watch.after, key=_revision_of)
-                if (runs := shared.get((watch.options, known))) is not None:
+                runs = shared.get((watch.options, known))
+                if runs is not None:
                     break
                 shared[watch.options, known] = await self._events.runs(changes[known:], watch.options, pacer)
+
             if watch.is_ended:
                 continue
             cost = SEND_COST
             if runs:
-                watch.sent, watch.quiet_since = last, now
+                watch.sent = last
+                watch.quiet_since = now
                 for run in runs:
                     watch.call.send(header + watch.encoded_id + run)
                     cost += len(run) >> 10
@@ -194,10 +202,11 @@ class WatchGroups:
                 and watch.after <= page.revision
                 and now - watch.quiet_since >= self._progress_s / 2
             ):
-                watch.sent, watch.quiet_since = page.revision, now
+                watch.sent = page.revision
+                watch.quiet_since = now
                 watch.call.send(header + watch.encoded_id)
-            if page.revision > watch.after:  # noqa: PLR1730 - hot path; `max` is slower
-                watch.after = page.revision
+
+            watch.after = max(watch.after, page.revision)
             if watch.held is not None:
                 watch.moved.set()
             if pacer.is_due(cost):
@@ -206,9 +215,10 @@ class WatchGroups:
     async def replay(self, watch: Watch, revision: int, pacer: Pacer) -> None:
         """Deliver the events held back during a progress request, up to `revision`."""
         while (held := watch.held) and watch.after < revision:
+            page = held[0]
             if watch.call.is_congested:
                 watch.leave()
-            elif (page := held[0]).revision <= revision:
+            elif page.revision <= revision:
                 await self.deliver(page, [watch], pacer)
                 held.popleft()  # not earlier: `skip_quiet_part` of the next page would skip this one's events
             else:
@@ -216,7 +226,9 @@ class WatchGroups:
                 await self.deliver(ChangesPage(part, revision), [watch], pacer)
 
     async def _run_group(self, store: LimitedStore, span: KeyRange, group: _Group, *, is_ahead: bool) -> None:
-        (start, end), pacer = span, Pacer()
+        """Follow the changes of one key range, and deliver each page to all watches of the group."""
+        start, end = span
+        pacer = Pacer()
         future = group.revision if is_ahead else -1
         try:
             pages = store.follow(group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s)
@@ -250,9 +262,11 @@ def _synced_watches(group: _Group, page: ChangesPage) -> Iterator[Watch]:
         if watch.held is None and not watch.call.is_congested:
             yield watch
             continue
+
         if not watch.held:
             watch.skip_quiet_part(page)
             watch.moved.set()
+
         if watch.after >= page.revision:
             continue
         if watch.held is None:

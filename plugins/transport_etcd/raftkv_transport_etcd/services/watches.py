@@ -76,7 +76,9 @@ class _Stream:
                             self._progress.request()
                     if self._pacer.is_due(REQUEST_COST):
                         await asyncio.sleep(0)
-            if tasks := [*self._tasks.values(), *filter(None, [self._progress.task])]:
+
+            tasks = [*self._tasks.values(), *filter(None, [self._progress.task])]
+            if tasks:
                 await asyncio.wait(tasks)  # the client has closed its side and still listens
         finally:
             if self._progress.task is not None:
@@ -96,6 +98,7 @@ class _Stream:
     # ---------------------------------------------------------------- requests
 
     async def _create(self, request: pb.WatchCreateRequest) -> None:
+        """Start a watch, or send the reason why it is refused."""
         first = request.start_revision
         await self._store.wait_for_rate("reads")
         revision = await (self._node.local_revision() if first > 0 else self._node.revision())
@@ -105,10 +108,12 @@ class _Stream:
         except Overloaded:
             self._refuse(revision, _TOO_MANY)
             return
+
         watch_id = None
         try:
             async with self._progress.holding:
-                if reason := self._refusal(request, *span):
+                reason = self._refusal(request, *span)
+                if reason:
                     self._refuse(revision, reason)
                 else:
                     watch_id = self._begin(request, span, revision)
@@ -131,6 +136,7 @@ class _Stream:
         return watch_id
 
     def _refusal(self, request: pb.WatchCreateRequest, start: bytes, end: bytes | None) -> str:
+        """Return why a watch cannot be created, in etcd's words where it has some; "" if it can."""
         watch_id = request.watch_id
         if request.start_revision < 0:
             return "etcdserver: mvcc: required revision has been compacted"
@@ -138,11 +144,13 @@ class _Stream:
             return "mvcc: watcher range is empty"
         if watch_id and (watch_id in self._watches or watch_id == NO_WATCH):
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        used, most = self._shared.metrics["watches"], self._shared.watches_max
-        if used >= most or (
-            self._store.share and used > CROWDED * most and self._store.count_watches() > most - used
-        ):
+
+        used = self._shared.metrics["watches"]
+        most = self._shared.watches_max
+        is_crowded = self._store.share and used > CROWDED * most
+        if used >= most or (is_crowded and self._store.count_watches() > most - used):
             return f"raftkv: this worker has {used:.0f} watches; retry later, or raise watches_max"
+
         try:
             self._store.require_range("read", start, end)
         except Forbidden:
@@ -181,7 +189,8 @@ class _Stream:
             ended = pb.WatchResponse(watch_id=watch_id, canceled=True, compact_revision=oldest)
             self._send(self._node.newest_sent, ended)
         except Exception as error:  # noqa: BLE001 - clients resume all their watches on a new stream
-            if (reason := _CANCEL_REASONS.get(getattr(error, "code", ""))) is None:
+            reason = _CANCEL_REASONS.get(getattr(error, "code", ""))
+            if reason is None:
                 self._call.fail(error)
             elif not watch.is_ended:
                 self._forget(watch_id)
@@ -194,7 +203,8 @@ class _Stream:
         async with self._reading:
             await self._call.drained()
             await self._store.wait_for_rate("reads")
-            after, (start, end) = watch.after, watch.span
+            after = watch.after
+            start, end = watch.span
             page = await self._store.changes(after, start=start, end=end, from_compacted=True, is_early=True)
             if page.revision > after:
                 await self._shared.groups.deliver(page, [watch], self._pacer)

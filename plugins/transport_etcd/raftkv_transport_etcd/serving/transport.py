@@ -52,12 +52,14 @@ class EtcdTransport(InProcessTransport):
         authenticator = self._access.door(token_file=settings.token_file, names=settings.access == "names")
         if self.listener is None:
             (self.listener,) = listen("transport.etcd.bind", settings.bind)
+
         router = Router(methods_of(node, authenticator, settings, self.figures), node, authenticator)
         self._worker = Worker(settings, self.figures)
         connect = partial(ClientSocket, self._worker, partial(Http1, router.route), partial(Http2, router.route))
         self.figures["connections"] = self.figures["watches"] = 0  # reset gauges left by a killed worker
         for counters in CALL_COUNTERS.values():
             counters.cancel_open_calls(self.figures)
+
         await self._access.start()
         self._acceptor = Acceptor(
             settings,
@@ -73,18 +75,21 @@ class EtcdTransport(InProcessTransport):
         self._tasks = [*map(asyncio.ensure_future, (self._check_deadlines(), self._report_metrics()))]
 
     async def stop(self, deadline_s: float) -> None:
-        worker, clock = self._worker, asyncio.get_running_loop().time
+        worker = self._worker
+        clock = asyncio.get_running_loop().time
         until = clock() + deadline_s
         worker.is_stopping = True
         await _cancel(self._tasks)
         await self._acceptor.stop()
         for connection in [*worker.connections]:
             connection.shut_down()
+
         if worker.running:
             await asyncio.wait(worker.running.values(), timeout=deadline_s)
         until = min(until, clock() + DRAIN_S)
         while worker.connections and clock() < until:  # noqa: ASYNC110 - only at shutdown
             await asyncio.sleep(DISCONNECT_DELAY_S)
+
         for connection in [*worker.connections]:
             connection.abort()
         await _cancel([*worker.running.values()])
@@ -92,7 +97,8 @@ class EtcdTransport(InProcessTransport):
 
     async def _check_deadlines(self) -> None:
         """Check all deadlines with one timer: one for each request would cost more than the request."""
-        settings, worker = self._settings, self._worker
+        settings = self._settings
+        worker = self._worker
         shortest_s = min(settings.keepalive_s, settings.request_timeout_s, settings.write_timeout_s)
         while True:
             await asyncio.sleep(min(CHECK_INTERVAL_S, shortest_s / 4))

@@ -117,6 +117,7 @@ class ServerConnection(asyncio.Protocol):
         self.output = Output(self.transport, self.shared.unread, self._drop)
         self.write: Callable[[bytes], None] = self.output.write if self._is_tls else self.transport.write
         """Sends a response, or the beginning or end of a stream."""
+
         server = transport.get_extra_info("sockname")
         self._application: Application = self.shared.application_at(server)
         client = (transport.get_extra_info("peername") or ())[:2]  # missing if the connection was reset meanwhile
@@ -133,6 +134,7 @@ class ServerConnection(asyncio.Protocol):
             CONNECTION: self,
         }
         self._reader = Reader(self, self.shared, self.loop, base_scope)
+
         connections = self.shared.connections
         connections.add(self)
         if len(connections) > self._limits.connections_max:
@@ -152,9 +154,11 @@ class ServerConnection(asyncio.Protocol):
             if not isinstance(exchange, Exchange):
                 continue
             self.shared.bodies_bytes -= exchange.reserved
-            if (task := exchange.abandon()) is not None:
+            task = exchange.abandon()
+            if task is not None:
                 self.shared.tasks.add(task)  # the worker waits for these before it stops
                 task.add_done_callback(self.shared.tasks.discard)
+
         self._queue.clear()
         self._reader.close()
 
@@ -164,9 +168,11 @@ class ServerConnection(asyncio.Protocol):
             if self._discarded_bytes > _LINGER_BYTES:
                 self.transport.abort()
             return
+
         if len(data) > STEP_BYTES:
             self._input.feed(data)
             return
+
         try:
             self._reader.feed(data)
         except Problem as problem:
@@ -184,9 +190,10 @@ class ServerConnection(asyncio.Protocol):
         if self._reader.streamed_body is not None:
             self._refuse(Problem(400, "malformed_request", "the connection closed before the body was complete"))
             return True
+
         exchange.keep_alive = False
-        asks = exchange.is_cancellable and exchange.scope["http_version"] == "1.1"
-        self._discard_input(_PROBE_INTERVAL_S if asks else 0.0)
+        can_probe = exchange.is_cancellable and exchange.scope["http_version"] == "1.1"
+        self._discard_input(_PROBE_INTERVAL_S if can_probe else 0.0)
         return True
 
     def pause_writing(self) -> None:
@@ -223,13 +230,15 @@ class ServerConnection(asyncio.Protocol):
     def admit(self, scope: Scope) -> bool:
         try:
             is_read = self._application.admit(scope)
-            used, most = self.shared.bodies_bytes, self._limits.bodies_bytes_max
+            used = self.shared.bodies_bytes
+            most = self._limits.bodies_bytes_max
             self.shared.shares.require_room(self, "bodies_bytes_max", used, most, self._count_body_bytes)
         except SignInPending as pending:
             pending.answered.add_done_callback(partial(self._admit_again, scope))
             return True
         except Overloaded as error:
             raise Problem(503, error.code, str(error), retryable=True) from None
+
         return is_read
 
     def _admit_again(self, scope: Scope, _answered: object) -> None:
@@ -253,6 +262,7 @@ class ServerConnection(asyncio.Protocol):
         if self._is_stale or (scope["method"] not in SAFE and self.loop.time() > self._checked_until):
             self._check_fresh(scope, reserved)
             keep_alive &= not self._is_stale
+
         scope[BODY] = body
         exchange = Exchange(self, scope, keep_alive=keep_alive, reserved=reserved)
         if self._exchange is None and not self._queue and not self.output.is_full:
@@ -342,6 +352,7 @@ class ServerConnection(asyncio.Protocol):
             else:
                 self.transport.abort()
             return
+
         problem = internal_error(exchange.scope)
         self.shared.metrics.observe(exchange.scope[ROUTE], problem.status, exchange.age_s)
         self.shared.metrics.count_server_error()
@@ -359,18 +370,24 @@ class ServerConnection(asyncio.Protocol):
             self.loop.call_soon(self._start_next)
 
     def _start_next(self) -> None:
+        """Start the next pipelined request, unless one is running or the client is not reading."""
         self._next_is_due = False
-        if self.is_lost or self.output.is_full or self._exchange is not None or not self._queue:
+        if self.is_lost or self.output.is_full:
             return
+        if self._exchange is not None or not self._queue:
+            return
+
         following = self._queue.popleft()
         if isinstance(following, bytes):
             self._send_last(following)
             return
+
         if following.age_s > PAUSE_MIN_S and state_of(self.transport) != ESTABLISHED:
             self._is_stale = True  # the client may have given up, also on the requests that are still unread
         if self._is_stale and following.scope["method"] not in SAFE:
             self._refuse_queued(following)
             return
+
         if not self._queue and self._reader.phase != DISCARDING:
             self._input.resume()
         self._exchange = following
@@ -393,6 +410,7 @@ class ServerConnection(asyncio.Protocol):
             self._reader.streamed_body.abort(problem)
             self._discard_input()
             return
+
         self.shared.metrics.observe(0, problem.status, 0.0)
         self.shared.log.record_refusal(self._reader.partial_scope(), problem)
         response = closing_response(problem, self.shared.common_headers(), self._reader.method)

@@ -181,7 +181,8 @@ class Exchange:
     def free_body(self) -> None:
         if not self._connection.is_lost:
             self._connection.shared.bodies_bytes -= self.reserved
-        self.scope[BODY], self.reserved = b"", 0
+        self.scope[BODY] = b""
+        self.reserved = 0
 
     def abandon(self) -> asyncio.Task[None] | None:
         """Called when the connection is closed or must be. Reads are cancelled; writes keep running, because a
@@ -212,21 +213,25 @@ class Exchange:
 
         A HEAD request gets the body's length but no body.
         """
-        connection, scope = self._connection, self.scope
+        connection = self._connection
+        scope = self.scope
         shared = connection.shared
         if connection.is_lost:
             if self.state == self.WAITING:
                 shared.log.record(scope, status, self.age_s)
             self.state = self.FINISHED
             return
+
         if shared.log.logs_all:
             shared.log.assign_id(scope, headers)
         if STREAMED_BODY in scope and not scope[STREAMED_BODY].is_whole:
             self.keep_alive = False
+
         length = headers.pop("content-length", None)  # Falcon states it for OPTIONS and for a plugin's HEAD
         lines = "\r\n".join([*map(": ".join, headers.items()), ""])
         if lines.count("\n") != len(headers):
             raise ValueError("a response header contains a line break")
+
         if status in _BODYLESS:
             body = b""
         elif not is_stream:
@@ -235,6 +240,7 @@ class Exchange:
             lines += "transfer-encoding: chunked\r\n"
         else:
             self.keep_alive = False
+
         if scope["method"] == "HEAD":
             body = b""
         end = b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n"
@@ -243,6 +249,7 @@ class Exchange:
         duration_s = perf_counter() - self._began
         if duration_s >= shared.log.threshold_s:
             shared.log.record(scope, status, duration_s)
+
         if is_stream:
             self.state = self.STREAMING
         else:

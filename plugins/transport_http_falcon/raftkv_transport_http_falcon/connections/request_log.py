@@ -60,6 +60,7 @@ class RequestLog:
         is_slow = duration_s >= slow_requests.threshold_s and not _waits_on_purpose(scope)
         if not (is_slow or self.logs_all):
             return
+
         code, outcome = scope.get(FAILURE) or ("", _outcome_of(status))
         path = scope.get("raw_path", b"-")[:_PATH_BYTES_MAX].decode("latin-1")
         fields = {
@@ -76,6 +77,7 @@ class RequestLog:
             "trace_id": scope.get(TRACE_ID),
         }
         fields |= {name: value for name, value in optional.items() if value}
+
         if self.logs_all:
             _logger.info("request", extra={"fields": fields})
         if is_slow:
@@ -90,11 +92,14 @@ class RequestLog:
         client = _parse_address(peer) if self._proxies else None
         if client is None:
             return peer
+
         hops = b",".join(_header_values(scope, b"x-forwarded-for")).decode("latin-1").split(",")
         while hops and any(client in network for network in self._proxies):
-            if (forwarded := _parse_address(hops.pop().strip())) is None:
+            forwarded = _parse_address(hops.pop().strip())
+            if forwarded is None:
                 break
             client = forwarded
+
         return str(client)
 
 
@@ -119,7 +124,8 @@ def _id_of_client(scope: dict[str, Any]) -> str:
 
 
 def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
-    if with_port := _WITH_PORT.fullmatch(text):
+    with_port = _WITH_PORT.fullmatch(text)
+    if with_port:
         text = with_port[1] or with_port[2]
     try:
         address = ip_address(text.partition("%")[0])  # a zone may be any text

@@ -76,7 +76,8 @@ class StreamedBody:
         self._size += len(part)
         self._paced += len(part)
         if self._paced >= _PACE_BYTES:
-            self._paced, self._time_left_s = 0, self._timeout_s
+            self._paced = 0
+            self._time_left_s = self._timeout_s
         if self._size >= _WAITING_BYTES_MAX:
             self._source.pause_reading()
         self._wake()
@@ -109,9 +110,13 @@ class StreamedBody:
             if not self.is_over:  # otherwise the deadline is already that of the next request
                 self._source.set_deadline(0.0)
             self._time_left_s = max(0.001, self._time_left_s - (self._loop.time() - began))
+
         if self._parts:
-            parts, self._parts, self._size = self._parts, [], 0
+            parts = self._parts
+            self._parts = []
+            self._size = 0
             return b"".join(parts)
+
         if self._problem is not None:
             raise self._problem
         return b""

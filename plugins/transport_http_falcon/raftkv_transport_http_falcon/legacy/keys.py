@@ -38,7 +38,7 @@ class InsertResource(Resource):
     """POST: set or delete a key; the body is a msgpack map with `op`, `key` and `value`."""
 
     @Operation(
-        "[the older API](#the-older-api): set or delete",
+        "[the legacy API](#the-legacy-api): set or delete",
         "write",
         (text(), text(404)),
         body={MSGPACK: None},
@@ -49,6 +49,7 @@ class InsertResource(Resource):
         if media_type != MSGPACK:
             await not_found(req, resp)
             return
+
         resp.content_type = TEXT
         try:
             outcome = await req.store.propose(_command(req.body()))
@@ -68,9 +69,12 @@ def _command(body: bytes) -> bytes:
         fields = decode_msgpack(body, max_array_len=0, max_map_len=_FIELDS_MAX)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
         raise InvalidRequest(f"the body is not a msgpack map of op, key and value: {error}") from error
+
     if not isinstance(fields, dict):
         raise InvalidRequest("the body is not a map")
-    op, key, value = fields.get("op"), _octets(fields.get("key")), _octets(fields.get("value"))
+    op = fields.get("op")
+    key = _octets(fields.get("key"))
+    value = _octets(fields.get("value"))
     if key is None:
         raise InvalidRequest("key is not a string")
     if op == "SET" and value is not None:
@@ -89,7 +93,7 @@ def _octets(value: Any) -> bytes | None:
 class GetResource(Resource):
     """GET: the value of `?key=`."""
 
-    @Operation("the older API: read", "read", (text(),), ("key", "level"))
+    @Operation("the legacy API: read", "read", (text(),), ("key", "level"))
     async def on_get(self, req: Request, resp: Response) -> None:
         query = Query(req.scope["query_string"], None)
         key = query.get("key") or b""
@@ -100,6 +104,7 @@ class GetResource(Resource):
             commands.check_key(key)
         except InvalidRequest:
             return  # such a key cannot exist
+
         record, _ = await req.store.get(key, level=level)
         if record is not None:
             resp.data = record.value

@@ -45,6 +45,7 @@ class _ChangeResource(Resource):
         parameters = req.scope["query_string"]
         if req.method == "POST" and req.text_field(b"content-type").partition(";")[0].strip().lower() == _FORM:
             parameters += b"&" + req.body()
+
         query = Query(parameters, None)
         resp.content_type = TEXT
         try:
@@ -76,18 +77,24 @@ class JoinResource(_ChangeResource):
     )
 
     async def _change(self, req: Request, query: Query, resp: Response) -> None:
-        observer_id, address = query.text("observerID"), query.text("peerAddress")
-        if not (node_id := observer_id or query.text("peerID")) or not address:
+        observer_id = query.text("observerID")
+        address = query.text("peerAddress")
+        node_id = observer_id or query.text("peerID")
+        if not node_id or not address:
             raise InvalidRequest("Missing peerAddress or peerID")
+
         check_member("peerID", node_id, "peerAddress", address)
         cluster_id = await self._check_cluster(req.store, query.text("clusterID"))
         # Nodes always send clusterID. A script that joins on a node's behalf cannot know the node's storage limits.
         if "clusterID" in query:
             await _check_sizes(req, node_id)
+
         role = "observer" if observer_id else ""
-        for each in await req.store.members() if role else ():
+        members = await req.store.members() if observer_id else ()
+        for each in members:
             if each.role != "learner" and (each.node_id == node_id or each.address == address):
                 role = ""  # this member or its predecessor may have been promoted since it was configured
+
         admit = take_address if query.flag("replace") else add_member
         await admit(req.store, node_id, address, role, timeout_s=ADD_S)
         resp.data = b"Joined successfully"
@@ -113,10 +120,8 @@ async def _check_sizes(req: Request, node_id: str) -> None:
     sizes = (await req.store.status())["sizes"]
     for what, usual_bytes in (("key", KEY_BYTES_MAX), ("value", VALUE_BYTES_MAX)):
         header = req.fields.get(f"raftkv-{what}-bytes".encode(), b"")
-        held_bytes, needed_bytes = (
-            int(header) if header.isdigit() and len(header) < 20 else usual_bytes,
-            sizes[f"{what}_bytes"],
-        )
+        held_bytes = int(header) if header.isdigit() and len(header) < 20 else usual_bytes
+        needed_bytes = sizes[f"{what}_bytes"]
         if held_bytes < needed_bytes:
             raise InvalidRequest(
                 f"this cluster accepts {what}s of {needed_bytes} bytes, but {node_id} supports at most {held_bytes}: "

@@ -61,11 +61,13 @@ class App(falcon.asgi.App[Request, Response]):
         if self._has_middleware:
             await serve_exchange(self.falcon_loop, exchange)
             return
+
         try:
             scope = exchange.scope
             request = Request(scope, _receive, options=self.req_options)
             response = Response(options=self.resp_options)
             parameters: dict[str, Any] = {}
+
             try:
                 while True:
                     try:
@@ -73,6 +75,7 @@ class App(falcon.asgi.App[Request, Response]):
                         break
                     except SignInPending as pending:
                         await pending.wait()
+
                 if handler.is_plugin:
                     await serve_exchange(self.falcon_loop, exchange)
                     return
@@ -83,12 +86,16 @@ class App(falcon.asgi.App[Request, Response]):
                 if isinstance(error, RateLimited) and error.hold_s:
                     exchange.free_body()
                     await asyncio.sleep(error.hold_s)
-            status, body = response.status, response.data
+
+            status = response.status
+            body = response.data
             if not isinstance(status, int):
                 status = response.status_code
+
             if body is None and status not in (204, 304):
                 body = await response.render_body()
                 response.content_type = response.content_type or self.resp_options.default_media_type
+
             if response.stream is None:
                 exchange.answer(status, response.fields, body or b"")
             else:
@@ -135,23 +142,24 @@ class Site:
 
     async def open(self, middleware: Sequence[object] = ()) -> None:
         """Connect to the node, set up the routes with their access control, and start the clients' middleware."""
-        service, settings = self.service, self.service.settings
+        service = self.service
+        settings = self.service.settings
         service.node = await self._connect()
         self._access = Access(service.node)
         with_tokens = partial(self._access.door, names=settings.access == "names")
-        clients, managers = (
-            with_tokens(token_file=settings.token_file),
-            with_tokens(token_file=settings.management_token_file),
-        )
+        clients = with_tokens(token_file=settings.token_file)
+        managers = with_tokens(token_file=settings.management_token_file)
         service.authenticator = clients
         service.has_middleware = bool(middleware)
         if not (clients.is_open and managers.is_open):
             await self._access.start()
+
         access_control = AccessControl(settings.bind, clients, hosts=_hosts(settings.hosts, settings.advertise))
         self.data.set_up(Router(service, "http"), access_control, middleware)
         if self.management is not None:
             access_control = AccessControl(settings.management_bind, managers, hosts=settings.hosts)
             self.management.set_up(Router(service, "management"), access_control)
+
         if middleware:
             self._lifespan = Lifespan(self.data.falcon_loop)
             await self._lifespan.notify("startup")

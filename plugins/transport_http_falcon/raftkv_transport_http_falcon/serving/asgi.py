@@ -79,13 +79,15 @@ class _Channel:
             exchange.end_stream(self.status)
 
     def _start(self, message: Message) -> None:
-        headers, self.status = self._headers, message["status"]
+        headers = self._headers
+        self.status = message["status"]
         for raw_name, value in message["headers"]:
             if b"\r" in raw_name or b"\r" in value:  # some clients end a line there; the exchange finds line feeds
                 raise ValueError("a response header contains a line break")
             name = raw_name.decode("latin-1")
             if name != "content-length" or self._exchange.scope["method"] == "HEAD":
                 headers[_RepeatedHeaderName(name) if name in headers else name] = value.decode("latin-1")
+
         self._is_stream = message["is_stream"]  # our addition: a stream's head must not wait for its first part
         if self._is_stream and not self._exchange.begin_stream(self.status, headers):
             raise _StreamAborted

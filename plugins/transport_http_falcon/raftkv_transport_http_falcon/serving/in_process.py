@@ -65,7 +65,8 @@ class InProcessHttp(InProcessTransport):
         self._is_serving = False
 
     async def start(self) -> None:
-        site, service = self._site, self._site.service
+        site = self._site
+        service = self._site.service
         await site.open()
         if self._listens:
             add_routes(site.data.router, service)
@@ -73,6 +74,7 @@ class InProcessHttp(InProcessTransport):
             for route in ROUTES:
                 if route.path not in service.paths["http"]:
                     site.data.router.add(route, route.resource(service), route.methods)
+
         sockets = listen(service.settings) if self._listens else []
         management = None if site.management is None else (site.management, sockets[-1].getsockname()[:2])
         self._manager = ConnectionManager(
@@ -90,7 +92,9 @@ class InProcessHttp(InProcessTransport):
         if not self._is_serving:
             sock.close()
             return
-        self._opening.add(task := self._loop.create_task(self._open(sock)))
+
+        task = self._loop.create_task(self._open(sock))
+        self._opening.add(task)
         task.add_done_callback(self._opening.discard)
 
     async def _open(self, sock: socket.socket) -> None:

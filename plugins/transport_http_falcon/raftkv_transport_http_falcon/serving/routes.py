@@ -224,11 +224,13 @@ class Router:
         before, brace, parameter = route.path.partition("{")
         if before.encode() in (self._with_rest if brace else self._exact):
             raise ValueError(f"the URL path {route.path} is already used by another route")
+
         about = self._number(f"{route.listener}:{route.path}"), route.path, resource
         responders = cast("dict[str, Responder]", map_http_methods(resource))
         set_default_responders(responders, asgi=True)  # type: ignore[arg-type]
         # No resource supports CONNECT, so its responder returns 405.
-        refuse, options = route.otherwise or responders["CONNECT"], route.otherwise or responders["OPTIONS"]
+        refuse = route.otherwise or responders["CONNECT"]
+        options = route.otherwise or responders["OPTIONS"]
         right: Right = "open" if all(each.right == "open" for each in operations.values()) else "any"
         methods = _Methods({method: Handler(refuse, right, False, {}, *about) for method in SAFE})
         methods.otherwise = replace(methods["GET"], changes=True)
@@ -243,6 +245,7 @@ class Router:
             methods[method] = Handler(
                 responder, operation.right, operation.changes, operation.limits, *about, is_plugin=not is_own
             )
+
         self._paths[route.path] = operations
         if brace:
             self._with_rest[before.encode()] = (parameter[:-1], methods)
@@ -255,6 +258,7 @@ class Router:
         taken = (*self._exact, *self._with_rest)
         if any((other + b"/").startswith(path) for other in taken) or path.startswith((*self._with_rest,)):
             raise ValueError(f"the URL path {files.path} is already used by another route")
+
         number = self._number(f"http:{files.path}")
 
         def open_to_all(resource: FilesResource | RedirectResource) -> _Methods:
@@ -282,16 +286,22 @@ class Router:
         if methods is None:
             for before, (parameter, each) in self._with_rest.items():
                 if raw_path.startswith(before):
-                    methods, parameters[parameter] = each, raw_path[len(before) :]
+                    methods = each
+                    parameters[parameter] = raw_path[len(before) :]
                     break
             else:
                 is_home = raw_path == b"/" and b"text/html" in req.fields.get(b"accept", b"")
                 methods = self._home if is_home else self._unknown
+
         handler = methods[req.method]
-        req.limits, req.uri_template, scope[ROUTE] = handler.limits, handler.template, handler.number
+        req.limits = handler.limits
+        req.uri_template = handler.template
+        scope[ROUTE] = handler.number
         if REFUSED_EPOCHS in req.fields:
             check_epoch(self._service.node, req.fields[REFUSED_EPOCHS])
-        if (store := self.access_control.admit(req.fields, scope, handler.right, handler.changes)) is not None:
+
+        store = self.access_control.admit(req.fields, scope, handler.right, handler.changes)
+        if store is not None:
             req.store = store
         if b"%" in raw_path:
             parameters = {name: decode_key(raw) for name, raw in parameters.items()}
@@ -319,7 +329,8 @@ class Router:
         if not req.path.startswith("/v1/"):
             await legacy_keys.not_found(req, resp)
             return
-        if other := next((route.listener for route in ROUTES if _matches(route.path, req.path)), None):
+        other = next((route.listener for route in ROUTES if _matches(route.path, req.path)), None)
+        if other:
             key = "bind" if other == "http" else "management_bind"
             hint = f"it is on the listener at [transport.http] {key}"
         else:

@@ -135,8 +135,9 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
 
     def _split(self, listeners: list[Any]) -> tuple[list[Any], list[Any]]:
         """Split the listening sockets into those for clients and the management socket, which is last if present."""
-        clients = len(listeners) - bool(self.settings.management_bind)
-        return listeners[:clients], listeners[clients:]
+        if self.settings.management_bind:
+            return listeners[:-1], listeners[-1:]
+        return listeners[:], []
 
     def _before_fork(self, arbiter: Arbiter, worker: HttpWorker) -> None:
         worker.slot = self.counters.acquire(worker.age)
@@ -216,13 +217,15 @@ def serve(config: Config, connect: Connect) -> int:
     from_file = read_gunicorn_config(settings.gunicorn_config_file)
     for warning in find_ignored_settings(from_file):
         _logger.warning(warning)
+
     wait_for_node()
     start_heartbeat("transport http")
     settings.fit_to_cpu_limit()
     settings.connections_max = allow_files(settings.connections_max)
     sockets = listen(settings)
     server = HttpServer(config, settings, connect, sockets, from_file)
-    master, master_pid = _Master(server, refresh), os.getpid()
+    master = _Master(server, refresh)
+    master_pid = os.getpid()
     try:
         master.run()
     except SystemExit as end:
@@ -230,6 +233,7 @@ def serve(config: Config, connect: Connect) -> int:
         if code in _BOOT_FAILURES and os.getpid() != master_pid:  # a worker exits here too
             _exit_failed_worker(code, is_replacement=master.worker_age > settings.worker_count)
         return 1 if code in _BOOT_FAILURES else code  # for the supervisor, 3 means a refused data directory
+
     return 0
 
 

@@ -88,6 +88,7 @@ class Folders:
         last: bytes | None = None
         info: ReadInfo | None = None  # from the first read, which is the one with the requested freshness
         wanted = 1
+
         while True:
             is_full = len(rows) + len(folders) >= limit or bytes_max <= 0
             only_peeks = is_full or wanted == 1  # read no value yet: the key may be in a folder
@@ -103,16 +104,20 @@ class Folders:
                 info = page.info
                 options.setdefault("revision", info.revision)
                 options.update(level="stale", min_revision=info.revision)
+
             if is_full or not page.rows:
                 return Range(rows, bool(page.rows), None, info), folders
+
             wanted = min(2 * wanted, _ROWS_MAX)  # keys directly below the prefix are often neighbours
             for key, record in page.rows:
                 folder = self.of(key)
                 if folder is not None:
                     folders.append(folder)
-                    last, wanted = folder, 1
+                    last = folder
+                    wanted = 1
                     bytes_max -= len(folder)
                     break
+
                 if only_peeks and not keys_only:
                     break  # read it again, with its value
                 rows.append((key, record))
@@ -120,6 +125,7 @@ class Folders:
                 bytes_max -= len(key) + len(record.value)
                 if bytes_max <= 0:
                     break
+
             if last is not None:
                 rest = self.continued(start, end, last, reverse=reverse)
                 if rest is None:

@@ -36,7 +36,8 @@ class HistoryResource(Resource):
 
     @reads("[list the versions of a key](#history)", document(schemas.History), "before", "limit.some", "timeout_s")
     async def on_get(self, req: Request, resp: Response, key: bytes) -> None:
-        query, binary = req.query(), wants_msgpack(req)
+        query = req.query()
+        binary = wants_msgpack(req)
         limit = query.number("limit") or _LIMIT
         versions, more, compacted = await req.store.history(
             key, before=query.number("before"), limit=limit, timeout_s=query.seconds("timeout_s")
@@ -87,7 +88,8 @@ class RevisionResource(Resource):
         right="admin",
     )
     async def on_post(self, req: Request, resp: Response) -> None:
-        if (revision := req.query().number("revision")) is None:
+        revision = req.query().number("revision")
+        if revision is None:
             raise Problem(400, "bad_parameter", "missing parameter `revision`: the revision the store should skip to")
         outcome = await req.store.propose(commands.skip_revisions(revision), timeout_s=req.timeout_s)
         respond(req, resp, {"revision": raise_for_status(outcome).revision})

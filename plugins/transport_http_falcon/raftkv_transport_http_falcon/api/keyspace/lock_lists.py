@@ -41,15 +41,19 @@ class LocksResource(Resource):
         *("prefix.name", "after", "limit.names"),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
-        query, root = req.query(), self.ONE.KIND + b"/"
+        query = req.query()
+        root = self.ONE.KIND + b"/"
         start = root + escape_name(query.get("prefix") or b"")
         end = above_prefix(start)
         req.store.require_range("read", start, end)
-        folders, after = Folders(root, b"/"), query.get("after")
+
+        folders = Folders(root, b"/")
+        after = query.get("after")
         rest = (start, end) if after is None else folders.continued(start, end, root + after, reverse=False)
         if rest is None:
             respond(req, resp, {"names": []})
             return
+
         bytes_max = self._service.settings.page_bytes_max
         page, found = await read_newest(
             folders.read,
@@ -60,26 +64,36 @@ class LocksResource(Resource):
             keys_only=True,
             reverse=False,
         )
+
         names: list[tuple[str, bytes, Range]] = []
-        rows_left, bytes_left, more = _CLAIMS_MAX, bytes_max, page.more
-        last = max([key for key, _record in page.rows[-1:]] + found[-1:], default=root)
+        rows_left = _CLAIMS_MAX
+        bytes_left = bytes_max
+        more = page.more
+        last_keys = [key for key, _record in page.rows[-1:]]
+        last = max(last_keys + found[-1:], default=root)
         read = partial(req.store.range, level="stale", min_revision=page.info.revision, bytes_max=PIECE_BYTES)
         for folder in found:
-            if (name := name_of(self.ONE.KIND, folder)) is None:
+            name = name_of(self.ONE.KIND, folder)
+            if name is None:
                 continue
+
             claims = await read(folder, above_prefix(folder), limit=QUICK_ROWS)
             if claims.more:
                 claims = await read(folder, above_prefix(folder), limit=CLAIMS_MAX)
+
             names.append((name, folder, claims))
             rows_left -= len(claims.rows)
             bytes_left -= sum(len(key) + len(record.value) for key, record in claims.rows)
-            if min(rows_left, bytes_left) <= 0 and folder != last:
-                last, more = folder, True
+            is_full = rows_left <= 0 or bytes_left <= 0
+            if is_full and folder != last:
+                last = folder
+                more = True
                 break
             await asyncio.sleep(0)  # a fast read does not yield to other requests
+
         following = urlencode({**dict(query), "after": last[len(root) :]}, quote_via=quote)
         link = {"next": f"/v1/{self.ONE.KIND.decode()}?{following}"} if more else {}
-        held = [each for each in names if each[2].rows]
+        held = [(name, folder, claims) for name, folder, claims in names if claims.rows]
         await respond_with(req, resp, held, lambda: {"names": [self._describe(*each) for each in held], **link})
 
     on_head = on_get

@@ -60,11 +60,9 @@ class QuotasResource(Resource):
             given = msgspec.convert(await read_document(req), schemas.QuotaLimits)
         except msgspec.ValidationError as error:
             raise Problem(400, "malformed_body", f"{error}; the fields are keys_max and bytes_max") from None
-        maxima = (
-            _NO_LIMIT if most is None else None if most is msgspec.UNSET else most
-            for most in (given.keys_max, given.bytes_max)
-        )
-        await req.propose(commands.quota_set(_prefix(query), *maxima), timeout_s=query.seconds("timeout_s"))
+
+        command = commands.quota_set(_prefix(query), _limit_of(given.keys_max), _limit_of(given.bytes_max))
+        await req.propose(command, timeout_s=query.seconds("timeout_s"))
         resp.status = HTTP_204
 
     @writes("remove a quota", NO_CONTENT, "prefix", "timeout_s", right="admin")
@@ -85,7 +83,8 @@ class UsageResource(Resource):
         "timeout_s",
     )
     async def on_get(self, req: Request, resp: Response) -> None:
-        query, binary = req.query(), wants_msgpack(req)
+        query = req.query()
+        binary = wants_msgpack(req)
         folders, last = await req.store.usage(
             query.get("prefix") or b"", after=query.get("after"), timeout_s=query.seconds("timeout_s")
         )
@@ -97,12 +96,20 @@ class UsageResource(Resource):
     on_head = on_get
 
 
+def _limit_of(field: int | msgspec.UnsetType | None) -> int | None:
+    """Convert a field of the request for `quota_set`: a missing one keeps the limit, and null removes it."""
+    if field is msgspec.UNSET:
+        return None
+    return _NO_LIMIT if field is None else field
+
+
 def _prefix(query: Query) -> bytes:
     """Return the required `prefix` parameter.
 
     Raises Problem 400 if it is missing, so that an oversight cannot put a quota on the whole store.
     """
-    if (prefix := query.get("prefix")) is None:
+    prefix = query.get("prefix")
+    if prefix is None:
         raise Problem(400, "bad_parameter", "missing parameter `prefix`, such as red/; empty means all keys")
     return prefix
 

@@ -76,22 +76,27 @@ class RevertResource(Resource):
         req.store.require_range("write", start, end)
         if "revision" not in query:
             raise Problem(400, "bad_parameter", "missing parameter `revision`: copy it from the preview (GET)")
-        timeout_s, idempotency_key = query.seconds("timeout_s"), req.fields.get(b"idempotency-key")
+
+        timeout_s = query.seconds("timeout_s")
+        idempotency_key = req.fields.get(b"idempotency-key")
         try:
             part = await _read_part(req)
         except Problem as problem:  # an earlier attempt may itself have pushed `to` out of the history
             if problem.code == "compacted" and await _is_retry(req, idempotency_key, timeout_s):
                 raise _outcome_lost_error() from None
             raise
+
         unchanged_until, changed_key = await find_change(req.store, part, end)
         if changed_key is not None and not await _is_retry(req, idempotency_key, timeout_s):
             raise _conflict_error(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
+
         command = await revert_command(req.store, part, idempotency_key)
         outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
             raise _outcome_lost_error()
         if not outcome.payload[0]:
             raise _conflict_error(part, "a key with this prefix")
+
         resp.set_header("raftkv-revision", str(outcome.revision))
         answer = {"revision": outcome.revision, "changed": len(part.changes), "leased": len(part.leased)}
         respond(req, resp, {**answer, **_link(req, part, unchanged_until)})
@@ -110,19 +115,23 @@ async def _read_part(req: Request) -> RevertPart:
     query = req.query()
     prefix, end = _prefix_range(req)
     req.store.require_range("read", prefix, end)
-    to, revision, start = query.number("to"), query.number("revision"), query.get("start") or prefix
+    to = query.number("to")
+    revision = query.number("revision")
+    start = query.get("start") or prefix
     if to is None:
         raise Problem(
             400, "bad_parameter", "missing parameter `to`, the target revision; /v1/revision maps a time to one"
         )
     if not start.startswith(prefix):
         raise Problem(400, "bad_parameter", "`start` must begin with `prefix`; follow the link in `next`")
+
     timeout_s = query.seconds("timeout_s")
     newest = (await req.store.range(start, end, limit=0, timeout_s=timeout_s)).info.revision
     revision = newest if revision is None else revision
     if not to <= revision <= newest:
         detail = f"revision {max(to, revision)} is in the future; the newest is {min(newest, revision)}"
         raise Problem(400, "future_revision", detail)
+
     try:
         return await plan_revert(req.store, start, end, to=to, revision=revision, timeout_s=timeout_s)
     except Compacted as error:

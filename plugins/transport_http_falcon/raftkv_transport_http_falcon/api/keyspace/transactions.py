@@ -81,9 +81,11 @@ class TransactionResource(Resource):
             outcome = raise_for_status(await req.store.query(command, timeout_s=timeout_s))
         else:
             outcome = await req.propose(command, timeout_s=timeout_s)
+
         answer: dict[str, Any] = {"revision": outcome.revision}
         if outcome.replayed:
             answer["replayed"] = True
+
         if outcome.payload is not None:  # the store does not keep large results for replays
             succeeded, results = outcome.payload
             answer["succeeded"] = bool(succeeded)
@@ -91,6 +93,7 @@ class TransactionResource(Resource):
                 _result(operation, result, binary=binary)
                 for operation, result in zip(then if succeeded else otherwise, results, strict=True)
             ]
+
         resp.set_header("raftkv-revision", str(outcome.revision))
         await respond_with(req, resp, outcome.payload, lambda: answer)
 
@@ -162,7 +165,8 @@ class _FieldReader:
 
     def milliseconds(self, name: str) -> int:
         """Read a field given in seconds and return it in milliseconds; 0 if it is absent."""
-        is_given, seconds = name in self._unread_fields, self._take(name)
+        is_given = name in self._unread_fields
+        seconds = self._take(name)
         if not is_given:
             return 0
         if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 < seconds <= TTL_S_MAX:
@@ -194,6 +198,7 @@ class _FieldReader:
                 return base64.b64decode(encoded, validate=True)
             except ValueError:
                 raise self._field_error(f"{name}_base64", "base64") from None
+
         raise self._field_error(name, f"text, or {name}_base64, but not both")
 
     def entries(self, name: str) -> list[Any]:
@@ -234,7 +239,8 @@ def _put(table: _FieldReader, new_lease_id: LeaseIdGenerator) -> Operation:
 
 def _lease(table: _FieldReader, new_lease_id: LeaseIdGenerator) -> tuple[int, int]:
     """Return a put's (lease id, TTL in ms): a new lease for `ttl_s`, or else the given `lease` and 0."""
-    lease, ttl_ms = table.text("lease"), table.milliseconds("ttl_s")
+    lease = table.text("lease")
+    ttl_ms = table.milliseconds("ttl_s")
     if lease is not None and ttl_ms:
         raise Problem(400, "malformed_body", "give either lease or ttl_s, not both")
     if ttl_ms:
@@ -285,10 +291,12 @@ def _plain_puts(entries: Sequence[Any]) -> list[Operation] | None:
     if set(map(type, entries)) != {dict} or set(map(len, entries)) != {len(_PLAIN_PUT)}:
         return None
     try:
-        ops, *columns = zip(*map(itemgetter(*_PLAIN_PUT), entries), strict=True)
+        ops, given_keys, given_values = zip(*map(itemgetter(*_PLAIN_PUT), entries), strict=True)
     except KeyError:
         return None
-    keys, values = ([cell.encode() if type(cell) is str else cell for cell in column] for column in columns)
+
+    keys = [key.encode() if type(key) is str else key for key in given_keys]
+    values = [value.encode() if type(value) is str else value for value in given_values]
     if ops.count("put") != len(ops) or {*map(type, keys), *map(type, values)} != {bytes}:
         return None
     return commands.op_puts(keys, values)
@@ -304,9 +312,11 @@ def _result(operation: Operation, result: Any, *, binary: bool) -> dict[str, Any
     op = operation[0]
     if op == _PUT:
         return _DONE
+
     if op == commands.Op.PUT_LEASED:
         _op, _key, _value, lease, *_ = operation
         return {"op": "put", "lease": lease_id(lease)}
+
     if op == commands.Op.ADD:
         return {"op": "add", "value": result}
     if op == commands.Op.DELETE:

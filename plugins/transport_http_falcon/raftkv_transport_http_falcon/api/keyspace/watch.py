@@ -68,21 +68,26 @@ class WatchResource(Resource):
             resp.data = _RETRY + event("error", from_error(error).body())
 
     async def _begin(self, req: Request, resp: Response) -> None:
+        """Check the request, and set the response's stream of events."""
         query = req.query()
         start, end = read_range(query)
         after = query.number("after")
-        if last := req.text_field(b"last-event-id"):
+        last = req.text_field(b"last-event-id")
+        if last:
             after = _parse_last_event_id(last)  # an EventSource reconnects with the same URL and this header
+
         store = req.store
         await req.scope[CONNECTION].require_room_to_wait()
         if after is None:
             after = await _current_revision(req.store, start, end)
         if store.is_limited:  # the watch itself begins after the status is sent
             (await store.open_watch())()
+
         # Read the first page now, while an error can still become a status.
         first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT, is_early=True)
         if first.revision <= after:
             store.leader_monitor().raise_if_cut_off()
+
         await _reject_future_revision(req.store, start, end, after, first)
         resp.content_type = EVENTS
         resp.set_header("x-accel-buffering", "no")  # otherwise nginx buffers events
@@ -114,24 +119,29 @@ class ChangesResource(Resource):
         if wait_s is not None:
             req.scope[WATCHING] = True
             await req.scope[CONNECTION].require_room_to_wait()
+
         # reject an excess watch before its reads force an early storage commit
         if store.is_limited and wait_s is not None:
             (await store.open_watch())()
         if after is None:
             after = await _current_revision(store, start, end)
+
         page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)
         if wait_s is not None and page.revision <= after:
             store.leader_monitor().raise_if_cut_off()
+
         await _reject_future_revision(req.store, start, end, after, page)
         clock = asyncio.get_running_loop().time
         until = clock() + _SEARCH_S
         while not page.changes and page.revision > after and clock() < until:  # there may be changes after this page
             after = page.revision
             page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)
+
         if wait_s is not None and not page.changes:
             pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
             with store.leader_monitor().guard():
                 page = _limited(await _wait(page, pages, wait_s), limit)
+
         req.scope.pop(WATCHING, None)  # a shutdown must not interrupt the response
         binary = wants_msgpack(req)
         with_previous = query.flag("previous")
@@ -151,7 +161,8 @@ def _limited(page: ChangesPage, limit: int) -> ChangesPage:
 
 def _parse_last_event_id(last: str) -> int:
     """Parse Last-Event-ID. Raises Problem 400 if it is invalid, because ignoring it would lose changes silently."""
-    if not (last.isascii() and last.isdigit() and len(last) <= 19 and int(last) <= REVISION_MAX):
+    is_number = last.isascii() and last.isdigit()
+    if not is_number or len(last) > len(str(REVISION_MAX)) or int(last) > REVISION_MAX:
         raise Problem(400, "bad_last_event_id", "Last-Event-ID must be the id of an event, which is a revision")
     return int(last)
 
@@ -167,13 +178,14 @@ async def _reject_future_revision(
     if page.revision > after:
         return
     try:
-        if (
-            await store.raise_floor(after) >= after
-            or (current := await _current_revision(store, start, end)) >= after
-        ):
+        if await store.raise_floor(after) >= after:
             return
+        current = await _current_revision(store, start, end)
     except NotApplied:
         return
+    if current >= after:
+        return
+
     raise InvalidRequest(
         f"revision {after} is in the future; the store is at {current}. Read the keys again and watch from there",
         code="future_revision",
@@ -199,45 +211,47 @@ async def _wait(page: ChangesPage, pages: AsyncIterator[ChangesPage], wait_s: fl
 
 
 async def _close(pages: AsyncIterator[ChangesPage]) -> None:
-    if (close := getattr(pages, "aclose", None)) is not None:
+    close = getattr(pages, "aclose", None)
+    if close is not None:
         await close()
 
 
 async def _events(
     page: ChangesPage,
-    events: Events,
-    pages: AsyncIterator[ChangesPage],
+    encoder: Events,
+    later_pages: AsyncIterator[ChangesPage],
     leader: LeaderMonitor,
     count_error: Callable[[Exception], None],
     *,
     with_previous: bool,
 ) -> AsyncGenerator[bytes, None]:
-    """Yield the server-sent events of a watch: `page`, then `pages`.
+    """Yield the server-sent events of a watch: `page`, then `later_pages`.
 
     An error, such as a revoked permission, is sent as the last event.
-
-    Pages are dropped before they are sent, because a slow client would keep them in memory for long.
     """
     try:
-        parts = [_RETRY]
+        unsent = [_RETRY]
         if page.changes:
-            parts += await events.of(page, with_previous=with_previous)
-        parts.append(resume_point(page))
+            unsent += await encoder.of(page, with_previous=with_previous)
+        unsent.append(resume_point(page))
+        del page  # a slow client would keep it in memory for long
+
         guard = leader.guard()
         while True:
-            del page
-            while parts:
+            while unsent:
                 # all watchers of a large event would write it in the same loop iteration
-                if len(parts[0]) >= STEP_BYTES:
-                    await events.pause()
-                yield parts.pop(0)
+                if len(unsent[0]) >= STEP_BYTES:
+                    await encoder.pause()
+                yield unsent.pop(0)
+
             with guard:
-                page = await anext(pages)
-            parts += await events.of(page, with_previous=with_previous)
+                page = await anext(later_pages)
+            unsent += await encoder.of(page, with_previous=with_previous)
+            del page
     except Exception as error:
         count_error(error)
         if not isinstance(error, RequestError):
             raise
         yield event("error", from_error(error).body())
     finally:
-        await _close(pages)
+        await _close(later_pages)

@@ -72,20 +72,26 @@ class MembersAdminResource(MembersResource):
     @manages("[add a member](#members)", "node_id", "address", "replaces", "role")
     async def on_post(self, req: Request, resp: Response) -> None:
         query = req.query()
-        node_id, address = query.text("node_id"), query.text("address")
+        node_id = query.text("node_id")
+        address = query.text("address")
         timeout_s = _timeout_s(query, ADD_S)
-        if (role := query.text("role")) not in ("", "voter", "observer"):
+        role = query.text("role")
+        if role not in ("", "voter", "observer"):
             raise InvalidRequest("role must be voter or observer", code="bad_parameter")
-        if old := query.text("replaces"):
+
+        old = query.text("replaces")
+        if old:
             await self._replace(req.store, old, node_id, address, role, timeout_s=timeout_s)
         else:
             if role and not address:
                 known = _addresses(await _members(req.store))
-                if not (address := known.get(node_id, "")):
+                address = known.get(node_id, "")
+                if not address:
                     raise _no_member(node_id, known)
             check_member("node_id", node_id, "address", address)
             await _wait_for_leader(req.store)
             await add_member(req.store, node_id, address, role, timeout_s=timeout_s)
+
         resp.status = 204
 
     async def _replace(
@@ -95,7 +101,8 @@ class MembersAdminResource(MembersResource):
         members shows which steps are left, so an interrupted request can be repeated."""
         clock = asyncio.get_running_loop().time
         end = clock() + timeout_s
-        known = _addresses(found := await _members(store))
+        found = await _members(store)
+        known = _addresses(found)
         if old == node_id:
             raise InvalidRequest(
                 f"{old} cannot replace itself; a node that lost its disk needs a new id",
@@ -103,6 +110,7 @@ class MembersAdminResource(MembersResource):
             )
         if old not in known and node_id not in known:
             raise _no_member(old, known)
+
         address = address or known.get(node_id) or known[old]
         check_member("node_id", node_id, "address", address)
         await _wait_for_leader(store)
@@ -113,10 +121,12 @@ class MembersAdminResource(MembersResource):
                 "Use role=voter",
                 code="last_member",
             )
+
         await _check_demotion(store, successor)
         await store.add_member(successor, timeout_s=timeout_s)
         if old in _addresses(await _members(store)):  # a repeated request may have removed it already
-            if too_few := await _quorum_error_without(old, store):
+            too_few = await _quorum_error_without(old, store)
+            if too_few:
                 raise Unavailable(
                     f"{node_id} was added, but {old} was not removed: {too_few}. Restart them, then retry"
                 )
@@ -125,7 +135,9 @@ class MembersAdminResource(MembersResource):
     @manages("remove a member", "node_id", "force")
     async def on_delete(self, req: Request, resp: Response) -> None:
         query = req.query()
-        node_id, force, timeout_s = query.text("node_id"), query.flag("force"), _timeout_s(query, CHANGE_S)
+        node_id = query.text("node_id")
+        force = query.flag("force")
+        timeout_s = _timeout_s(query, CHANGE_S)
         if not node_id:
             raise InvalidRequest("missing parameter `node_id`: the member to remove", code="bad_parameter")
         await remove_member(req.store, node_id, force=force, timeout_s=timeout_s)
@@ -193,6 +205,7 @@ async def add_member(store: Store, node_id: str, address: str, role: str, *, tim
                 f"{member.node_id}, use `raftkv members replace {each['node_id']} {member.node_id}`",
                 code="address_taken",
             )
+
     await store.add_member(member, timeout_s=timeout_s)
 
 
@@ -210,6 +223,7 @@ async def take_address(store: Store, node_id: str, address: str, role: str, *, t
             f"nothing was changed: the member at {plan.address} is being replaced. If that does not finish, start "
             "its node, or remove the former member with `raftkv members remove`"
         )
+
     await store.add_member(Member(node_id, address, is_observer=plan.is_observer), timeout_s=timeout_s)
     for each in await _members(store):
         if each["node_id"] in plan.predecessors:
@@ -221,7 +235,8 @@ async def take_address(store: Store, node_id: str, address: str, role: str, *, t
 async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: float) -> None:
     """Remove a member. Unless `force` is set, raises InvalidRequest if the remaining ones cannot form a majority."""
     await _wait_for_leader(store)
-    if not force and (too_few := await _quorum_error_without(node_id, store)):
+    too_few = "" if force else await _quorum_error_without(node_id, store)
+    if too_few:
         raise InvalidRequest(
             f"nothing was changed: {too_few}. Restart or remove them first, or force the removal: `raftkv members "
             f"remove {node_id} --force`, or force=true over HTTP",
@@ -264,7 +279,10 @@ def _timeout_s(query: Query, default_s: float) -> float:
 
 async def _check_demotion(store: Store, member: Member) -> None:
     """Raise InvalidRequest if `member` is to become an observer, and the other voters have no reachable quorum."""
-    if member.is_observer and (too_few := await _quorum_error_without(member.node_id, store)):
+    if not member.is_observer:
+        return
+    too_few = await _quorum_error_without(member.node_id, store)
+    if too_few:
         raise InvalidRequest(f"nothing was changed: {too_few}. Restart or remove them first", code="too_few_left")
 
 
@@ -290,11 +308,14 @@ def check_member(id_name: str, node_id: str, address_name: str, address: str) ->
         raise InvalidRequest(
             f"{id_name} must have 1 to 64 letters, digits, dots, dashes and underscores", code="bad_parameter"
         )
+
     try:
         parsed = Address.parse(address)
     except ValueError as error:
         raise InvalidRequest(f"{address_name}: {error}", code="bad_parameter") from None
-    if parsed.port <= 0 or not _HOST.fullmatch(parsed.host) or parsed.is_wildcard or _is_reserved(parsed.host):
+
+    is_well_formed = parsed.port > 0 and _HOST.fullmatch(parsed.host)
+    if not is_well_formed or parsed.is_wildcard or _is_reserved(parsed.host):
         raise InvalidRequest(
             f"{address_name}: members cannot connect to {address!r}; give a reachable host and port",
             code="bad_parameter",

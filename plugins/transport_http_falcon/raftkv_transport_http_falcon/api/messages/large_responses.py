@@ -45,6 +45,7 @@ async def respond_with(req: Request, resp: Response, data: object, describe: Cal
     if is_small(data, step_bytes):
         respond(req, resp, describe())
         return
+
     binary = wants_msgpack(req)
     document = await build_from(data, describe)
     pieces = _msgpack(document) if binary else chain(_json(document), [b"\n"])
@@ -77,8 +78,11 @@ async def in_parts(
             paused_at = size
             await pause()
         if size >= PART_BYTES:
-            part, size, paused_at = [b"".join(part)], 0, 0
+            part = [b"".join(part)]
+            size = 0
+            paused_at = 0
             yield part.pop()
+
     yield b"".join(part)
 
 
