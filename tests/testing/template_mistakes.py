@@ -356,7 +356,7 @@ CONSENSUS = [
         "reuses_term_of_entries",
         "test_new_entries_have_the_leaders_term",
         "its leader's term",
-        [("+ 1, self._log.term", "+ 1, self._log.last.term or self._log.term")],
+        [("term = self._log.term", "term = self._log.last.term or self._log.term")],
     ),
     Mistake(
         "leaves_log_open", "test_stop_closes_the_log", "also without `start`", [(CLOSE, f"if self._machine: {CLOSE}")]
