@@ -85,10 +85,10 @@ def test_child_exits_immediately_if_its_parent_is_already_dead() -> None:
 
 def test_manually_started_process_outlives_its_parent() -> None:
     """Without a supervisor in the environment, the process outlives the shell that started it."""
-    child = FOLLOWER + "import os; parent = os.getppid(); os.kill(parent, 9)\n"
+    child = FOLLOWER + "import os; parent = int(sys.argv[1]); os.kill(parent, 9)\n"
     child += "while os.getppid() == parent: time.sleep(0.01)\nprint('still here')"
     environ = {name: value for name, value in os.environ.items() if name != PARENT_PID}
-    shell = ["sh", "-c", '"$@" & wait', "sh", sys.executable, "-c", child]
+    shell = ["sh", "-c", '"$@" $$ & wait', "sh", sys.executable, "-c", child]
     ended = subprocess.run(shell, check=False, env=environ, stdout=subprocess.PIPE)
     assert ended.stdout == b"still here\n"
 
