@@ -99,7 +99,11 @@ class ConnectionsContract(TransportKit):
         with served.connect() as connection:
             served.replay(connection, request)
             if when != "at once":
-                eventually(lambda: served.store.held, "a request that was sent whole must be carried out, which")
+                eventually(
+                    lambda: served.store.held,
+                    "set `has_handshake` if the protocol has one; a request that was sent whole must be carried out, "
+                    "which",
+                )
         served.call(served.store.release)
         if when == "at once" and self.drops_abandoned:
             served.client().get(b"k")
