@@ -161,6 +161,12 @@ def test_first_mapping_rule_with_matching_claims_selects_the_user(with_keys, cla
     assert (identity.name, identity.person) == (name, SUBJECT)
 
 
+def test_person_is_the_subject_if_the_token_lacks_the_person_claim(with_keys):
+    """The audit log must still name who signed in."""
+    identity = with_keys(jwk("first"), person_claim="act.sub").identify(token())
+    assert identity.person == SUBJECT
+
+
 @pytest.mark.parametrize(
     ("wanted", "claims", "fits"),
     [
@@ -173,6 +179,7 @@ def test_first_mapping_rule_with_matching_claims_selects_the_user(with_keys, cla
         ({"project_id": [7, 74]}, {"project_id": "74"}, True),
         ({"realm_access.roles": "ops"}, {"realm_access": {"roles": ["all", "ops"]}}, True),
         ({"realm_access.roles": "ops"}, {"realm_access": "ops", "roles": "ops"}, False),
+        ({"realm_access.roles": "ops"}, {"realm_access": ["roles"]}, False),
         ({"kubernetes.io.pod.name": "a"}, {"kubernetes": {}, "kubernetes.io": {"pod": {"name": "a"}}}, True),
         ({"https://example.org/roles": "ops"}, {"https://example.org/roles": ["ops"]}, True),
     ],

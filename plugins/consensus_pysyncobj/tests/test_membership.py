@@ -317,6 +317,45 @@ class TestMembers(Nodes):
         del cluster.members[newcomer.node_id]
 
     @on_cluster()
+    async def test_adding_a_member_fails_if_its_namesake_runs_at_the_configured_address(
+        self, cluster: ClusterUnderTest
+    ) -> None:
+        """The members would dial the old node, which has the same id but another data directory."""
+        leader = await cluster.leader()
+        newcomer, joining = cluster.add()
+        await newcomer.start()
+        new_context = engine_of(newcomer).context
+        old_identity = replace(new_context.identity, directory_id="old")
+        old_context = replace(new_context, identity=old_identity, bind="127.0.0.1:7999")
+        namesake = PeerTransport(old_context, new_context.secret, silence_s=SOON_S, queue_bytes_max=1_000)
+        await namesake.listen()
+
+        engine_of(leader).dial_addresses.configured[joining.node_id] = old_context.bind
+        with pytest.raises(InvalidRequest, match=r"correct cluster\.members"):
+            await soon(leader.engine.add_member(joining, SOON_S))
+        assert not namesake.handshaker.refusal, "the leader must have completed the handshake"
+
+        namesake.close()
+        await newcomer.stop()
+        del cluster.members[newcomer.node_id]
+
+    @on_cluster()
+    async def test_repeated_request_to_add_a_member_does_not_disturb_the_first(
+        self, cluster: ClusterUnderTest
+    ) -> None:
+        """The second request is refused as busy, and the first one succeeds once the new member starts."""
+        leader = await cluster.leader()
+        newcomer, joining = cluster.add()
+        first = asyncio.ensure_future(leader.engine.add_member(joining, SOON_S))
+        await until(lambda: bool(engine_of(leader).adding), lambda: "the first request has not begun")
+        with pytest.raises(Unavailable, match="another membership change is in progress"):
+            await soon(leader.engine.add_member(joining, 1.0))
+
+        await newcomer.start()
+        await soon(first)
+        await newcomer.write()
+
+    @on_cluster()
     async def test_follower_reports_unknown_outcome_of_a_forwarded_membership_change(
         self, cluster: ClusterUnderTest
     ) -> None:

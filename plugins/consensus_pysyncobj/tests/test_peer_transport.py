@@ -9,15 +9,18 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
 import uvloop
-from raftkv_consensus_pysyncobj.handshake import HANDSHAKE_BYTES_MAX, Handshaker, OtherDirectory
+from raftkv_consensus_pysyncobj.handshake import HANDSHAKE_BYTES_MAX, Handshaker, OtherDirectory, lost_disk_message
 from raftkv_consensus_pysyncobj.messages import Append, Beat, Newer
 from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, PeerError
+from raftkv_consensus_pysyncobj.rollback_detection import Introduction, RollbackDetector
 
 from plugins.consensus_pysyncobj.tests.wire_rig import QUEUE_BYTES_MAX, SECRET, SILENCE_S, Rig
+from raftkv_core.values import Position
 from raftkv_server.node.engine_dependencies import SystemNetwork
 from raftkv_testing.consensus.cluster import until
 from raftkv_testing.simulation.virtual import run_virtual
@@ -73,6 +76,23 @@ async def test_connection_is_refused_if_the_peer_has_an_unexpected_node_id(rig: 
     link = rig.wires[1].link("node3", rig.address)
     await asyncio.sleep(0.2)
     assert "refused: this is node node1" in link.refusal
+
+
+@pytest.mark.parametrize("refuser", [0, 1], ids=["listener", "dialler"])
+def test_no_connection_is_made_if_either_side_finds_a_log_rollback(refuser: int) -> None:
+    """The other side's check passes: a member that has lost entries does not know it."""
+
+    @on_rig(SECRET, SECRET)
+    async def connect(rig: Rig) -> None:
+        for side, wire in enumerate(rig.wires):
+            detector = wire.handshaker.rollback = mock.Mock(RollbackDetector)
+            detector.collect.return_value = {}
+            detector.introduce.return_value = Introduction(b"process", True, Position(1, 1), None)
+            detector.check_logs.return_value = "entries were lost" if side == refuser else ""
+        with pytest.raises(PeerError, match="log consistency check: entries were lost"):
+            await rig.wires[1].connect("node1", rig.address, "messages")
+
+    connect()
 
 
 @on_rig(SECRET, SECRET)
@@ -237,6 +257,18 @@ async def test_peer_is_disconnected_if_its_directory_id_differs_from_the_recorde
     await asyncio.sleep(0.1)
     assert rig.heard == [("node2", Beat(1, 1)), ("node2", Beat(1, 2))]
     assert any("another data directory" in str(line.get("reason")) for line in rig.lines)
+
+
+@on_rig(SECRET, SECRET)
+async def test_node_that_lost_its_disk_does_not_blame_the_peer_that_refuses_it(rig: Rig) -> None:
+    """Only a node whose directory is the recorded one reports that the peer expects another."""
+    handshaker = rig.wires[0].handshaker
+    refusals = {"node2": f"node2 refused: {lost_disk_message('node1')}"}
+    handshaker.directory_of = lambda _node_id: handshaker.context.identity.directory_id
+    assert [finding.member for finding in handshaker.findings(refusals)] == ["node2"]
+
+    handshaker.directory_of = lambda _node_id: "the lost directory"
+    assert not list(handshaker.findings(refusals))
 
 
 @on_rig(SECRET, SECRET)

@@ -503,6 +503,15 @@ async def test_leader_follows_the_leader_of_a_later_term(rig: Rig) -> None:
 
 
 @on_rig
+async def test_leader_takes_no_entries_from_a_second_leader_of_its_term(rig: Rig) -> None:
+    """Such a peer may be a clone of a member, whose entries would have the same positions as other ones."""
+    term = await rig.lead()
+    last = rig.engine.log.last_index
+    await rig.hear("node3", Append(term, 1, last, term, last, [entry(last + 1, term)]))
+    assert rig.engine.log.last_index == last
+
+
+@on_rig
 async def test_commit_index_does_not_decrease_when_the_majority_changes(rig: Rig) -> None:
     """A read at a lower index would miss an acknowledged write."""
     term = await rig.lead()

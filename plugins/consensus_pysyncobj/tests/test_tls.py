@@ -191,6 +191,16 @@ def test_fragmented_tls_records_are_reassembled_and_tampered_records_are_rejecte
         called.decrypt(sent[:-1] + bytes([sent[-1] ^ 1]))
 
 
+def test_close_notify_of_a_peer_is_an_error(tmp_path: Path) -> None:
+    """A closed session consumes no more bytes, so a reader that continued would block the event loop."""
+    server, client = member(tmp_path).tls.tls_contexts()
+    caller, called = handshake(client, server)
+    with pytest.raises(ssl.SSLWantReadError):  # it waits for the peer's own alert
+        caller._tls.unwrap()
+    with pytest.raises(TlsError, match="the peer closed the TLS session"):
+        called.decrypt(caller._outgoing.read())
+
+
 def test_certificates_replace_the_cluster_secret_only_if_tls_is_required(tmp_path: Path) -> None:
     """Beyond loopback, a port that accepts both TLS and clear text needs the cluster's secret."""
     files: Any = AUTHORITY.issue(tmp_path)

@@ -128,6 +128,15 @@ def add_random_login(server):
     return token.decode()
 
 
+def test_login_evicts_no_token_while_the_user_table_has_space(server):
+    """An idle client of an earlier release may still hold that token."""
+    names = [MovedName(name, ["app/*"], password_hash=HASH) for name in ("ann", "root")]
+    server.apply(commands.move_names("etcd", names, 1))
+    unused = add_random_login(server)
+    log_in(server, name="root")
+    assert works(server, unused)
+
+
 def test_login_evicts_only_unused_tokens_when_the_user_table_is_full(server, monkeypatch):
     """Another name's old token makes room for root. A further login fails rather than evict a token in use."""
     names = [MovedName(name, ["app/*"], password_hash=HASH) for name in ("ann", "bob", "root")]

@@ -279,6 +279,17 @@ async def test_one_user_cannot_use_up_the_idempotency_keys(teams):
     assert await statuses(teams.blue, 4) == [Status.OK] * 4
 
 
+async def test_one_user_cannot_use_up_the_space_for_idempotency_keys(teams):
+    """A user may hold as many bytes as are still free, however few its keys are."""
+    teams.store.apply(c.settings({"dedupe_bytes": 4_000}))
+    puts = [c.put(b"red/a", b"", idempotency_key=b"%0100d" % number) for number in range(40)]
+    statuses = [(await teams.red.propose(put)).status for put in puts]
+    assert (statuses[0], statuses[-1]) == (Status.OK, Status.DEDUPE_FULL)
+
+    outcome = await teams.blue.propose(c.put(b"blue/a", b"", idempotency_key=b"first"))
+    assert outcome.status == Status.OK
+
+
 async def test_metrics_and_digest_need_permissions(teams):
     """Figures need `metrics`, digest and warnings need `admin`, and `metrics` gives no access to keys."""
     teams.store.facts |= {"digest": "abc", "warnings": ["a port is open"]}

@@ -215,6 +215,17 @@ async def test_rate_limit_does_not_interrupt_a_multi_step_request(teams):
     assert await passed(put(teams.red), teams.red.get(b"red/a")) == 0
 
 
+async def test_status_is_exempt_from_the_read_rate_limit_only_for_monitors(teams):
+    """Monitoring would take a refusal for a dead node."""
+    await limit(teams, reads=1)
+    await teams.red.get_many([b"red/a"] * 500)
+    assert not await passed(teams.red.status())
+
+    await teams.names.add("red", metrics=True)
+    await teams.door.refresh_users()
+    assert await passed(teams.red.get(b"red/a"), teams.red.status()) == 1
+
+
 @pytest.mark.parametrize("key", [b"once", b"me;turn=1"])
 async def test_rate_limited_retry_returns_the_original_result_or_outcome_unknown(teams, key):
     """The retry gets the original response, or `unknown` while that is pending, and writes nothing."""
@@ -321,6 +332,15 @@ async def test_lock_release_is_exempt_from_rate_limits_even_on_a_lagging_node(te
 
     monkeypatch.setattr(teams.store, "get_many", catch_up)
     assert await teams.red.claims(b"locks").release("red1", 1)
+
+
+async def test_reading_the_queue_of_a_lock_counts_against_the_read_rate_limit(teams):
+    """Otherwise a client that polls a lock would have no limit."""
+    claims = teams.red.claims(b"locks")
+    await limit(teams, reads=1)
+    await teams.red.get_many([b"red/a"] * 500)
+    teams.red.begin_request()
+    assert not await passed(claims.standing("red1"))
 
 
 async def test_lock_retry_is_exempt_from_the_read_rate_limit(teams):

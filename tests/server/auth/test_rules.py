@@ -9,7 +9,9 @@ from hypothesis import strategies as st
 from raftkv_core import commands
 from raftkv_core.commands.key_permissions import Rules, check_rules, rule_for
 from raftkv_core.errors import InvalidRequest
+from raftkv_server.auth.caller_permissions import Caller, Validity
 from raftkv_server.auth.required_permissions import key_of_put
+from raftkv_server.fsm.user_records import User
 
 KEYS = sorted(
     b"".join(parts) for size in range(4) for parts in product([b"\0", b"a", b"b", b"c", b"\xff"], repeat=size)
@@ -67,3 +69,12 @@ def test_fast_permission_check_parses_the_correct_key(key, idempotency_key):
     command = commands.put(key, b"red/value", idempotency_key=idempotency_key)
     assert key_of_put(command) == (key if len(key) < 256 else b"")
     assert key_of_put(commands.delete(key, b"", idempotency_key=idempotency_key)) == b""
+
+
+def test_user_reads_only_the_check_rules_that_govern_its_keys():
+    """These are the rules for its own prefix, for the directories above it, and for all keys."""
+    caller = Caller(Validity(0.0), "red", User(1, read=("teams/red/*",)), shown_rules=["schemas/"])
+    for prefix in (b"", b"teams/", b"teams/red/", b"teams/red/jobs/"):
+        assert b"schemas/" + prefix in caller.readable
+    for prefix in (b"teams/blue/", b"teams/r", b"other/"):
+        assert b"schemas/" + prefix not in caller.readable

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property
 
 import pytest
 from raftkv_consensus_solo.solo_consensus import SoloConsensus
@@ -27,8 +29,28 @@ def bootstraps(monkeypatch):
     return terms
 
 
-def test_bootstrap_is_not_repeated_after_a_kill_that_leaves_the_store_empty(run, start_node, bootstraps):
+def open_log_at_first_use(monkeypatch):
+    """Make `solo` behave like an engine that does not call `open_log` in its constructor."""
+    construct = SoloConsensus.__init__
+
+    def construct_without_log(engine, context, settings):
+        construct(engine, replace(context, open_log=lambda: None), settings)
+        engine._context = context
+        del engine._log
+
+    log = cached_property(lambda engine: engine._context.open_log())
+    log.__set_name__(SoloConsensus, "_log")
+    monkeypatch.setattr(SoloConsensus, "_log", log, raising=False)
+    monkeypatch.setattr(SoloConsensus, "__init__", construct_without_log)
+
+
+@pytest.mark.parametrize("opens_log_late", [False, True], ids=["log opened at once", "log opened at first use"])
+def test_bootstrap_is_not_repeated_after_a_kill_that_leaves_the_store_empty(
+    run, start_node, bootstraps, monkeypatch, opens_log_late
+):
     """The memory engine restarts empty, and gets its data from the log."""
+    if opens_log_late:
+        open_log_at_first_use(monkeypatch)
 
     async def work():
         async with start_node(crash=True) as node:

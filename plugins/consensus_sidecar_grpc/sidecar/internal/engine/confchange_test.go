@@ -676,6 +676,21 @@ func TestAddWaitsForAMemberThatStartsLate(t *testing.T) {
 	agree(t, []*member{m, late}, "x")
 }
 
+// A retried add succeeds, also for the leader itself. Another node with a member's id is refused.
+func TestMemberCanBeAddedAgainOnlyAtItsOwnAddress(t *testing.T) {
+	t.Parallel()
+	c, leader := three(t, nil)
+	for _, m := range c.members {
+		leader.mustChange(addOf(m))
+
+		elsewhere := addOf(m)
+		elsewhere.GetAdd().Address = testnode.FreeAddress(t)
+		waitFor(t, "a refusal", func() bool { // again, if another member was elected meanwhile
+			return leader.change(elsewhere).GetCode() == "member_exists"
+		})
+	}
+}
+
 // A member that lost its disk gets an error that explains how to replace it; its old id stays taken.
 func TestMemberThatLostItsDiskIsRefusedWithTheRemedy(t *testing.T) {
 	t.Parallel()

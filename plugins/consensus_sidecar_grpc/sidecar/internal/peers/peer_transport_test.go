@@ -211,6 +211,29 @@ func TestRedundantAppendIsNotResentAtOnce(t *testing.T) {
 	}
 }
 
+// Raft counts each response to a heartbeat as a confirmation of its leadership, so none may be skipped as redundant.
+func TestEveryHeartbeatIsSent(t *testing.T) {
+	caller, called, address := pair(t)
+	caller.HandlerTimeout = time.Hour
+	const heartbeats = 3
+	received := make(chan struct{}, heartbeats+1)
+	go func() {
+		for message := range called.Consumer() {
+			received <- struct{}{}
+			message.Respond(&raft.AppendEntriesResponse{Success: true}, nil)
+		}
+	}()
+	for sent := 1; sent <= heartbeats; sent++ {
+		var response raft.AppendEntriesResponse
+		if err := caller.AppendEntries("n2", address, &raft.AppendEntriesRequest{Term: 3}, &response); err != nil {
+			t.Fatal(err)
+		}
+		if len(received) != sent {
+			t.Fatalf("%d heartbeats were confirmed, but the member received %d", sent, len(received))
+		}
+	}
+}
+
 // A member that has all entries learns of a commit at once; one that lacks some learns of it with the missing
 // entries.
 func TestFollowersAreNotifiedOfCommits(t *testing.T) {
