@@ -69,7 +69,7 @@ SHORT_VARIABLES: Final[Mapping[str, str]] = {
     "BOOTSTRAP": "node.bootstrap",
     "JOIN_ADDR": "node.join_addr",
 }
-"""Short names of three keys, kept from the first version. `RAFTKV_NODE__ID` overrides NODE_ID."""
+"""Short names of three keys, kept from RaftKV's predecessor. `RAFTKV_NODE__ID` overrides NODE_ID."""
 
 _PREFIX: Final = "RAFTKV_"
 _PLUGINS_HINT: Final = "put `plugins = [...]` above the first table, or write `files = [...]` in [plugins]"

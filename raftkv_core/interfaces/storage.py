@@ -22,8 +22,8 @@ Before the first and after the last of these calls, a single thread opens the en
 
 Errors: `StorageFull` if there is no space, `StorageError` for every other failure. A commit that raises `StorageFull`
 did not happen, and a `sync` that raises it lost nothing: the node releases the engine's reserve, if it has one, and
-writes the same data once more. After any other failure of `commit` or `sync`, the node only closes the engine; the
-node stops and replays its log at the next start.
+writes the same data once more. After any other failure of `commit` or `sync`, the node only closes the engine,
+stops, and replays its log at the next start.
 """
 
 from __future__ import annotations

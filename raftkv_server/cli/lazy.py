@@ -159,7 +159,7 @@ def as_command(loaded: Any) -> Any:
 
 
 class LazyGroup(TyperGroup):
-    """The root command. It knows the core's commands, and discovers plugins only when it needs any other command."""
+    """The root command. It knows the server's commands, and discovers plugins only when it needs another one."""
 
     def __init__(self, **attributes: Any) -> None:
         from raftkv_core.registry.loading import CORE  # noqa: PLC0415

@@ -364,7 +364,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     # ---------------------------------------------------------------- requests
 
     def _hello(self, hello: Hello) -> None:
-        """Welcome a worker, or refuse one of another release or node."""
+        """Welcome a worker, or refuse one that speaks another protocol or expects another node."""
         mine = self._services.node_id
         reason = ""
         if hello.protocol not in (CALLS_PROTOCOL, PROTOCOL):

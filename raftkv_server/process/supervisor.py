@@ -367,7 +367,7 @@ class NodeSupervisor:
         return self.clock() - transport.start_at >= self.timeouts.restart_max
 
     def _on_transport_exit(self, transport: _Transport, code: int, ended: str) -> None:
-        """Schedule the restart of a transport or service, or stop the node if the transport never served."""
+        """Schedule the restart of a transport or service, or stop the node if the transport may not restart."""
         if transport.kind == "service":
             transport.unreported = () if code in (0, SERVICE_FAILED) else (ended,)
         elif ended != HUNG and not (self.restart and transport.has_served):

@@ -64,8 +64,10 @@ def no_room(run: Callable[[], None], taken_bytes: int) -> None:
 
 
 def _refuse_writes(taken_bytes: int) -> None:
+    """Install a seccomp filter that makes writes of more than `taken_bytes` fail, as on a full disk."""
     machine = platform.machine()
-    sized, others = _SIZED.get(machine, ()), _OTHERS.get(machine, ())
+    sized = _SIZED.get(machine, ())
+    others = _OTHERS.get(machine, ())
     calls = [*sized, *others]
     program = [_instruction(_LOAD, _CALL_AT)]
     for position, call in enumerate(calls):
@@ -137,7 +139,8 @@ def _filter_syncs(syncs: tuple[int, ...], action: int, flags: int) -> int:
         _instruction(_RETURN, _ALLOW),
         _instruction(_RETURN, action),
     ]
-    library, number = ctypes.CDLL(None), ctypes.c_ulong
+    library = ctypes.CDLL(None)
+    number = ctypes.c_ulong
     filter_ = _Program(len(program), b"".join(program))
     library.prctl(_PR_SET_NO_NEW_PRIVS, number(1), number(0), number(0), number(0))
     arguments = number(_SECCOMP[machine]), number(_SET_FILTER), number(flags), ctypes.byref(filter_)

@@ -204,7 +204,8 @@ def _repeat_requests(connect: Callable[[], Client], key: bytes) -> bool:
 
 def _write_certificate(folder: Path) -> dict[str, str]:
     """Write a CA as `ca.pem`, and a server's certificate and key. Return the settings for the latter two."""
-    authority, key = Authority.create("test", new_key()), new_key()
+    authority = Authority.create("test", new_key())
+    key = new_key()
     (folder / "ca.pem").write_bytes(authority.root)
     (folder / "key.pem").write_bytes(key)
     (folder / "cert.pem").write_bytes(authority.issue("node", ["localhost"], key))

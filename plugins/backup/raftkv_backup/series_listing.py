@@ -1,6 +1,6 @@
 """Lists the backups in a bucket or directory, for `raftkv backups list`, and chooses which series to restore.
 
-A cluster starts a new series of backups, called an epoch, when it is bootstrapped, restored or recovered.
+A cluster starts a new series of backups, called an epoch, when it is bootstrapped, restored, recovered or migrated.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The legacy gRPC write API of RaftKV's first version: `Command` messages sent with `RaftNode.Propose`.
+"""The legacy gRPC write API of RaftKV's predecessor: `Command` messages sent with `RaftNode.Propose`.
 
 The sidecar passes them to the node unchanged. Only the node encodes commands, and its proposer treats these like
 those of any client.

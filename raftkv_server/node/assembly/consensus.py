@@ -284,7 +284,7 @@ class ConsensusParts:
                 await self.engine.bootstrap(members, Position(0, 0))
 
     def _is_log_in_use(self) -> bool:
-        """Return whether an engine has run on the core's log. After a kill, the store may be empty nonetheless."""
+        """Return whether an engine has run on the node's log. After a kill, the store may be empty nonetheless."""
         if self._log is not None:
             return _is_in_use(self._log)
         env = self._env
