@@ -83,6 +83,18 @@ def test_client_that_falls_back_to_msgpack_gets_msgpack(filled: Any) -> None:
     assert response.headers["content-type"] == "application/msgpack"
 
 
+def test_columns_vary_by_accept(filled: Any) -> None:
+    """A proxy that caches despite `no-store` must not serve them to clients that read only rows."""
+    assert fetch(filled, "/v1/kv", PAGE_HEADERS).headers["vary"] == "Accept"
+
+
+def test_client_reads_columns_after_a_proxy_has_added_a_charset(filled: Any) -> None:
+    """nginx does that with `charset_types *`."""
+    response = fetch(filled, "/v1/kv?prefix=text/", PAGE_HEADERS)
+    response.headers["content-type"] += "; charset=utf-8"
+    assert [entry.key for entry in decode_page(response)[1]] == ["text/x", "text/ü"]
+
+
 def test_truncated_values_are_an_error(filled: Any) -> None:
     """The client returns no shortened value."""
     response = fetch(filled, "/v1/kv?prefix=text/", PAGE_HEADERS)

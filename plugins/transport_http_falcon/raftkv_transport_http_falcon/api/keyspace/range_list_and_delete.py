@@ -109,6 +109,7 @@ class RangeResource(Resource):
             resp.data = encode_columns({"revision": revision, **rest}, rows)
             if resp.data is not None:
                 resp.content_type = COLUMNS
+                resp.set_header("vary", "Accept")  # for proxies that cache despite `no-store`
                 return
 
         encoded_rows = await _encode_rows(rows, binary=wants_msgpack(req), with_value=with_value)
