@@ -30,6 +30,7 @@ __all__ = [
     "check_machine",
     "config_finding",
     "config_warnings",
+    "initial_settings_warnings",
     "insecure_listeners",
     "is_storage_durable",
     "listeners",
@@ -141,9 +142,12 @@ def check_config(config: Config, registry: Registry, where: Where) -> list[str]:
         if fault:
             raise ConfigError(fault)
 
-    # A running node reports `config_warnings` too, but warns of the cluster's current settings instead of these.
-    initial_warnings = settings_warnings(config.cluster.settings).values()
-    return [*config_warnings(config, registry), *(f"cluster.settings.{each}" for each in initial_warnings)]
+    return [*config_warnings(config, registry), *initial_settings_warnings(config)]
+
+
+def initial_settings_warnings(config: Config) -> list[str]:
+    """Return the warnings of `[cluster.settings]`. A running node warns of the cluster's current settings instead."""
+    return [f"cluster.settings.{warning}" for warning in settings_warnings(config.cluster.settings).values()]
 
 
 def _run_checks(config: Config, registry: Registry, where: Where) -> Iterator[str]:

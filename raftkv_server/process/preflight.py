@@ -21,7 +21,7 @@ import raftkv_core
 from raftkv_core._util.plugin_output import diverting_stdout
 from raftkv_core.commands.key_permissions import check_rules
 from raftkv_core.config import Config, SecuritySettings, load_config
-from raftkv_core.config.checks import check_machine, load_selected
+from raftkv_core.config.checks import check_machine, initial_settings_warnings, load_selected
 from raftkv_core.errors import ConfigError, InvalidRequest, RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_core.registry.single_file_plugins import FILES
@@ -58,7 +58,8 @@ class Origin(msgspec.Struct, frozen=True):
         file = str(path.absolute()) if path is not None and path.is_file() else ""
         file = "" if file.startswith(("/dev/fd/", "/dev/std", "/proc/")) else file
         is_from_init = bool(file) and BY_INIT.encode() in Path(file).read_bytes().partition(b"\n")[0]
-        return cls(file, fingerprint(config, file), warnings, os.environ.get(FILES), is_from_init)
+        lasting_warnings = [each for each in warnings if each not in initial_settings_warnings(config)]
+        return cls(file, fingerprint(config, file), lasting_warnings, os.environ.get(FILES), is_from_init)
 
     def findings(self, config: Config) -> Iterator[Finding]:
         """Yield an informational finding if a production cluster (from `raftkv init`) has no backups configured."""

@@ -170,3 +170,13 @@ def test_removing_a_plugin_from_pythonpath_changes_the_preflight_fingerprint(
         return fingerprint(config, "") != before
 
     wait_for(notices_removal, "a new fingerprint")
+
+
+def test_supervisor_passes_on_no_warning_of_initial_settings(tmp_path: Path) -> None:
+    """The node would report it for ever, even after `raftkv settings` has raised the limit."""
+    file = tmp_path / "raftkv.toml"
+    file.write_text("node.bootstrap = true\nlog.sync = false\ncluster.settings.dedupe_keys = 0\n")
+    resolution = load_config(file, registry=Registry.discover())
+
+    (warning,) = Origin.of(resolution.config, file, resolution.warnings).warnings
+    assert warning.startswith("log.sync = false")
