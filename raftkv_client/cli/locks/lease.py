@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import signal
+from contextlib import ExitStack
 from typing import Annotated
 
 import typer
 
+from raftkv_client import system
 from raftkv_client.cli.connection_options import Connect, client_command
 from raftkv_client.cli.durations import duration_option
 from raftkv_client.cli.locks.child_process import run
@@ -40,5 +43,13 @@ def lease(
             registration.begin()
             status = run(command, {})
         finally:
-            registration.end()
+            _end_despite_sighup(registration)
     raise typer.Exit(status)
+
+
+def _end_despite_sighup(registration: Registration) -> None:
+    """Remove the key. That takes several requests, during which a closing terminal may send its second SIGHUP."""
+    with ExitStack() as undo:
+        if system.IS_LINUX:
+            undo.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, signal.SIG_IGN))
+        registration.end()

@@ -413,6 +413,26 @@ def test_lock_is_released_without_waiting_for_the_terminal(monkeypatch: Any) -> 
     has_returned.set()
 
 
+def test_sighup_does_not_interrupt_the_removal_of_a_leased_key(run: Run, monkeypatch: Any) -> None:
+    """The second SIGHUP of a closing terminal may come after the command's exit, and would leave the key behind."""
+    end = registration.Registration.end
+
+    def hang_up_and_end(ending: registration.Registration) -> None:
+        signal.raise_signal(signal.SIGHUP)
+        end(ending)
+
+    monkeypatch.setattr(registration.Registration, "end", hang_up_and_end)
+    fatal: list[int] = []
+    before = signal.signal(signal.SIGHUP, lambda number, _frame: fatal.append(number))
+    try:
+        assert run("lease", "service", "address", "--", "true").returncode == 0
+        assert fatal == []
+        signal.raise_signal(signal.SIGHUP)
+        assert fatal == [signal.SIGHUP], "the handler is restored"
+    finally:
+        signal.signal(signal.SIGHUP, before)
+
+
 def test_sighup_that_misses_the_command_asks_to_exit(monkeypatch: Any) -> None:
     """A signal that comes just after the reaper's exit still stops a busy `watch`."""
     read_all = child_process._read_all
