@@ -38,6 +38,7 @@ RUNS = [
     Run("large --gigabytes 0.005 --stores sidecar", r"slowest write.*\d", judges_speed=True),
     Run("latency --rates 200 --starts 1 --rounds 1 --seconds 0.2 --directories . . .", r"200/s.*\d"),
     Run("local --rounds 1", r"gets/s, four processes.*\d"),
+    Run(f"local --before {shlex.quote(str(ROOT))} --rounds 1", r"times as many"),
     Run("many_clients --clients 20 --every-s 1 --rounds 1 --seconds 1", r"memory: -?\d+ KiB", "wrk"),
     Run("observability --rounds 1 --requests 64", r"trac.*\d"),
     Run("python_clients --starts 1 --seconds 0.05", r"list.*\d"),
