@@ -31,6 +31,7 @@ from raftkv_server.process.structured_logging import configure_logging, get_logg
 
 
 def main(resolved: Path) -> int:
+    """Run a node with the resolved configuration in the file `resolved`, and return the exit status."""
     follow_supervisor()
     start_heartbeat("node process", is_node=True)
     try:

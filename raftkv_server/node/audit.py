@@ -117,8 +117,10 @@ class AuditLog:
             if len(self._unlabelled) >= UNLABELLED_MAX:
                 self._unlabelled.clear()
             sender = {"person": person} if person else {"name": self._admin_name}
-            count, earlier = self._unlabelled.get(hash(command), (0, sender))
-            self._unlabelled[hash(command)] = count + 1, sender if sender == earlier else {}  # it never guesses
+            count, earlier_sender = self._unlabelled.get(hash(command), (0, sender))
+            if sender != earlier_sender:  # equal commands of different senders cannot be told apart
+                sender = {}
+            self._unlabelled[hash(command)] = count + 1, sender
 
     def _label_of(self, command: bytes) -> Event:
         """Return and forget the audit fields that identify who sent `command`; {} if none were remembered.
@@ -170,8 +172,9 @@ class AuditLog:
         self._logged = _Logged(history, index)
         raises = (each for each in self._machine.format_raises if each.at.index == index)
         events: Iterator[Event] = chain(map(self._describe, raises), self._events(entry, outcomes, revision))
-        if history == logged.history and index <= logged.index:
-            if index < logged.index or logged.last_event is None:
+        is_replay = history == logged.history and index <= logged.index
+        if is_replay:
+            if index < logged.index or logged.last_event is None:  # all its events are in the file
                 self._logged = logged
                 return
             events = _after(logged.last_event, events)  # a crash may have come between two parts
@@ -209,6 +212,7 @@ class AuditLog:
         return self._machine.new_cluster_format >= raised.new
 
     def _describe(self, raised: FormatRaise) -> Event:
+        """Return the audit event for an upgrade of the data format, with its cause."""
         if raised.op is None:
             cause = "a copy of the store from another member"
         elif issubclass(TYPES[raised.op], RaiseFormat) and self._is_of_new_cluster(raised):
@@ -220,13 +224,15 @@ class AuditLog:
     def _events(self, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Iterator[Event]:
         """Yield an entry's audit events. Unaudited changes yield an empty event, so that the caller can pause."""
         for data, outcome in zip(entry.commands, outcomes, strict=True):
-            label = self._label_of(data) if self._unlabelled and entry.proposal.node_id == self._node_id else {}
+            remembered_sender = (
+                self._label_of(data) if self._unlabelled and entry.proposal.node_id == self._node_id else {}
+            )
             if outcome.status or outcome.replayed:
                 continue
 
             principal_id, command = split_principal(data)
             op = operation_of(command)
-            sender = {"name": user_of(principal_id), **label}
+            sender = {"name": user_of(principal_id), **remembered_sender}
             person = person_of(data)
             if person:
                 sender["person"] = person

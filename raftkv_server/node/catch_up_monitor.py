@@ -62,6 +62,7 @@ class _Trend:
         self._steps: deque[_ProgressSample] = deque(maxlen=STEPS_MAX)
 
     def note(self, step: _ProgressSample) -> None:
+        """Add a sample that shows progress. Start over if the transfer has restarted, or had stalled."""
         steps = self._steps
         if steps and step.taken == steps[-1].taken:
             return
@@ -76,12 +77,15 @@ class _Trend:
         """
         steps = self._steps
         if not steps or steps[-1].at < max(steps[0].at + TREND_S, now - GAP_S):
-            return None
+            return None  # the samples cover too little time, or are outdated
+
         first = steps[0]
         middle = steps[len(steps) // 2]
         last = steps[-1]
-        if not first.written - first.taken < middle.written - middle.taken < last.written - last.taken:
+        first_lag, middle_lag, last_lag = (step.written - step.taken for step in (first, middle, last))
+        if not first_lag < middle_lag < last_lag:
             return None
+
         share = (last.taken - first.taken) / (last.written - first.written)
         return share if share < 0.9 else None
 
@@ -110,10 +114,11 @@ class CatchUpMonitor:
             await self.poll()
 
     async def poll(self) -> None:
+        """Sample each member's replication, and query the members that are stuck about their snapshots."""
         members = self._engine.member_statuses() if self._engine.status().role == "leader" else ()
-        stuck = [
-            each for each in members if each.lag != 0 and self._matches.get(each.node_id, -1) == each.match_index
-        ]
+        lagging = [each for each in members if each.lag != 0]
+        stuck = [each for each in lagging if self._matches.get(each.node_id, -1) == each.match_index]
+
         self._matches = {each.node_id: each.match_index for each in members}
         self._trends = {key: trend for key, trend in self._trends.items() if key[0] in self._matches}
         for each in members:
@@ -121,13 +126,14 @@ class CatchUpMonitor:
                 self._note(each.node_id, "log", each.match_index, each.match_index + each.lag)
 
         stuck = [each for each in stuck if each.reachable is not False]
-        answers = [*zip(stuck, await asyncio.gather(*(self._ask(each.node_id) for each in stuck)), strict=True)]
+        peer_statuses = await asyncio.gather(*(self._ask(each.node_id) for each in stuck))
+        responses = [*zip(stuck, peer_statuses, strict=True)]
         self.copies = [
-            copy for each, peer_status in answers for copy in peer_status.copies if copy["node_id"] == each.node_id
+            copy for each, peer_status in responses for copy in peer_status.copies if copy["node_id"] == each.node_id
         ]
         self._failures = [
             finding
-            for each, peer_status in answers
+            for each, peer_status in responses
             if each.role == "learner"
             for finding in self._find_failures(each.node_id, peer_status)
         ]
@@ -187,6 +193,7 @@ class CatchUpMonitor:
                 return too_old
 
     def findings(self) -> Iterator[Finding]:
+        """Report failed snapshot transfers to new members, and members that replicate too slowly to catch up."""
         yield from self._failures
         now = self._clock.monotonic()
         shares = {}

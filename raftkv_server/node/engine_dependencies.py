@@ -40,14 +40,15 @@ class SystemNetwork:
         self, address: str, accept: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
     ) -> asyncio.AbstractServer:
         where = _parse(address)
-        if where.port == -1:
+        if where.port == -1:  # a UNIX socket
             return await asyncio.start_unix_server(accept, where.host.removeprefix("unix:"), limit=_STREAM_BYTES)
         host = None if where.is_wildcard else where.host
         return await asyncio.start_server(accept, host, where.port, limit=_STREAM_BYTES)
 
     async def connect(self, address: str, timeout_s: float) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect to a UNIX socket, or to the first of the host's IP addresses that accepts."""
         where = _parse(address)
-        if where.port == -1:
+        if where.port == -1:  # a UNIX socket
             opening = asyncio.open_unix_connection(where.host.removeprefix("unix:"), limit=_STREAM_BYTES)
             return await asyncio.wait_for(opening, timeout_s)
 

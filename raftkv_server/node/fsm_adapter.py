@@ -142,6 +142,7 @@ class NodeMachine:
         return self._waited_s + current_s
 
     async def _wait_for_storage(self) -> None:
+        """Wait until the write buffer has capacity. Overlapping waits count once in `storage_wait_s`."""
         now = asyncio.get_running_loop().time
         if not self._storage_waiters:
             self._waiting_since = now()
@@ -182,7 +183,7 @@ class NodeMachine:
         if self.is_alone:
             self.on_acknowledged(machine.applied.index)
         self._proposer.applied(results, machine.applied)
-        if machine.steps is not None:
+        if machine.steps is not None:  # an entry takes long, and is unfinished
             self._pause(prev_index, entries, revision)
             return
 
@@ -205,6 +206,7 @@ class NodeMachine:
         self.fatal(self._blame.reason(error, "apply"), error)
 
     def advance(self, index: int, term: int) -> None:
+        """Move the applied position without a command; behind the backlog, if there is one."""
         if self._dead:
             return
         if index > self.applied.index:
@@ -224,6 +226,7 @@ class NodeMachine:
     # ---------------------------------------------------------------- entries that take long
 
     def _pause(self, prev_index: int, entries: Sequence[Entry], revision: int) -> None:
+        """Continue an entry that takes long in a background task. `revision` is the revision before `entries`."""
         self._paused_at_revision = revision
         self._listed_changes = []
         self._backlog.appendleft(partial(self._apply, prev_index, entries))
@@ -382,16 +385,17 @@ class NodeMachine:
         return meta
 
     def _check_snapshot(self, meta: Meta) -> None:
+        """Raise IdentityMismatch if a snapshot is of another cluster or epoch than this node's data."""
         mine = self._machine.identity
         theirs = meta.identity
-        for what, here, there in (
+        for what, own_id, snapshot_id in (
             ("cluster", mine.cluster_id, theirs.cluster_id),
             ("epoch", mine.history_id, theirs.history_id),
         ):
-            if here and here != there:
+            if own_id and own_id != snapshot_id:
                 raise IdentityMismatch(
-                    f"the snapshot belongs to {what} {there.hex()}, but this node's data to {here.hex()}; join with "
-                    "an empty data directory"
+                    f"the snapshot belongs to {what} {snapshot_id.hex()}, but this node's data to {own_id.hex()}; "
+                    "join with an empty data directory"
                 )
 
     async def _switch(self, meta: Meta, restore: Restore) -> None:
@@ -401,6 +405,7 @@ class NodeMachine:
         new store is activated, and then the engine resets the log. At startup, a node accepts a store that is ahead
         of its log if both have the same epoch.
         """
+        # Until the switch, `_redo` collects the changes to the old store that the new one needs too.
         self._redo = [partial(self._machine.set_engine_state, *each) for each in self._machine.engine_pending]
         try:
             await self._committer.pause()
@@ -453,6 +458,7 @@ class NodeMachine:
             self._redo.append(partial(self._machine.set_engine_state, state, at))
 
     def on_role(self, role: Role, term: int, leader: str | None) -> None:
+        """Record a change of role, term or leader, and notify the proposer and the node."""
         if self.role == (role, term, leader):
             return
         _old_role, old_term, old_leader = self.role

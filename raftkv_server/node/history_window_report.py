@@ -68,26 +68,28 @@ class HistoryReach:
         machine = self._machine
         revisions_max = machine.settings["history_revisions"]
         bytes_max = machine.settings["history_bytes"]
-        kept = machine.revision - machine.compacted
-        if not (kept and self._leads()):
+        kept_revisions = machine.revision - machine.compacted
+        if not (kept_revisions and self._leads()):
             return
 
-        revisions_part = kept / max(1, revisions_max)
+        revisions_part = kept_revisions / max(1, revisions_max)
         bytes_part = machine.history_bytes / max(1, bytes_max)
         if max(revisions_part, bytes_part) < FULL_PART:
             return
         reach_s = self.status()["reach_s"]
         if reach_s is None or reach_s >= WANTED_S:
             return
-        used = self._sample(by_bytes=bytes_part > revisions_part)
-        if not used:
+
+        by_bytes = bytes_part > revisions_part
+        samples_by_user = self._sample(by_bytes=by_bytes)
+        if not samples_by_user:
             return
 
-        [(name, most)] = used.most_common(1)
+        [(name, user_samples)] = samples_by_user.most_common(1)
         reach = f"{reach_s} s" if reach_s < 120 else f"{reach_s // 60} min"
         summary = (
             f"the history reaches back only {reach}: {name or 'callers without a user'} wrote about "
-            f"{round(100 * most / used.total())} % of its {'bytes' if bytes_part > revisions_part else 'revisions'}"
+            f"{round(100 * user_samples / samples_by_user.total())} % of its {'bytes' if by_bytes else 'revisions'}"
         )
         remedy = (
             f"To keep an hour of history, all callers together may send {revisions_max / WANTED_S:,.1f} writes and "
@@ -96,7 +98,9 @@ class HistoryReach:
 
         limits = _half_of_the_rates(revisions_max, bytes_max, max(1, len(self._members())))
         can_limit = any(each.name == name and not each.is_admin for each in machine.users.principals.values())
-        if not (can_limit and 2 * most >= used.total() and all(limits.values())):
+        wrote_half = 2 * user_samples >= samples_by_user.total()
+        would_limits_help = can_limit and wrote_half and all(limits.values())
+        if not would_limits_help:
             yield Finding("history", "note", summary, remedy, "raftkv top")
         elif all(machine.users.limits.get(name, {}).get(kind, inf) <= rate for kind, rate in limits.items()):
             yield Finding("history", "note", summary, f"The limits of {name} now allow an hour of history again")

@@ -225,6 +225,7 @@ class LocalStore(ReadingStore):
         self._status.findings.tell(source, findings)
 
     async def members(self) -> Sequence[MemberStatus]:
+        """Return the members' statuses. With `auto_join`, a node that has or starts a cluster includes itself."""
         found = await self._engine.ask_member_statuses(min(MEMBERS_S, self._timeout_s))
         node = self._status.config.node
         if found or not node.auto_join:

@@ -233,7 +233,8 @@ class NodeServer:
         before = self.standing
         if standing != before:
             self.standing = standing
-            if standing[:2] != before[:2]:
+            has_new_term_or_epoch = standing[:2] != before[:2]
+            if has_new_term_or_epoch:
                 for connection in self.connections:
                     connection.push_revision()
 
@@ -296,6 +297,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     # ---------------------------------------------------------------- frames
 
     def frame_of(self, messages: list[NodeMessage]) -> NodeFrame:
+        """Wrap outgoing messages in a frame with the node's state. The standing is included only if it changed."""
         server = self._server
         new_standing = None if server.standing is self._standing else server.standing
         self._standing = server.standing
@@ -312,6 +314,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self._standing = None
 
     def frame_received(self, frame: list[WorkerMessage]) -> None:
+        """Pass each message of a frame to its handler. The connection's first message must be `Hello`."""
         handlers = self._handlers
         transport = self._transport
         for message in frame:
@@ -326,6 +329,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self._hello_timer = self._loop.call_later(HELLO_S, self.abort)
 
     def disconnected(self, reason: str) -> None:
+        """Release the worker's subscriptions, and cancel its backups and its wait for user changes."""
         self._server.connections.discard(self)
         if not self.gone.done():
             self.gone.set_result(None)
@@ -435,6 +439,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self.push_revision()
 
     def _awaited(self, message: Awaited) -> None:
+        """Arrange to notify the worker when storage shows the revision that its reads wait for."""
         notifier = self._services.notifier
         if message.revision <= notifier.revision:
             self.push_revision()
@@ -506,6 +511,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             task.add_done_callback(partial(self._call_ended, message.id))
 
     def _admit(self, request_id: int) -> bool:
+        """Count a request as in flight and return True; if there are too many, send an error and return False."""
         if self._pending >= CALLS_MAX:
             error = Overloaded(f"this worker already has {CALLS_MAX} requests in flight; retry later")
             self.send(from_error(request_id, 1, error))
@@ -520,13 +526,13 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
 
     async def _answer(self, call: Call) -> None:
         """Run a worker's call, and send its result. A failed call that may change state has an unknown outcome."""
-        failed = OutcomeUnknown if call.method in CHANGES else Unavailable
+        error_type = OutcomeUnknown if call.method in CHANGES else Unavailable
         try:
             if call.method == "backup":
                 await self._stream(call.id)
                 return
             value = pack(await self._services.calls.run(call.method, call.arguments, call.timeout_ms / 1_000))
-            if len(bytes(value)) > FRAME_BYTES_MAX - 1_024:
+            if len(bytes(value)) > FRAME_BYTES_MAX - 1_024:  # the rest of the frame needs space too
                 raise InvalidRequest(
                     "the result page is too large: request fewer rows at once", code="page_too_large"
                 )
@@ -536,10 +542,10 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         except StorageDamaged:  # storage has reported it to the scrub
             self.send(from_error(call.id, 1, damaged_store()))
         except RaftkvError as error:
-            self.send(from_error(call.id, 1, failed(str(error))))
+            self.send(from_error(call.id, 1, error_type(str(error))))
         except Exception as error:
             self._services.logger.exception("a call on the node socket failed", method=call.method)
-            self.send(from_error(call.id, 1, failed(f"{call.method} failed: {error!r}", retryable=False)))
+            self.send(from_error(call.id, 1, error_type(f"{call.method} failed: {error!r}", retryable=False)))
 
     # ---------------------------------------------------------------- snapshots
 
@@ -552,6 +558,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._tasks[message.id].cancel()
 
     async def _stream(self, stream_id: int) -> None:
+        """Send a snapshot: its position and length, its chunks as credit allows, and an empty chunk as the end."""
         window = self._streams[stream_id] = _Window()
         snapshot = await self._services.begin_snapshot()
         try:

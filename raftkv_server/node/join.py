@@ -119,6 +119,7 @@ class Joiner:
         return True
 
     async def _request_until_joined(self) -> None:
+        """Send join requests to each address in turn until one succeeds, keeping `refusal` up to date."""
         reasons: dict[str, str] = {}
         remedy = {"remedy": AUTO_JOIN_REMEDY} if self._node.auto_join else {}
         while True:
@@ -222,7 +223,8 @@ async def _request_members(node: NodeSettings, address: str) -> _Response:
         try:
             answer = await asyncio.wait_for(_request(node, address, "/v1/members"), 2 * CONNECT_S)
         except asyncio.TimeoutError:
-            if (await asyncio.wait_for(_request(node, address, "/livez"), CONNECT_S)).status != DONE:
+            liveness = await asyncio.wait_for(_request(node, address, "/livez"), CONNECT_S)
+            if liveness.status != DONE:  # no node runs there
                 raise
         else:
             if answer.status == DONE or _NODE_AWAY not in answer.text:

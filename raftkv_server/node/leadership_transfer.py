@@ -78,7 +78,8 @@ def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowne
 
     if reason == "hung_storage":
         successor = _best(eligible or {member: report for member, report in known.items() if _has_slow_disk(report)})
-        return Move(successor) if successor or len(known) < len(reports) else None
+        has_unknown_voter = len(known) < len(reports)
+        return Move(successor) if successor or has_unknown_voter else None
 
     if reason in ("cannot_commit", "unreachable"):
         # A follower that is still receiving, syncing or applying entries would delay the next leader too.
@@ -89,11 +90,14 @@ def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowne
         working = sum(report.stuck_s < STUCK_S for report in responses.values())
         needs_busy_voter = 1 + waiting < majority <= 1 + working
         if is_overdue and not needs_busy_voter:
-            waiting += len(reports) - len(responses)
+            silent_voters = len(reports) - len(responses)
+            waiting += silent_voters
         return Move(steps_down=True) if is_majority(waiting) else None
 
-    if reason != "slow_disk" or tolerates_slowness or any(report.leader_held_s for report in known.values()):
+    is_operators_choice = any(report.leader_held_s for report in known.values())
+    if reason != "slow_disk" or tolerates_slowness or is_operators_choice:
         return None
+
     own_s = min(facts.fsyncs_s[-SLOW_POLLS:])
     faster = {
         member: report
@@ -262,6 +266,7 @@ class Leadership:
     # ---------------------------------------------------------------- the member with the highest priority
 
     async def request_by_priority(self, own: Callable[[], NodeFacts]) -> None:
+        """Periodically check whether this follower should request leadership. `own` returns its status."""
         while self._priority and self._is_enabled:
             await self._clock.sleep(POLL_INTERVAL_S)
             status = self._engine.status()
@@ -279,13 +284,14 @@ class Leadership:
             me: own,
         }
         now = self._clock.monotonic()
-        # It is remembered here too, because the member that the operator asked may be removed.
+        # Remember how long a manual transfer stays in force, because the member that reports it may be removed.
         self._others_hold_until = max(
             self._others_hold_until, *(now + each.get("leader_held_s", 0) for each in statuses.values())
         )
         healthy = {each: status for each, status in statuses.items() if can_lead(status)}
         priorities = {each: status.get("leader_priority", 0) for each, status in sorted(healthy.items())}
-        if priorities.get(own["leader"] or "", 0) >= self._priority:
+        leader_priority = priorities.get(own["leader"] or "", 0)
+        if leader_priority >= self._priority:
             self._settled_term = own["term"]
             return
 
@@ -299,12 +305,14 @@ class Leadership:
             await self._take_over(me)
 
     def _stable_for_s(self, seen: object) -> float:
+        """Return for how many seconds this method has been called with an equal `seen`."""
         if seen != self._seen:
             self._seen = seen
             self._seen_at = self._clock.monotonic()
         return self._clock.monotonic() - self._seen_at
 
     async def _take_over(self, me: str) -> None:
+        """Request leadership for this member, and double the quiet period before the next attempt."""
         self._seen = None
         self._stable_s = min(2 * self._stable_s, STABLE_S_MAX)
         self._logger.info("requesting leadership, as this member has the highest leader_priority")

@@ -85,6 +85,7 @@ class OfflineLeaseClock:
         return _Reading(self._machine.state.clock_ms, self._env.clock.boottime(), self._env.now_s(), self._boot_id)
 
     def note(self) -> None:
+        """Write the clock checkpoint while leases exist. The first call reads the checkpoint of the previous run."""
         machine = self._machine
         path = self._env.data.clock_file
         if not self._has_replayed:
@@ -96,16 +97,17 @@ class OfflineLeaseClock:
         if self._has_failed or not (had_leases or self._has_leases):
             return
 
-        # the lease clock does not advance without leases, so a record would count that time as downtime
-        note = bytes(_NOTE.size)
+        # After the last lease, erase the checkpoint: the lease clock stops, and that time would count as downtime.
+        checkpoint = bytes(_NOTE.size)
         if self._has_leases:
-            note = _NOTE.pack(machine.history_id, *machine.applied, *(self._closing or self._read_clocks()))
+            reading = self._closing or self._read_clocks()  # the old reading holds until `catch_up` has finished
+            checkpoint = _NOTE.pack(machine.history_id, *machine.applied, *reading)
 
         try:
             if self._descriptor is None:
                 self._descriptor = system.open_file(path, os.O_WRONLY | os.O_CREAT)
                 self._opened.callback(os.close, self._descriptor)
-            system.write_at(self._descriptor, note, 0)
+            system.write_at(self._descriptor, checkpoint, 0)
         except OSError as error:
             self._has_failed = True
             self._env.logger.warning("lease TTLs will not count down while the store is closed", reason=str(error))
@@ -153,7 +155,8 @@ class OfflineLeaseClock:
         usual_ms = self._machine.settings["tick_ms"]
         before_ms = self._machine.state.clock_ms
         step_ms = usual_ms if left_ms <= TICKS_MAX * usual_ms else _TICK_MS.maximum
-        intervals = [min(step_ms, left) for left in range(left_ms, _TICK_MS.minimum - 1, -step_ms)[:TICKS_MAX]]
+        left_before_each_tick = range(left_ms, _TICK_MS.minimum - 1, -step_ms)[:TICKS_MAX]
+        intervals = [min(step_ms, left) for left in left_before_each_tick]
         ticks = [commands.tick(term, each) for each in intervals]
         if not ticks:
             return False

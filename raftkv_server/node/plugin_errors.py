@@ -50,6 +50,7 @@ class Blame:
 
     @classmethod
     def of(cls, plugin: StoragePlugin | ConsensusPlugin | TransportPlugin, registry: Registry, logger: Any) -> Blame:
+        """Create the `Blame` for `plugin`, whose code is its top-level package, or its module if RaftKV ships it."""
         row = registry.find(plugin.kind, plugin.name)
         owner = f" ({row.distribution})" if row else ""
         module = str(plugin.load).partition(":")[0]
@@ -106,14 +107,16 @@ class Blame:
         """
         text = " ".join("".join(traceback.format_exception_only(type(error), error)).split())
         frames = list(traceback.walk_tb(error.__traceback__))
-        own = [place for place, (frame, _line) in enumerate(frames) if self._owns(frame.f_globals)]
-        if not own:
+        plugin_depths = [place for place, (frame, _line) in enumerate(frames) if self._owns(frame.f_globals)]
+        if not plugin_depths:
             return f"{self.what}: {text} in {doing}: a bug in the plugin" if sure else f"{text} in {doing}"
-        last, line = frames[own[-1]]
-        called_us = any(_is_ours(frame.f_globals) for frame, _line in frames[own[-1] + 1 :])
+
+        first, _first_line = frames[plugin_depths[0]]
+        last, line = frames[plugin_depths[-1]]
+        called_us = any(_is_ours(frame.f_globals) for frame, _line in frames[plugin_depths[-1] + 1 :])
         fault = "" if called_us or isinstance(error, OSError) else ": a bug in the plugin"
         place = f"{Path(last.f_code.co_filename).name}:{line}"
-        return f"{self.what}: {text} in {frames[own[0]][0].f_code.co_name} ({place}){fault}"
+        return f"{self.what}: {text} in {first.f_code.co_name} ({place}){fault}"
 
     def _owns(self, module: dict[str, Any]) -> bool:
         name = str(module.get("__name__", ""))

@@ -38,7 +38,8 @@ class QuotaMonitor:
         step does no harm.
         """
         quotas = self._machine.quotas
-        if self.leads and quotas.uncounted and not self._commands.in_flight and self._machine.accepts_commands:
+        must_count = self.leads and quotas.uncounted
+        if must_count and not self._commands.in_flight and self._machine.accepts_commands:
             prefixes = quotas.uncounted_prefixes()
             step = commands.quota_count(prefixes[next(self._round_robin) % len(prefixes)])
             self._commands.send(step, lambda _outcome: self.poll())

@@ -45,6 +45,7 @@ class RemovalCheck:
                 await self.check()
 
     async def check(self) -> None:
+        """While no leader is known, fetch the member list from an up-to-date peer, or else from `join_addr`."""
         if self._engine.status().leader is not None:
             self._newer_members = []
             self._serving_members = []
@@ -57,8 +58,8 @@ class RemovalCheck:
         if newest is not None and newest["applied_index"] >= self._engine.status().last_index:
             self._newer_members = [member["node_id"] for member in newest["members"]]
 
-        asks_further = self._node.auto_join and others and not statuses
-        self._serving_members = await find_serving_members(self._node) if asks_further else []
+        must_query_join_addr = self._node.auto_join and others and not statuses
+        self._serving_members = await find_serving_members(self._node) if must_query_join_addr else []
 
     def findings(self) -> Iterator[Finding]:
         """Report that this node was removed.

@@ -102,9 +102,10 @@ class RestartCheck:
         Does nothing if the last result is still valid, or if the background task `run` was not started, as in a
         simulation.
         """
-        if self._runs and (
-            time.monotonic() >= self._valid_until or self._was_waiting != self._is_waiting() or self._have_changed()
-        ):
+        if not self._runs:
+            return
+        has_expired = time.monotonic() >= self._valid_until
+        if has_expired or self._was_waiting != self._is_waiting() or self._have_changed():
             self._is_due.set()
 
     def record_data_directories(self) -> None:
@@ -154,6 +155,7 @@ class RestartCheck:
         return sorted(self._unreached) if self._was_waiting and self._is_waiting() else []
 
     def findings(self) -> Iterator[Finding]:
+        """Report what would make a restart fail, and the members that a bootstrap waits for."""
         yield from self.origin.findings(self._running)
         if self._gap is not None:
             yield self._gap
@@ -174,6 +176,7 @@ class RestartCheck:
             yield from self._member_findings()
 
     def _member_findings(self) -> Iterator[Finding]:
+        """Report the members that new connections do not reach, and a `bootstrap` option that is left over."""
         voters = {member.node_id for member in self._engine.members()}
         if len(voters) > 1 and self._config.node.bootstrap and len(self._config.cluster.members) == 1:
             summary = "the node would bootstrap a second cluster if it lost its data while the other members are down"
@@ -190,6 +193,7 @@ class RestartCheck:
                 yield Finding("links", "warning", summary, remedy, member=member)
 
     def _is_waiting(self) -> bool:
+        """Return whether this node waits for the other configured members, to bootstrap a cluster with them."""
         has_founders = len(self._running.cluster.members) > 1 and not self._running.node.auto_join
         return has_founders and self._is_new() and not self._engine.members()
 
@@ -236,6 +240,7 @@ class RestartCheck:
         self._files_valid_until = time.monotonic() + (INTERVAL_S if verdict.refusal else FILES_TRUSTED_S)
 
     async def _try_connections(self) -> Mapping[str, str] | None:
+        """Return why each unreachable member cannot be connected to; None if that cannot or need not be tested."""
         if not self._is_waiting() and all(each == self._running.node.id for each in member_ids(self._engine)):
             return None
         chosen = self._config.consensus
@@ -293,7 +298,8 @@ async def _run_preflight(origin: Origin, config: Config) -> Verdict:
     environ = {name: value for name, value in os.environ.items() if name != RESOLVED}
     if origin.file:
         environ.pop(FILES, None)
-        environ |= {} if origin.files_variable is None else {FILES: origin.files_variable}
+        if origin.files_variable is not None:  # restore the value that the supervisor was started with
+            environ[FILES] = origin.files_variable
 
     command = without_current_folder((sys.executable, "-m", preflight.__name__, origin.file))
     pipe = subprocess.PIPE
@@ -304,9 +310,11 @@ async def _run_preflight(origin: Origin, config: Config) -> Verdict:
         process.kill()
 
     with suppress(msgspec.DecodeError):
-        return msgspec.json.decode(output.rpartition(b"\n")[2], type=Verdict)
-    last_line = errors.decode(errors="replace").strip().rpartition("\n")[2]
-    return Verdict(None, f"`raftkv config check` fails with status {process.returncode}: {last_line}")
+        last_line = output.rpartition(b"\n")[2]
+        return msgspec.json.decode(last_line, type=Verdict)
+
+    last_error = errors.decode(errors="replace").strip().rpartition("\n")[2]
+    return Verdict(None, f"`raftkv config check` fails with status {process.returncode}: {last_error}")
 
 
 def _has_files(folder: Path) -> bool:
@@ -331,7 +339,8 @@ def _check_directory(config: Config, running: Config, filled: list[Path], engine
     if not layout.holds_data():
         raise ConfigError(f"the data directory {layout.path} is gone; make a backup now, and replace the node")
     for folder in (*filled, *engine_folders):
-        if not (_has_files(folder) if folder in filled else folder.is_dir()):
+        is_present = _has_files(folder) if folder in filled else folder.is_dir()
+        if not is_present:
             raise ConfigError(f"the data files in {folder} are gone; make a backup now, and replace the node")
 
     audit_file = config.security.audit_file

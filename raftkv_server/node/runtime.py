@@ -202,6 +202,7 @@ class NodeRuntime:
             raise
 
     async def _start_or_read_only(self) -> None:
+        """Start the node. If the disk is too full to open or replay the log, start it read-only instead."""
         try:
             await self._start(None)
         except DirectoryFull as error:  # the log cannot even be opened
@@ -217,7 +218,10 @@ class NodeRuntime:
                 await self._start_read_only(self._failure)
 
     async def _start(self, make_engine: EngineFactory | None) -> None:
-        """Assemble the node's parts, bootstrap or join if configured, start the engine, and replay the log."""
+        """Assemble the node's parts, bootstrap or join if configured, start the engine, and replay the log.
+
+        `make_engine` is None except for a read-only start, where it replaces the configured engine.
+        """
         socket = None if self._env.is_embedded else self._env.data.prepare_socket()
         parts = self._parts = Assembly(
             self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine, triage=self._triage
@@ -235,8 +239,8 @@ class NodeRuntime:
             return
 
         # A `raftkv begin` from here on is left to the joiner, and a start without space leaves it to the next start.
-        is_to_begin = make_engine is None and self._env.data.bootstrap_request_file.exists()
-        if is_to_begin:
+        is_bootstrap_requested = make_engine is None and self._env.data.bootstrap_request_file.exists()
+        if is_bootstrap_requested:
             self._on_waiting()
             await self._env.clock.sleep(ANNOUNCE_S)
 
@@ -246,7 +250,7 @@ class NodeRuntime:
                 self._logger.warning(HIDDEN_LOG.summary)
                 parts.status.findings.tell("engine", [HIDDEN_LOG])
             await parts.engine.start(parts.node_machine)
-            if is_to_begin:
+            if is_bootstrap_requested:
                 self._env.data.clear_bootstrap_request()
             parts.reads.digest_check.begin()
 
@@ -287,7 +291,7 @@ class NodeRuntime:
         """
         config = self._env.config
         data = self._env.data
-        named_by: float = inf
+        added_by_index: float = inf  # the entry that adds this node is at or below this index
 
         def is_member() -> bool:
             """Return whether this node is a committed member.
@@ -295,14 +299,15 @@ class NodeRuntime:
             The log entry that adds this node counts only once it is applied; until then it can be lost if the leader
             fails. With `auto_join`, the previous member at this node's address must also have been removed.
             """
-            nonlocal named_by
+            nonlocal added_by_index
             addresses = {
                 member.node_id: member.address for member in (*parts.engine.members(), *parts.engine.observers())
             }
-            own = addresses.pop(config.node.id, None)
-            is_named = own is not None and not (config.node.auto_join and own in addresses.values())
-            named_by = min(named_by, parts.engine.status().last_index) if is_named else inf
-            return parts.machine.applied.index >= named_by
+            own_address = addresses.pop(config.node.id, None)
+            has_predecessor = config.node.auto_join and own_address in addresses.values()
+            is_listed = own_address is not None and not has_predecessor
+            added_by_index = min(added_by_index, parts.engine.status().last_index) if is_listed else inf
+            return parts.machine.applied.index >= added_by_index
 
         if is_member():
             data.end_joining()
@@ -342,6 +347,7 @@ class NodeRuntime:
         await self._start(DiskFullEngine)
 
     async def _start_transports(self) -> None:
+        """Create and start the configured transports that run in the node's own process."""
         registry = self._env.registry
         for selected in self._env.config.transports:
             plugin = registry.transport(selected.name)
@@ -381,10 +387,12 @@ class NodeRuntime:
             else:
                 if stop.is_set():
                     return
-                self._restart.result()()
+                run_while_closed = self._restart.result()
+                run_while_closed()
             await self.start(self._on_waiting)
 
     async def _serve(self, stop: asyncio.Event) -> None:
+        """Wait for a stop, a fault or a restart request, and close the parts. Raises NodeFailed after a fault."""
         waits: list[asyncio.Future[Any]] = [asyncio.ensure_future(event.wait()) for event in (stop, self._failed)]
         try:
             await asyncio.wait([*waits, self._restart], return_when=asyncio.FIRST_COMPLETED)
@@ -428,13 +436,18 @@ class NodeRuntime:
         for transport in self._transports:
             stopping = asyncio.ensure_future(transport.stop(deadline_s))
             await asyncio.wait({stopping}, timeout=deadline_s + STEP_S)
-            if not stopping.done() or stopping.cancelled() or stopping.exception() is not None:
-                why = "it was cancelled" if stopping.cancelled() else "it took too long"
-                if stopping.done() and not stopping.cancelled():
-                    why = repr(stopping.exception())
-                stopping.cancel()
-                name = type(transport).__qualname__
-                self._logger.warning("a transport did not stop cleanly", transport=name, error=why)
+            if not stopping.done():
+                why = "it took too long"
+            elif stopping.cancelled():
+                why = "it was cancelled"
+            elif stopping.exception() is not None:
+                why = repr(stopping.exception())
+            else:
+                continue
+
+            stopping.cancel()
+            name = type(transport).__qualname__
+            self._logger.warning("a transport did not stop cleanly", transport=name, error=why)
 
         self._transports.clear()
 
@@ -456,6 +469,7 @@ class NodeRuntime:
         await parts.server.close()
 
     async def _close(self, *, durable: bool) -> None:
+        """Cancel the background tasks and close storage. With `durable`, first sync everything applied."""
         parts = self.parts
         await self._cancel_tasks()
         await parts.damage.member_service.drop_snapshot()
@@ -477,6 +491,7 @@ class NodeRuntime:
     # ---------------------------------------------------------------- faults
 
     def _fatal(self, reason: str, error: BaseException | None = None) -> None:
+        """Record the first fatal error, and wake the code that stops the node."""
         if self._failure is None:
             if isinstance(error, StreamNeeded) and not self._triage.repairs_loss(error):
                 with suppress(OSError):  # on an error, an operator must move the directory away first
@@ -514,6 +529,7 @@ class NodeRuntime:
     # ---------------------------------------------------------------- periodic work
 
     async def _poll(self) -> None:
+        """Check for a pause of the process, and propose ticks and timestamps: often on a leader, else rarely."""
         while True:
             self.parts.pause_detector.check()
             self.parts.writes.ticker.poll()

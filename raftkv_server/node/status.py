@@ -64,16 +64,27 @@ def exposed_listeners(config: Config, registry: Registry) -> list[dict[str, Any]
         if Address.parse(listener.bind).is_loopback:
             continue
         name = f"{transport}.{listener.name}"
-        asks = listener.asks_for_credential
+        asks_for_credential = listener.asks_for_credential
         is_encrypted = listener.is_encrypted
-        found.append({"name": name, "bind": listener.bind, "asks_for_credential": asks, "is_encrypted": is_encrypted})
+        found.append(
+            {
+                "name": name,
+                "bind": listener.bind,
+                "asks_for_credential": asks_for_credential,
+                "is_encrypted": is_encrypted,
+            }
+        )
 
     bind = config.node.raft_bind
-    engine = config.consensus.settings
+    engine_settings = config.consensus.settings
     if "replicated" in capabilities(config, registry) and not Address.parse(bind).is_loopback:
-        asks = f"raft ({bind})" not in insecure_listeners(config, registry)
-        is_encrypted = bool(engine["tls_certificate_file"]) if "tls_certificate_file" in engine else None
-        found.append({"name": "raft", "bind": bind, "asks_for_credential": asks, "is_encrypted": is_encrypted})
+        asks_for_credential = f"raft ({bind})" not in insecure_listeners(config, registry)
+        is_encrypted = (
+            bool(engine_settings["tls_certificate_file"]) if "tls_certificate_file" in engine_settings else None
+        )
+        found.append(
+            {"name": "raft", "bind": bind, "asks_for_credential": asks_for_credential, "is_encrypted": is_encrypted}
+        )
     return found
 
 
@@ -271,6 +282,7 @@ class NodeStatus:
             yield Finding("alarm", "warning", fills, "Compact the history", "raftkv compact", listed_in="alarms")
 
     def _config_findings(self) -> Iterator[Finding]:
+        """Report risky options and cluster settings. A warning about an insecure listener is critical."""
         for finding in map(config_finding, self.warnings):
             is_open = any(listener in finding.summary for listener in self.insecure_listeners)
             yield finding._replace(check="open_listener", severity="critical") if is_open else finding
@@ -280,6 +292,7 @@ class NodeStatus:
             yield Finding("configuration", "warning", summary, "Raise it", command, listed_in="warnings")
 
     def _admin_findings(self) -> Iterator[Finding]:
+        """Warn if the last admin's token expires soon, and a management listener has no admin token file."""
         end_s = self.machine.users.admins_expiry_s()
         if end_s is not None and end_s - self.now_s() < ADMIN_NOTICE_S and self.needs_named_admin():
             yield Finding(
@@ -328,6 +341,7 @@ class NodeStatus:
         return {**self(), "limited_names": self.ledger.limited_names()}
 
     def __call__(self) -> NodeFacts:
+        """Return the node's current status."""
         machine = self.machine
         status = self.engine.status()
         config = self.config

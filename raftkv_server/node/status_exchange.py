@@ -67,6 +67,7 @@ async def ask_members(
     findings: list[Finding] = []
 
     async def ask_status(member: str) -> Status | None:
+        """Fetch a member's status, again while its restart check runs; None if it never responds."""
         status = None
         with suppress(Unavailable):
             while True:
@@ -84,6 +85,7 @@ async def ask_members(
         return status
 
     async def ask(member: str) -> Status | None:
+        """Fetch a member's health report and status. If only the report arrives, add a finding."""
         began = now()
         report = await query_health(member, "")  # first, as a status may block a link that drops large packets
         is_prompt = report is not None and report.is_known and now() - began < PROMPT_S

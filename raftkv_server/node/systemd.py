@@ -54,6 +54,7 @@ async def _report(config: Config, listeners: Sequence[Address]) -> None:
         with suppress(RequestError):  # it does not listen yet
             status = await client.call(StatusCall(), _PEERS_S)
 
+        # Until the node responds, its disk reads and CPU time indicate progress.
         usage = resource.getrusage(resource.RUSAGE_SELF)
         progress = status.get("applied_index", (usage.ru_inblock, int(usage.ru_utime)))
         if progress != last:
@@ -61,7 +62,8 @@ async def _report(config: Config, listeners: Sequence[Address]) -> None:
             advanced_at = time.monotonic()
             notify(f"EXTEND_TIMEOUT_USEC={_PATIENCE_S * 1_000_000}")
 
-        if status and (status["ready"] or time.monotonic() - advanced_at > _PEERS_S) and all(map(_serves, listeners)):
+        has_settled = status and (status["ready"] or time.monotonic() - advanced_at > _PEERS_S)
+        if has_settled and all(map(_serves, listeners)):
             break
         await asyncio.sleep(_POLL_INTERVAL_S)
 

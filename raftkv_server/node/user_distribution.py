@@ -72,22 +72,25 @@ class UserPublisher:
         self._long_polls: set[asyncio.Future[None]] = set()
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
-        """Long-poll for a user database newer than version `known`. Implements `Store.names`."""
+        """Long-poll for a user database newer than version `known`. Implements `Store.names`.
+
+        A worker passes its id as `follower`, and so confirms that it enforces version `known`.
+        """
         if follower:
             self._workers[follower] = known, self._now()
             self.poll()
 
         if known == self._machine.users.number:
             is_trusted = self._trusted_until() > self._now()
-            asking: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._long_polls.add(asking)
+            changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._long_polls.add(changed)
             try:
-                await asyncio.wait([asking], timeout=LONG_POLL_S if is_trusted or not known else POLL_INTERVAL_S)
+                await asyncio.wait([changed], timeout=LONG_POLL_S if is_trusted or not known else POLL_INTERVAL_S)
             except asyncio.CancelledError:  # the worker has exited
                 self._workers.pop(follower, None)
                 raise
             finally:
-                self._long_polls.discard(asking)
+                self._long_polls.discard(changed)
 
         users = self._machine.users
         return NamesNews(users.number, b"" if known == users.number else users.row, self._trusted_until())
@@ -131,6 +134,7 @@ class UserPublisher:
         return min([self._machine.users.number, *(known for known, _at in self._workers.values())])
 
     def poll(self) -> None:
+        """Wake the workers' long polls after a change of users, and report the version that they enforce."""
         machine = self._machine
         number = machine.users.number
         if not number:
@@ -140,10 +144,10 @@ class UserPublisher:
             self._number = number
             self.complete_long_polls()
 
-        seen = machine.users_seen.get(self._node_id, 0)
-        if self._reports.in_flight or seen >= number or not machine.accepts_commands:
+        reported = machine.users_seen.get(self._node_id, 0)
+        if self._reports.in_flight or reported >= number or not machine.accepts_commands:
             return
 
         enforced = self._enforced()
-        if enforced > seen and len(self._members()) > 1:
+        if enforced > reported and len(self._members()) > 1:
             self._reports.send(commands.names_seen(self._node_id, enforced), lambda _outcome: self.poll())

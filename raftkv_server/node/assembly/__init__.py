@@ -151,6 +151,8 @@ class Assembly:
         )
 
     def _make_slow_writes(self) -> SlowWrites:
+        """Create the log of slow writes, which reports how long each waited for the log and for storage."""
+
         def write(**fields: object) -> None:
             self.env.logger.warning("slow write", **fields)
 

@@ -104,6 +104,7 @@ def _make_context(
 
 
 def _make_engine(env: NodeEnvironment, context: ConsensusContext, make_engine: EngineFactory | None) -> Consensus:
+    """Construct the configured consensus engine, or call `make_engine` instead, and check the result."""
     config = env.config
     registry = env.registry
     plugin = registry.consensus(config.consensus.name)
@@ -153,13 +154,14 @@ async def inspecting_log(env: NodeEnvironment) -> AsyncIterator[SurvivingLog | N
 
     async with AsyncExitStack() as opened:
         found = None
-        tasks = opened.enter_context(ExitStack())
+        tasks = opened.enter_context(ExitStack())  # cancels what `spawn` starts, after the engine has stopped
         with suppress(DirectoryFull, FileNotFoundError):
             if POINTER_NAME in env.log_disk.names(env.data.log):
                 log = _make_log(env, env.logger.error, env.config.log.segment_bytes, env.log_reserve_bytes)
                 found = describe_log(opened.enter_context(closing(log)))
-            else:
-                engine = _make_engine(env, _make_context(env, env.config, b"", open_missing_log, spawn), None)
+            else:  # the node has no log of its own, but the engine may keep one
+                context = _make_context(env, env.config, b"", open_missing_log, spawn)
+                engine = _make_engine(env, context, None)
                 opened.push_async_callback(engine.stop, transfer=False, deadline_s=STOP_TIMEOUT_S)
                 found = await engine.surviving_log()
         yield found if found and found.begun else None
@@ -226,7 +228,7 @@ class ConsensusParts:
         """Return another member's health report, directly or through the member `via`; None without a response."""
         engine_can_ask = type(self.engine).ask_member is not Consensus.ask_member
         if self.stopping or not engine_can_ask or not self._is_queryable(via or member):
-            return HealthReport()
+            return HealthReport()  # the member cannot be queried, so its health is unknown
         try:
             return await query_health(self.engine, member, HEALTH_TIMEOUT_S, via)
         except Unavailable:
@@ -262,26 +264,29 @@ class ConsensusParts:
         if not data.bootstrap_request_file.exists():
             return False
         address = await find_member(self._env.config.node)
-        if address and data.has_joined():
+        if address and data.has_joined():  # a node that is not empty cannot join that cluster
             data.mark_overtaken(address)
             data.refuse_if_overtaken()
         return not address
 
     async def _bootstrap(self) -> None:
+        """Start a new cluster of the configured members, if the engine agrees and the log is still unused."""
         members = configured_members(self._env.config)
         node = self._env.config.node
         if node.auto_join:  # its `cluster.members` only says where members have moved
             members = [member for member in members if member.node_id == node.id]
 
-        if await self.engine.ask_before_bootstrap(members):
-            if not self._machine.revision and self._env.data.unrestored_file.exists():
-                raise DataDirectoryError(
-                    f"a restore into {self._env.data.path} was interrupted: run `raftkv restore` again, or start "
-                    "with an empty directory"
-                )
-            self._env.data.end_joining()
-            if not self._is_log_in_use():
-                await self.engine.bootstrap(members, Position(0, 0))
+        if not await self.engine.ask_before_bootstrap(members):
+            return
+        if not self._machine.revision and self._env.data.unrestored_file.exists():
+            raise DataDirectoryError(
+                f"a restore into {self._env.data.path} was interrupted: run `raftkv restore` again, or start "
+                "with an empty directory"
+            )
+
+        self._env.data.end_joining()
+        if not self._is_log_in_use():
+            await self.engine.bootstrap(members, Position(0, 0))
 
     def _is_log_in_use(self) -> bool:
         """Return whether an engine has run on the node's log. After a kill, the store may be empty nonetheless."""
@@ -319,12 +324,12 @@ class ConsensusParts:
         if self._state.triage.is_repairing:
             return log
 
-        store = self._machine.visible
+        store_position = self._machine.visible
         history_id = self._machine.history_id
-        goes_on = not self._begins_log and check_core_log(log, data.log, store, history_id)
+        continues_store = not self._begins_log and check_core_log(log, data.log, store_position, history_id)
         self._machine.settle()
-        if not goes_on:
-            log.reset(store, history_id)  # becomes durable before any later append, which is enough
+        if not continues_store:
+            log.reset(store_position, history_id)  # becomes durable before any later append, which is enough
         return log
 
     async def surviving_log(self) -> SurvivingLog | None:
@@ -348,6 +353,7 @@ class ConsensusParts:
         return self._log is not None and self._log.full
 
     def resize_log(self) -> None:
+        """Scale an embedded node's log segments and reserve to the size of its data directory."""
         env = self._env
         if env.is_embedded:
             self._trimmer.fit(env.used_bytes(env.data.path))
@@ -368,6 +374,7 @@ class ConsensusParts:
             await self._state.committer.make_durable(index)
 
     def on_durable(self, durable: Position) -> None:
+        """Trim the log, if that is due, now that storage is durable up to the position `durable`."""
         may_trim = self.started and not (self.stopping or self._state.triage.is_repairing)
         if not may_trim:
             return
@@ -385,6 +392,7 @@ class ConsensusParts:
             self.on_durable(self._machine.durable)
 
     def set_log_budget(self, store_bytes: int) -> None:
+        """Tell the engine how many bytes of log it may keep for lagging members, given the disk's free space."""
         if self.is_replicated and self.started and not self.stopping:
             env = self._env
             config = self._env.config

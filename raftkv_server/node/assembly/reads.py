@@ -126,6 +126,7 @@ class ReadParts:
         self.on_faulty()
 
     def _read_index(self, level: Level, timeout_s: float) -> Awaitable[int]:
+        """Request a read index from the engine, unless this node is faulty or hung, or lacks that read level."""
         self.digest_check.refuse()
         self.hang_monitor.refuse()
         if level == "lease" and "lease_reads" not in self._consensus.capabilities:
@@ -140,13 +141,13 @@ class ReadParts:
 
         Returns None before the log is replayed, or if the node's data is corrupt or differs from the majority's.
         """
-        if (
-            self._consensus.started
-            and self._consensus.replays
-            and self._state.machine.applied >= self._node_machine.applied
-        ):
+        has_delivered_log = self._consensus.started and self._consensus.replays
+        if has_delivered_log and self._state.machine.applied >= self._node_machine.applied:
             self._has_replayed = True  # later backlogs hold only entries that `complete_at` allows for
-        return self.lag_monitor.complete_at if self._has_replayed and not self.digest_check.faulty else None
+
+        if not self._has_replayed or self.digest_check.faulty:
+            return None
+        return self.lag_monitor.complete_at
 
     async def compare_digests(self) -> None:
         if self._consensus.is_replicated:

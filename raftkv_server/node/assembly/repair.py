@@ -103,8 +103,8 @@ class RepairParts:
         unreadable_tables = self.scrubber.census.unreadable_tables
         is_damaged = bool(self.scrubber.damage)
         data = self._state.env.data
-        is_new = unreadable_tables != {*self._state.reader.unreadable_tables}
-        if is_damaged and (is_new or not self._was_damaged):
+        have_tables_changed = unreadable_tables != {*self._state.reader.unreadable_tables}
+        if is_damaged and (have_tables_changed or not self._was_damaged):
             data.write_running(data.unreadable_tables_file, " ".join(unreadable_tables).encode())
         elif self._was_damaged and not is_damaged:
             data.unreadable_tables_file.unlink(missing_ok=True)
@@ -112,7 +112,7 @@ class RepairParts:
         self._state.reader.unreadable_tables = unreadable_tables
         self._was_damaged = is_damaged
         self.guard_writes()
-        if is_new:
+        if have_tables_changed:
             self.reopenings += 1
             self._on_unreadable_tables()
 
@@ -121,7 +121,8 @@ class RepairParts:
 
         The `WriteGate` that does the check is created on first need.
         """
-        is_damaged = self._writes.expirer.is_store_damaged = self._was_damaged or bool(self.scrubber.damage)
+        is_damaged = self._was_damaged or bool(self.scrubber.damage)
+        self._writes.expirer.is_store_damaged = is_damaged
         if is_damaged and self._write_gate is None:
             self._write_gate = WriteGate(
                 self._state.machine,

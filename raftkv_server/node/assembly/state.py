@@ -98,12 +98,14 @@ class StateParts:
         """A reader process exited, and may have left stale readers in storage."""
 
     def _open_storage(self, opened: ExitStack) -> tuple[CheckedStorage, SnapshotFile | None]:
+        """Open the storage engine. A non-durable one is loaded from its snapshot file, which is returned too."""
         config = self.env.config
         data = self.env.data
         if self.triage.is_repairing:
             data.unreadable_tables_file.unlink(missing_ok=True)
+        # Keep the marker of corruption, but drop its list of tables: the store may have been replaced since.
         if data.unreadable_tables_file.exists():
-            os.truncate(data.unreadable_tables_file, 0)  # the store may be another one by now
+            os.truncate(data.unreadable_tables_file, 0)
 
         storage, snapshot_file = make_storage(config, self.env.registry, data, self.env.logger)
         opened.callback(storage.close)
@@ -121,6 +123,7 @@ class StateParts:
         )
 
     def _check_identity(self) -> None:
+        """Raise IdentityMismatch if the store and the data directory belong to different clusters."""
         known = self.env.data.identity.cluster_id
         stored = self.machine.cluster_id.hex()
         if stored and known and stored != known:

@@ -40,6 +40,7 @@ def make_status(
     repair: Repair,
     leader_changes: Callable[[], int],
 ) -> NodeStatus:
+    """Create the `NodeStatus`, with the monitors that only it uses, and connect it to the node's parts."""
     env = state.env
     machine = state.machine
     config = env.config

@@ -43,7 +43,9 @@ async def select_store(env: NodeEnvironment) -> None:
     """
     plugin = env.registry.storage(env.config.storage.name)
     is_durable = is_storage_durable(env.config, env.registry)
-    if env.data.damaged.exists() or (is_durable and not (env.data.streams / FILE_NAME).exists()):
+    if env.data.damaged.exists():  # a repair replaces the store
+        return
+    if is_durable and not (env.data.streams / FILE_NAME).exists():  # there is only the store to choose
         return
 
     blame = Blame.of(plugin, env.registry, env.logger)
@@ -57,9 +59,11 @@ async def select_store(env: NodeEnvironment) -> None:
 
         is_covered = stored is not None and _covers(header, stored)
         if is_durable:
-            _retire_file(env, file, await _log_reach(env, header, stored), stored, is_covered=is_covered)
+            reach = await _log_reach(env, header, stored)
+            _retire_file(env, file, reach, stored, is_covered=is_covered)
         elif not is_covered:
-            _keep_or_rebuild(env, storage, file, await _log_reach(env, header, stored), stored)
+            reach = await _log_reach(env, header, stored)
+            _keep_or_rebuild(env, storage, file, reach, stored)
         elif any(env.data.storage.glob("*")):  # an engine without files cannot be torn
             _ensure_file(storage, file)
 
@@ -68,25 +72,31 @@ def _retire_file(
     env: NodeEnvironment, file: SnapshotFile, reach: _Reach, stored: Meta | None, *, is_covered: bool
 ) -> None:
     """Remove the file of a storage that has become durable. Load it first if that loses no write."""
+    can_rebuild_store = reach == "complete" or (reach != "gap" and is_covered)
     with suppress(StorageDamaged, StorageFull):  # the store is used as it is
-        if reach == "complete" or (reach != "gap" and is_covered):
+        if can_rebuild_store:
             env.logger.info(_REBUILDING, log=reach)
             file.load()
             file.remove()
-        elif stored and not is_covered:
+        elif stored and not is_covered:  # the store is readable, and newer than the file
             file.remove()
 
 
 def _keep_or_rebuild(
     env: NodeEnvironment, storage: Storage, file: SnapshotFile, reach: _Reach, stored: Meta | None
 ) -> None:
-    """Decide on a non-durable store that is unreadable, or has writes that the file lacks."""
+    """Handle a non-durable store that is unreadable, or has writes that the snapshot file lacks.
+
+    An intact store that the log cannot rebuild is saved to the file. Any other is rebuilt from the file and the log,
+    if they allow that. Raises ConfigError if the log does not reach back to a file that has data.
+    """
     header = file.read_header()
     has_data = bool(header.history_id or header.revision)
     if reach == "gap" and header.history_id:
         raise _refusal(env)
 
-    if reach != "complete" and stored and _unless_corrupt(env, lambda: _read_all(storage)):
+    may_be_only_copy = reach != "complete" and stored is not None
+    if may_be_only_copy and _unless_corrupt(env, lambda: _read_all(storage)):
         _save_store(file, has_data=has_data)
         return
 
@@ -118,7 +128,10 @@ def _save_store(file: SnapshotFile, *, has_data: bool) -> None:
 
 
 def _unless_corrupt(env: NodeEnvironment, read: Callable[[], _T]) -> _T | None:
-    """Return `read()`, or None if it fails twice. Raises errors of the machine, which say nothing about the store."""
+    """Return `read()`; None if it fails twice, which means that the store is corrupt.
+
+    Errors that corruption does not cause, such as a lack of memory or disk space, are raised.
+    """
     with suppress(Exception):
         return read()
     try:
@@ -143,6 +156,7 @@ def _read_all(storage: Storage) -> int:
 
 
 async def _log_reach(env: NodeEnvironment, header: SnapshotHeader, stored: Meta | None) -> _Reach:
+    """Return how far a replay of the log leads from the snapshot file (`header`) towards the store (`stored`)."""
     async with inspecting_log(env) as log:
         if log is None:
             return "unknown"
@@ -161,8 +175,9 @@ def _covers(header: SnapshotHeader, stored: Meta) -> bool:
         return state.index <= header.position.index
     # Migration, recovery and restore keep the revision; the genesis after the latter two raises it.
     is_next_epoch = header.history_id == stored.next_history_id if header.history_id else header.revision > 0
-    is_unused = not state.index and (state.base == NO_BASE or (header.length_bytes and not header.history_id))
-    if is_next_epoch or is_unused:
+    has_file_without_epoch = header.length_bytes and not header.history_id
+    is_store_unused = not state.index and (state.base == NO_BASE or has_file_without_epoch)
+    if is_next_epoch or is_store_unused:
         return state.revision <= header.revision
     return state.revision < header.revision
 
@@ -178,6 +193,7 @@ async def _continues(log: SurvivingLog, header: SnapshotHeader, stored: Meta | N
     if header.history_id and log.history_id:
         return header.history_id == log.history_id
 
+    # One of them records no epoch, so let the log's first commands decide.
     async for entries in log.read(min(base_index, log.last.index) + 1):
         for entry in (decode_entry(each.data) for each in entries if each.kind == EntryKind.COMMAND):
             if operation_of(entry.commands[0]) != Op.GENESIS:

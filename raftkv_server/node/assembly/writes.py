@@ -146,8 +146,8 @@ class WriteParts:
 
     def _propose_expiry(self, command: bytes, timeout_s: float, weight: int) -> asyncio.Future[Outcome]:
         """Propose a lease's expiry, through the gates for corruption and low space if they are active."""
-        gate = self.admission.write_gate
-        if gate is None and self.space.removal_budget is None:
+        corruption_gate = self.admission.write_gate
+        if corruption_gate is None and self.space.removal_budget is None:
             return self._proposer.propose(command, timeout_s, weight)
 
         sink = FutureSink(asyncio.get_running_loop())
@@ -155,14 +155,14 @@ class WriteParts:
         operation = decode_command(command).operation
         forward = partial(self._proposer.add, always=True)
         if self.removals.concerns(operation):
-            queue = partial(self.removals.add, batch, operation, forward)
+            submit = partial(self.removals.add, batch, operation, forward)
         else:
-            queue = partial(forward, batch)
+            submit = partial(forward, batch)
 
-        if gate is None:
-            queue()
+        if corruption_gate is None:
+            submit()
         else:
-            gate.add(batch, operation, queue)
+            corruption_gate.add(batch, operation, submit)
         return sink.future
 
     def _can_raise_format(self) -> bool:

@@ -60,7 +60,8 @@ def rows_of(operation: TypedOperation) -> NamedRows:
 def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan: bool) -> bool:
     """Return whether this member can read all of `rows` without hitting corruption.
 
-    Without `may_scan`, key ranges count as unreadable.
+    It performs the reads that applying the command would, and discards the results. More than `READ_BYTES_MAX`
+    count as unreadable, and so do key ranges without `may_scan`.
     """
     if rows.ranges and not may_scan:
         return False
@@ -72,7 +73,7 @@ def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan
         with reader.read() as txn:
             txn.get_many("lease", [*map(lease_key, rows.leases)])
             for key, record in _read_records(txn, rows):
-                lease = RECORD_HEAD.unpack_from(record)[5]
+                lease = RECORD_HEAD.unpack_from(record)[5]  # the id of the key's lease, or 0
                 if lease:  # a write takes the key out of its lease
                     txn.get("lease", lease_key(lease))
                     txn.get("lease_keys", lease_key(lease) + key[1:])
@@ -86,6 +87,7 @@ def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan
 
 
 def _read_records(txn: ReadTransaction, rows: NamedRows) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the storage key and record of each existing key in `rows`. Storage raises for a corrupt row."""
     for key in rows.keys:
         record = txn.get("kv", key)
         if record is None:

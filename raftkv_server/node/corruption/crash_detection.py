@@ -30,11 +30,13 @@ def recording_crashes(path: Path, logger: Any) -> Iterator[None]:
     Logs the traceback that the previous process left. The file is removed if the block ends in any other way.
     """
     with suppress(OSError):  # a full disk must not keep the node from starting
-        stack = path.read_bytes().rpartition(_LOGGED)[2].strip() if path.exists() else b""
+        recorded = path.read_bytes() if path.exists() else b""
+        stack = recorded.rpartition(_LOGGED)[2].strip()  # what no earlier start has logged
         if stack:
             logger.error("the previous node process crashed", stack=stack.decode(errors="replace"))
         if path.exists() and time.time() - path.stat().st_mtime > WINDOW_S:
             path.unlink()
+
         descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         faulthandler.enable(descriptor, all_threads=False)
         if stack:

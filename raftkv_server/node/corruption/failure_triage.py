@@ -96,7 +96,8 @@ class Triage:
         if len(crashes) >= FAILURES_MAX:
             self._data.crashes_file.write_bytes(b"")
             self.scans_crash = True
-            if any(_OPTIONAL_READERS.isdisjoint(files) for files in crashes):
+            crashed_while_serving = any(_OPTIONAL_READERS.isdisjoint(files) for files in crashes)
+            if crashed_while_serving:
                 self._quarantine_store(CRASHED)
 
     def after_failure(self, error: BaseException | None) -> bool:
@@ -104,7 +105,7 @@ class Triage:
 
         `error` is None if its type is unknown. Raises StorageDamaged if no repair is possible.
         """
-        if self.is_repairing:
+        if self.is_repairing:  # the repair itself has failed
             if isinstance(error, StorageDamaged) and self.files.is_set_aside:
                 self.files.put_back()
             return False
@@ -154,6 +155,7 @@ class Triage:
         self.is_unusable = True
 
     def _find_cause(self, error: BaseException | None) -> str:
+        """Describe the corruption that caused `error`; "" if there is none. May scan the whole store."""
         if isinstance(error, (OtherEngine, StorageFull)):
             return ""
         if isinstance(error, StorageDamaged):

@@ -202,6 +202,7 @@ class MemberService:
         return Readability(readable, self._bad_keys())
 
     async def _next_chunk(self, asked: _Pull) -> bytes:
+        """Return the next chunk of the snapshot for a peer, or b"" at its end. A first request starts one."""
         if asked.is_first:
             await self.drop_snapshot()
             snapshot = await self._snapshot()
@@ -210,7 +211,8 @@ class MemberService:
         if self._copy is None or self._copy[0] != asked.copy_id:
             raise Unavailable("the member has abandoned this snapshot transfer")
         self._pulled_at = self._now()
-        chunk = await anext(self._copy[2], b"")
+        _copy_id, _snapshot, chunks = self._copy
+        chunk = await anext(chunks, b"")
         if not chunk:
             await self.drop_snapshot()
         return chunk

@@ -108,9 +108,9 @@ class Repair:
             while self.damage:
                 others = await self._survey()
                 miscount = self.scrubber.miscount
-                is_bug = bool(miscount) and miscount in (
-                    each.get("scrub", {}).get("miscount") for each in others.values()
-                )
+                # The same wrong digests on two members point to a bug, and not to a bad disk.
+                other_miscounts = (each.get("scrub", {}).get("miscount") for each in others.values())
+                is_bug = bool(miscount) and miscount in other_miscounts
                 if await self._decide(others, is_bug=is_bug):
                     return partial(self._files.set_aside, self.damage)
                 self.scrubber.keep_store(is_bug=is_bug)
@@ -144,8 +144,10 @@ class Repair:
             plan = _why_no_source(others, self.damage)
         elif (lacking := self.lacking_bytes()) > 0:
             plan = f"repair starts once the disk has {lacking:,} more bytes for a snapshot"
-        elif not (plan := self._repeat_repair_refusal()):
-            return True
+        else:
+            plan = self._repeat_repair_refusal()
+            if not plan:  # nothing blocks the repair
+                return True
 
         serving = [name for name in (*sources, *_older(others)) if others[name]["ready"]]
         self._announce("blocked", plan, is_faulty=bool(serving))
@@ -169,10 +171,12 @@ class Repair:
         pause_s = POLL_INTERVAL_S
         give_up_at = self.clock.monotonic() + PATIENCE_S
         while self._files.is_set_aside:
-            why = self._repeat_repair_refusal()
-            if why:
-                self._announce("blocked", why, is_faulty=True)
-            elif not (sources := _sources(others := await self._survey())):
+            refusal = self._repeat_repair_refusal()
+            others = {} if refusal else await self._survey()
+            sources = _sources(others)
+            if refusal:
+                self._announce("blocked", refusal, is_faulty=True)
+            elif not sources:
                 self._announce("waiting", _why_no_source(others, self.damage), is_faulty=True)
             else:
                 if await self._claim_repair_slot(others):
@@ -181,7 +185,8 @@ class Repair:
                     pause_s = min(2 * pause_s, RETRY_INTERVAL_S_MAX)
                 give_up_at = self.clock.monotonic() + PATIENCE_S
 
-            if self.clock.monotonic() > give_up_at and not (self.triage.is_unusable or self._installing.locked()):
+            must_keep_trying = self.triage.is_unusable or self._installing.locked()
+            if self.clock.monotonic() > give_up_at and not must_keep_trying:
                 break
             await self.clock.sleep(pause_s * self.random.random())
 
@@ -200,6 +205,7 @@ class Repair:
         return False
 
     async def _copy_from(self, source: str) -> bool:
+        """Try to install a snapshot from the member `source`, and return whether the store is repaired."""
         try:
             async with aclosing(pull_snapshot(self.engine, source)) as chunks:
                 first = await anext(chunks, b"")
@@ -210,6 +216,7 @@ class Repair:
         return not self._files.is_set_aside
 
     async def _wait_for_log(self, label: Position) -> None:
+        """Wait until the log can be replayed on a snapshot at the position `label`. Raises Unavailable."""
         deadline = self.clock.monotonic() + PATIENCE_S
         while not self._stand_in.continues(label):
             if self.clock.monotonic() > deadline or label.index < self._stand_in.durable.index:
@@ -217,6 +224,7 @@ class Repair:
             await self.clock.sleep(POLL_INTERVAL_S / 10)
 
     async def _install(self, chunks: AsyncIterator[bytes]) -> Position:
+        """Install a snapshot as the repaired store, record the repair, and return the snapshot's log position."""
         why = self._repeat_repair_refusal()
         if why:
             raise StorageFull(why)  # after this error, leaders wait before they send the next snapshot
@@ -252,6 +260,7 @@ class Repair:
         return f"the store in {self._files.store} is damaged ({self.damage})"
 
     def _announce(self, state: str, plan: str, *, is_faulty: bool) -> None:
+        """Publish the repair's state and plan, and log a change. With `is_faulty`, the node refuses requests."""
         is_news = state != self._state or (state == "waiting" and plan != self._plan)
         if state and is_news:
             self.logger.warning("repair", state=state, damage=self.damage, plan=plan)

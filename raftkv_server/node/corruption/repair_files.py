@@ -66,6 +66,7 @@ class RepairFiles:
         return None
 
     def set_aside(self, damage: str) -> None:
+        """Quarantine the store: record `damage`, and move the store away. A lost store is only noted in memory."""
         if damage == LOST:
             self._is_lost = True
             return

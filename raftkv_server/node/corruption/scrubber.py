@@ -110,6 +110,7 @@ class Scrubber:
             self._set_census(Census())
 
     def poll(self) -> None:
+        """Request a scrub if the daily one is due, or if corruption is suspected."""
         now = self._clock.monotonic()
         if self._triage.met:
             self.suspect()
@@ -140,6 +141,7 @@ class Scrubber:
             yield Finding("disk", "warning", summary, "Check its disk. A restart clears this finding")
 
     async def run(self) -> None:
+        """Run each requested scrub, until cancelled. One that fails is retried after `RETRY_INTERVAL_S`."""
         while True:
             await self._wanted.wait()
             self._wanted.clear()
@@ -184,6 +186,7 @@ class Scrubber:
         self._rested_at = now + rest_s
 
     async def _take_census(self) -> None:
+        """List the unreadable rows of a corrupt store that stays in use, and publish the list."""
         census = Census()
         if self.damage and not self._triage.scans_crash:
             await self._is_kept.wait()  # a census may crash the process, and must not hold up a repair

@@ -73,6 +73,7 @@ class WriteGate:
             self._added.set()
 
     async def pass_commands(self) -> None:
+        """Check and forward waiting commands until cancelled; then fail those that are left."""
         try:
             while True:
                 await self._added.wait()
@@ -91,23 +92,24 @@ class WriteGate:
 
     async def _pass_round(self) -> None:
         """Ask the other members about the oldest waiting writes, and forward those that all can apply."""
-        asked: list[NamedRows] = []
+        round_rows: list[NamedRows] = []
         size = 0
         for batch, rows, _forward in self._waiting:
             size += batch.bytes
-            if asked and (size > ROUND_BYTES_MAX or len(asked) == ROUND_COMMANDS_MAX):
+            if round_rows and (size > ROUND_BYTES_MAX or len(round_rows) == ROUND_COMMANDS_MAX):
                 break
-            asked.append(rows)
+            round_rows.append(rows)
 
         members = self.others()
-        answers = await asyncio.gather(*(self._ask(member, asked) for member in members))
-        for place in range(len(asked)):
+        readable_by_member = await asyncio.gather(*(self._ask(member, round_rows) for member in members))
+        for index in range(len(round_rows)):
             batch, rows, forward = self._waiting.popleft()
             self._waiting_bytes -= batch.bytes
+            # A member that did not respond is judged by the corrupt keys that it reported last.
             objectors = (
                 member
-                for member, answer in zip(members, answers, strict=True)
-                if (self._touches_bad_key(member, rows) if answer is None else not answer[place])
+                for member, readable in zip(members, readable_by_member, strict=True)
+                if (self._touches_bad_key(member, rows) if readable is None else not readable[index])
             )
             if not self.can_read(rows):
                 batch.fail(damaged_store())
@@ -133,7 +135,8 @@ class WriteGate:
         try:
             answer = await self.ask(member, rows)
         except Unavailable:
-            if self.clock.monotonic() - began > TIMEOUT_S / 2:
+            has_hung = self.clock.monotonic() - began > TIMEOUT_S / 2  # a member that is down fails at once
+            if has_hung:
                 self._silent.add(member)
             return None
 

@@ -50,6 +50,7 @@ class HealthMonitor:
         self._log()
 
     def _log(self) -> None:
+        """Warn of an impairment at most once per `LOG_INTERVAL_S`, and log when one that was reported has ended."""
         now = self._clock.monotonic()
         if self.impairment is None:
             if self._has_warned:

@@ -56,22 +56,24 @@ class FactCollector:
         """The time of a poll, and the fsync latency that it saw."""
 
     def add(self, sample: Sample) -> None:
+        """Update `facts` from a sample: extend the duration of each symptom that persists, and reset the others."""
         previous = self._previous or sample
         self._previous = sample
         before = previous.engine
-        now = sample.engine
+        current = sample.engine
         facts = self.facts
         self._elapsed_s += POLL_INTERVAL_S
-        latency_s = _fsync_latency_s(before, now)
+        latency_s = _fsync_latency_s(before, current)
         if latency_s:
             self._fsyncs.append((self._elapsed_s, latency_s))
 
         def has_changed(figure: str) -> bool:
-            return now.figures.get(figure) != before.figures.get(figure)
+            return current.figures.get(figure) != before.figures.get(figure)
 
-        is_applying = sample.applied_index < min(now.commit_index, now.last_index)
-        is_working = is_applying or sample.is_installing or now.figures.get("waiting_s", 0) > POLL_INTERVAL_S
-        is_receiving = now.last_index != before.last_index or has_changed("bulk_bytes_received")
+        # Whether the member is idle, or busy without progress.
+        is_applying = sample.applied_index < min(current.commit_index, current.last_index)
+        is_working = is_applying or sample.is_installing or current.figures.get("waiting_s", 0) > POLL_INTERVAL_S
+        is_receiving = current.last_index != before.last_index or has_changed("bulk_bytes_received")
         self.idle_s = _extend(self.idle_s, not (is_working or is_receiving))
         has_advanced = is_receiving or sample.applied_index != previous.applied_index
         if sample.snapshot_left_bytes == 0 or sample.snapshot_left_bytes != previous.snapshot_left_bytes:
@@ -79,17 +81,18 @@ class FactCollector:
 
         self.stuck_s = inf if sample.refuses_snapshot else _extend(self.stuck_s, is_working and not has_advanced)
 
-        leads = now.role == "leader" and now.term == before.term and sample.voters > 1
-        follows = now.role in ("follower", "candidate", "observer") and not sample.is_leaderless
-        is_stalled = before.commit_index == now.commit_index < now.last_index and not is_working
-        is_uncalled = "peer_probes" in now.figures and not has_changed("peer_probes")
+        # The symptoms of a leader and of a follower.
+        leads = current.role == "leader" and current.term == before.term and sample.voters > 1
+        follows = current.role in ("follower", "candidate", "observer") and not sample.is_leaderless
+        is_commit_stalled = before.commit_index == current.commit_index < current.last_index and not is_working
+        got_no_peer_request = "peer_probes" in current.figures and not has_changed("peer_probes")
         barrier_fails = sample.barrier_wait_s > POLL_INTERVAL_S
-        may_lack_entries = barrier_fails or now.commit_index < sample.leader_commit_index
+        may_lack_entries = barrier_fails or current.commit_index < sample.leader_commit_index
         self.facts = Facts(
             fsyncs_s=tuple(seconds for at_s, seconds in self._fsyncs if self._elapsed_s - at_s < FSYNC_AGE_S_MAX),
             hung_storage=sample.hung_storage,
-            commit_stalled_s=_extend(facts.commit_stalled_s, leads and is_stalled),
-            no_requests_s=_extend(facts.no_requests_s, leads and is_uncalled),
+            commit_stalled_s=_extend(facts.commit_stalled_s, leads and is_commit_stalled),
+            no_requests_s=_extend(facts.no_requests_s, leads and got_no_peer_request),
             no_entries_s=_extend(facts.no_entries_s, follows and may_lack_entries and self.idle_s > 0),
             no_barrier_s=_extend(facts.no_barrier_s, follows and barrier_fails),
             lagging_s=_extend(facts.lagging_s, follows and sample.behind_s > BEHIND_S),

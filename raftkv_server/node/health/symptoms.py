@@ -80,6 +80,7 @@ class RepeatedElections:
         self._times: deque[float] = deque(maxlen=ELECTIONS_MIN)
 
     def poll(self, status: ConsensusStatus) -> None:
+        """Record the time of the election that began the current term, if it was no leadership transfer."""
         if status.leader is None:
             return
         # A leader that was paused or cut off has missed the vote.
@@ -87,7 +88,10 @@ class RepeatedElections:
         self._led_term = status.term if status.role == "leader" else 0
         if self._counted_term is None:  # the first leader after a start
             self._counted_term = status.term
-        elif was_deposed or self._counted_term < status.figures.get("unrequested_term", 0) <= status.term:
+            return
+
+        has_new_unrequested_election = self._counted_term < status.figures.get("unrequested_term", 0) <= status.term
+        if was_deposed or has_new_unrequested_election:
             self._counted_term = status.term
             self._times.append(self._now())
 

@@ -86,17 +86,18 @@ class ReadBarrier:
             raise InvalidRequest("internal error: a read index was requested for a stale read", code="bad_level")
         self._readers += 1
         deadline = self._loop.time() + timeout_s
-        joined = self._gathering.get(level)
-        if joined is None:
-            joined = self._gathering[level] = _Round(self._loop, deadline)
-            asking = self._asking[level]
-            if not asking or (asking < OVERLAP_MAX and min(self._recent_s) >= DISTANT_S):
+        next_round = self._gathering.get(level)
+        if next_round is None:
+            next_round = self._gathering[level] = _Round(self._loop, deadline)
+            running_rounds = self._asking[level]
+            # Start the round now if none is running, or if rounds are slow. Otherwise a running one starts it.
+            if not running_rounds or (running_rounds < OVERLAP_MAX and min(self._recent_s) >= DISTANT_S):
                 self._asking[level] += 1
                 self._spawn(self._ask(level))
         else:
-            joined.deadline = max(joined.deadline, deadline)
+            next_round.deadline = max(next_round.deadline, deadline)
 
-        return joined.future
+        return next_round.future
 
     def cancel_overdue(self) -> None:
         """Abandon each round whose `read_index` has ignored its timeout, as it would block all later rounds.
@@ -107,7 +108,7 @@ class ReadBarrier:
             if begun.deadline + GRACE_S < self._loop.time() and not begun.future.done():
                 _fail(begun, Unavailable("the consensus engine did not confirm the read in time; retry"))
                 task.cancel()
-                self._asking[level] += 1
+                self._asking[level] += 1  # a new task serves the readers that have arrived since
                 self._spawn(self._ask(level))
 
     async def close(self) -> None:
@@ -147,6 +148,7 @@ class ReadBarrier:
             self._running.pop(task, None)
 
     def _show(self, begun: _Round, index: int) -> None:
+        """Complete the round `begun` as soon as its read index is readable."""
         shown = self._visible(index)
         if isinstance(shown, asyncio.Future) and shown.done() and shown.exception() is None:
             _finish(begun, index)
@@ -154,6 +156,7 @@ class ReadBarrier:
             self._spawn(self._wait_visible(begun, index, shown))
 
     async def _wait_visible(self, begun: _Round, index: int, shown: Awaitable[None]) -> None:
+        """Complete the round `begun` when `shown` reports that `index` is readable; fail it at its deadline."""
         try:
             await asyncio.wait_for(shown, max(0.001, begun.deadline - self._loop.time()))
         except asyncio.TimeoutError:

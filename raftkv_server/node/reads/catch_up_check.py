@@ -53,6 +53,7 @@ class LagMonitor:
         """Whether the node was paused or without a leader since it last reached the leader's index."""
 
     async def run(self) -> None:
+        """Repeatedly fetch the leader's commit index, and measure whether this node applies it within `BEHIND_S`."""
         asked_at = self._clock.boottime()
         while not self._alone:
             previous_at = asked_at
@@ -72,16 +73,15 @@ class LagMonitor:
 
             self._waiting_since = None
             self._has_failed = False
-            late = self._clock.monotonic() + BEHIND_S
+            late_at = self._clock.monotonic() + BEHIND_S
             while self._machine.applied.index < self.wanted:
                 await self._clock.sleep(POLL_INTERVAL_S)
-                self._in_step = self._in_step and self._clock.monotonic() < late
+                self._in_step = self._in_step and self._clock.monotonic() < late_at
 
             self._complete_at = asked_at
             self._was_absent = False
-            # False: many writes arrived meanwhile, so ask again at once
-            self._in_step = self._clock.monotonic() < late
-            if self._in_step:
+            self._in_step = self._clock.monotonic() < late_at
+            if self._in_step:  # otherwise many writes have arrived meanwhile, so repeat the request at once
                 await self._clock.sleep(max(0.0, asked_at + ROUND_S - self._clock.boottime()))
 
     @property

@@ -34,21 +34,24 @@ def fast_path_pages(
     `changes` lists (revision, key) in order, and covers whole revisions. `places` maps each watched range to the
     indexes of its changes in that list.
     """
-    known: dict[int, Change] = {}
+    read_changes: dict[int, Change] = {}
     size = 0
-    for some in places.values():
-        for place in some:
-            if place not in known:
-                if len(known) == CHANGES_MAX:
+    for indexes in places.values():
+        for index in indexes:
+            if index not in read_changes:
+                if len(read_changes) == CHANGES_MAX:
                     return {}
-                revision = changes[place][0]
-                first = place
-                while first and changes[first - 1][0] == revision:
-                    first -= 1
-                known[place] = read(revision, place - first)
+                revision = changes[index][0]
+                first_of_revision = index
+                while first_of_revision and changes[first_of_revision - 1][0] == revision:
+                    first_of_revision -= 1
+                read_changes[index] = read(revision, index - first_of_revision)
 
-            size += bytes_of(known[place])
+            size += bytes_of(read_changes[index])
             if size > BYTES_MAX:
                 return {}
 
-    return {wanted: ChangesPage([known[place] for place in some], changes[-1][0]) for wanted, some in places.items()}
+    return {
+        wanted: ChangesPage([read_changes[index] for index in indexes], changes[-1][0])
+        for wanted, indexes in places.items()
+    }

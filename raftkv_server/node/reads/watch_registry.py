@@ -137,9 +137,8 @@ class WatchRegistry:
         With `wants_progress`, the newest revision is reported to the watcher soon.
         """
         subscriber = self._subscribers.setdefault(watcher, _Subscriber(self._visible_revision))
-        if (
-            subscriber.due and subscriber.reported < self._visible_revision
-        ):  # the confirmation must not overtake a failed report
+        has_failed_report = subscriber.due and subscriber.reported < self._visible_revision
+        if has_failed_report:  # the confirmation must not overtake it
             self._notify(watcher, subscriber)
 
         for wanted in end:
@@ -156,9 +155,8 @@ class WatchRegistry:
             watched = self.ranges[wanted]
             watched.watchers[watcher] = subscriber
             subscriber.ranges[wanted] = None
-            subscriber.due.add(
-                RevisionSpan(wanted, self._visible_revision, watched.last)
-            )  # these changes were not noted for it
+            # Changes that are applied but not yet visible were not recorded for this watcher.
+            subscriber.due.add(RevisionSpan(wanted, self._visible_revision, watched.last))
 
         self.on_ranges()
         if wants_progress:
@@ -204,14 +202,15 @@ class WatchRegistry:
                 return
 
             places = self._match_changes(changes)
-            if places is None:
+            if places is None:  # too many to match one by one
                 self._record_changes(self._search(changes), {})
                 return
 
             self.on_changes(after, changes)
             if places:
                 spans = {
-                    wanted: spans_of(wanted, [changes[place][0] for place in some]) for wanted, some in places.items()
+                    wanted: spans_of(wanted, [changes[place][0] for place in indexes])
+                    for wanted, indexes in places.items()
                 }
                 pages = fast_path_pages(changes, places, read)
                 if pages:
@@ -261,13 +260,13 @@ class WatchRegistry:
         The events in `pages` are sent to their watchers at once. If a changed range has no page, an early commit is
         requested.
         """
-        for wanted, some in spans.items():
+        for wanted, range_spans in spans.items():
             watched = self.ranges[wanted]
             page = pages.get(wanted)
             after = watched.last
-            watched.last = max(watched.last, some[-1].last)
+            watched.last = max(watched.last, range_spans[-1].last)
             for watcher, subscriber in watched.watchers.items():
-                for span in some:
+                for span in range_spans:
                     subscriber.due.add(span)
                 if page is not None:
                     watcher.applied(wanted, after, page)
@@ -297,6 +296,7 @@ class WatchRegistry:
             self._notify_all_later()
 
     def _notify(self, watcher: Watcher, subscriber: _Subscriber) -> None:
+        """Report a watcher's pending changes up to the visible revision. If that fails, keep them for a retry."""
         spans = subscriber.due.take(self._visible_revision)
         try:
             watcher.changed(self._visible_revision, spans)

@@ -114,7 +114,8 @@ def read_members(source: Path) -> list[str]:
 
 def _size_from_etcdctl(length_bytes: int) -> int:
     """Return the size of a backup that `etcdctl snapshot save` wrote: whole sectors, and their SHA-256."""
-    return length_bytes + -length_bytes % 512 + 32
+    padding_bytes = -length_bytes % 512
+    return length_bytes + padding_bytes + 32
 
 
 def snapshot_in(source: Path) -> Iterator[bytes]:
@@ -150,11 +151,13 @@ def restore(
     layout = Layout(config.node.data_dir)
     was_empty = not layout.holds_data()
     was_marked = layout.unrestored_file.exists()
-    if not (was_empty or was_marked or (config.node.auto_join and not layout.has_joined())):
+    counts_as_empty = was_empty or was_marked or (config.node.auto_join and not layout.has_joined())
+    if not counts_as_empty:
         raise _holds_data(layout)
 
     check_backup(source, min_revision, short=short)
-    with DataDirectory.open(config, restoring=was_empty) as data:  # if killed from here on, it begins no cluster
+    # `restoring` marks the directory, so that a node does not bootstrap from it if this process is killed.
+    with DataDirectory.open(config, restoring=was_empty) as data:
         try:
             return _fill(data, config, registry, source, progress, min_revision=min_revision or 0, short=short)
         except BaseException:

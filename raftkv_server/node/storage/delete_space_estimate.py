@@ -56,7 +56,8 @@ def budget_of(free_bytes: int, page_bytes: int) -> int | None:
     if free_bytes >= ample_bytes:
         return None
     budget = max(ONE_KEY_BYTES_MAX, free_bytes * 3 // 4)
-    return budget - budget % (1 << (budget.bit_length() - _BUDGET_BITS))
+    step = 1 << (budget.bit_length() - _BUDGET_BITS)
+    return budget - budget % step
 
 
 def encode_budget(budget: int | None) -> tuple[int, ...]:
@@ -91,9 +92,12 @@ def needed_bytes(machine: StateMachine, operation: TypedOperation, page_bytes: i
     records_bytes = 0
     uncopied_bytes = 2 * machine.state.live_bytes  # pages are at least half full
     for key, size, follows_on in islice(_scan(machine, ranges), WIDE_KEYS_MAX):
-        copied_bytes = 0 if follows_on else min(page_bytes, uncopied_bytes)  # the rest of the key's page
+        # A key that starts a run of adjacent keys makes storage copy its page. All copies cannot exceed the store.
+        copied_bytes = 0 if follows_on else min(page_bytes, uncopied_bytes)
         uncopied_bytes -= copied_bytes
-        yield copied_bytes + _stored_bytes(_HEADERS_BYTES + 2 * len(key) + size, page_bytes)
+        history_bytes = _HEADERS_BYTES + 2 * len(key) + size  # the change and the tombstone both hold the key
+        yield copied_bytes + _stored_bytes(history_bytes, page_bytes)
+
         records_bytes += size
         if records_bytes > WIDE_BYTES_MAX:
             return

@@ -175,24 +175,26 @@ class DigestCheck:
 
         while True:
             await clock.sleep(ASK_INTERVAL_S)
-            asked = others()
-            own = machine.digests_at(machine.history_id, machine.applied) if asked else None
+            peers = others()
+            own = machine.digests_at(machine.history_id, machine.applied) if peers else None
             if own is None:
                 continue
 
+            # Matching responses stay valid until the next entry is applied.
             agreeing = [each for each in reported if reported[each] == own and position == machine.applied]
             position = machine.applied
             reported = dict.fromkeys([self._node_id, *agreeing], own)
-            await asyncio.gather(*(collect_digests(each) for each in asked if each not in reported))
+            await asyncio.gather(*(collect_digests(each) for each in peers if each not in reported))
             members = self._members()
-            heard = {each: reported[each] for each in members if each in reported}
-            largest_group = max(Counter(heard.values()).values(), default=0)
+            voter_digests = {each: reported[each] for each in members if each in reported}
+            largest_group = max(Counter(voter_digests.values()).values(), default=0)
             # If two digests differ, wait for a third, so that the alarm can name the member that diverged.
-            if len(heard) == len(members) or largest_group > len(members) // 2:
-                self._compare(position.index, heard, len(members))
-                self._compare_observer(position.index, own, heard, members)
+            if len(voter_digests) == len(members) or largest_group > len(members) // 2:
+                self._compare(position.index, voter_digests, len(members))
+                self._compare_observer(position.index, own, voter_digests, members)
 
     def _propose_check(self, index: int, digests: Digests) -> None:
+        """Report this node's digests at `index` through the log."""
         self._is_proposing = True
 
         def ended(outcome: asyncio.Future[Outcome]) -> None:
@@ -207,7 +209,7 @@ class DigestCheck:
         """Store a member's report, and compare it with the other reports for the same index."""
         is_own = check.node_id == self._node_id
         if is_own and self.was_repaired and self._machine.digests().get(check.index) != check.digests:
-            return
+            return  # the report describes the store from before the repair
 
         reports = self._reports.setdefault(check.index, {})
         reports[check.node_id] = check.digests
@@ -245,12 +247,13 @@ class DigestCheck:
         majority = count > members // 2
         differing = sorted(member for member, digests in reported.items() if not majority or digests != commonest)
         found = _Difference(index, majority, differing)
-        if index <= self.agreed_index or index < self._found.index or found == self._found:
+        is_outdated = index <= self.agreed_index or index < self._found.index
+        if is_outdated or found == self._found:
             return
 
-        is_known = differing == self._differing and majority == self._found.majority
+        is_already_logged = differing == self._differing and majority == self._found.majority
         self._found = found
-        if is_known:
+        if is_already_logged:
             return
 
         self._logger.error(
@@ -268,11 +271,14 @@ class DigestCheck:
         """Clear the alarm for members whose digests match a majority, even while another member is down."""
         if len(reported) == members:
             self.agreed_index = max(self.agreed_index, index)
-        left = [each for each in self._differing if each not in reported]
-        if left != self._differing:
-            self._found = _Difference(self._found.index if left else index, self._found.majority, left)
+        still_differing = [each for each in self._differing if each not in reported]
+        if still_differing != self._differing:
+            self._found = _Difference(
+                self._found.index if still_differing else index, self._found.majority, still_differing
+            )
 
     def _become_faulty(self, index: int) -> None:
+        """Mark this node as faulty, also on disk, because its data differs from the majority's at `index`."""
         self.faulty = self._differs = (
             f"the data of this node ({self._node_id}) differs from that of a majority of the members at index {index}"
         )

@@ -44,6 +44,7 @@ class HangMonitor:
             await self._clock.sleep(POLL_INTERVAL_S)
 
     def _poll(self) -> None:
+        """Update for how long the writer thread has run the same job, and report when that becomes a hang."""
         job = self._current_job()
         was_stuck = bool(self.reason())
         self._job_s = self._job_s + POLL_INTERVAL_S if job is not None and job is self._job else 0.0

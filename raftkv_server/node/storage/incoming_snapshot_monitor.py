@@ -81,6 +81,8 @@ class SnapshotReceiver:
         """Pass a snapshot's chunks through, raising StorageFull if the rest would not fit. Call `end` afterwards."""
         if not self._is_failing:
             self._failures = 0
+
+        # The header gives the snapshot's length, so one that cannot fit is refused before anything is stored.
         head = b""
         async for chunk in chunks:
             head = head + chunk
@@ -90,7 +92,7 @@ class SnapshotReceiver:
         self._total_bytes = read_header(head).length_bytes
         self._done_bytes = 0
         floor_bytes = self._floor_bytes()
-        began_bytes = self._used()
+        used_before_bytes = self._used()
         lacking = self.lacking_bytes(self._total_bytes)
         if lacking > 0:
             raise self._refuse(lacking)
@@ -99,15 +101,17 @@ class SnapshotReceiver:
         self._samples.append((self._now(), 0))
         self._done_bytes = len(head)
         yield head
+
+        # The estimate may be too low, and free space may shrink, so check again before each chunk.
         async for chunk in chunks:
-            needed = _needed_bytes(self._total_bytes) - int(STORED_FACTOR * self._done_bytes)
-            lacking = floor_bytes + needed - self._free()
+            still_needed_bytes = _needed_bytes(self._total_bytes) - int(STORED_FACTOR * self._done_bytes)
+            lacking = floor_bytes + still_needed_bytes - self._free()
             if lacking > 0:
-                self._extra_bytes = max(0, self._used() - began_bytes - int(STORED_FACTOR * self._done_bytes))
+                self._extra_bytes = max(0, self._used() - used_before_bytes - int(STORED_FACTOR * self._done_bytes))
                 raise self._refuse(lacking)
             self._done_bytes += len(chunk)
             now = self._now()
-            if now >= self._samples[-1][0] + 1:
+            if now >= self._samples[-1][0] + 1:  # one sample a second
                 self._samples.append((now, self._done_bytes))
             yield chunk
 
@@ -143,6 +147,7 @@ class SnapshotReceiver:
         return self._low_bytes if free >= self._low_bytes else free // 2
 
     def _refuse(self, lacking_bytes: int) -> StorageFull:
+        """Record that a snapshot does not fit, log that unless it is a repeat, and return the error to raise."""
         is_news = not self._is_refusing
         self._lacking_bytes = lacking_bytes
         self._refused_at = self._now()

@@ -100,7 +100,8 @@ def check_log(log: SurvivingLog, name: str, store: Position, store_history: byte
             f"{store_history.hex()}); {REPLACE}"
         )
     if store.index + 1 < log.first_index:
-        raise (DataDirectoryError if store.index else StoreLost)(
+        error_type = DataDirectoryError if store.index else StoreLost
+        raise error_type(
             f"the store holds data up to index {store.index}, but {name} begins after {log.first_index - 1}: the "
             f"store was lost or put back from an older copy; put the newest store back, or {REPLACE}"
         )

@@ -46,7 +46,9 @@ def check_revisions(revision: int, made_s: int = 0, *, min_revision: int | None,
 
     now_s = time.time()
     earliest_s = max(made_s, revision // (SHORT_REVISIONS_PER_S if short else REVISIONS_PER_S))
-    if now_s < earliest_s - CLOCK_SKEW_MAX_S < DATE_MAX_S:
+    required_s = earliest_s - CLOCK_SKEW_MAX_S
+    is_date_plausible = required_s < DATE_MAX_S
+    if now_s < required_s and is_date_plausible:
         raise ConfigError(
             f"this machine's clock says {moment(now_s)}, but the data is from {moment(earliest_s)}: revisions, and "
             "thus fencing tokens, could be used twice. Correct the clock, or pass `raftkv restore` or `raftkv "

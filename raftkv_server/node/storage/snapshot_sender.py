@@ -127,6 +127,7 @@ class SnapshotSender:
     # ---------------------------------------------------------------- in the thread
 
     def _run(self, read: Callable[[], ReadTransaction]) -> None:
+        """Read and send the snapshot, release its read transaction, and then send what is left in the spool file."""
         try:
             with suppress(_ClosedError), tempfile.TemporaryFile(dir=self._limits.spool_directory) as spool:
                 with read() as txn:
@@ -149,6 +150,7 @@ class SnapshotSender:
         self._call_on_loop(self._begin)
 
         for chunk in source.chunks():
+            # Wait for the receiver, but switch to the spool file once the open transaction costs too much.
             wait_s = 0.0
             while not self.spooled and not self._take_slot(wait_s):
                 self.spooled = pin.is_costly and self._allocate(spool)
@@ -269,12 +271,14 @@ class _Pin:
     def endangers_writes(self, *, is_spooled: bool) -> bool:
         """Return whether space is low and the open transaction is consuming it.
 
-        So a full store can still be copied while little is written. Writes first use up the free pages of the file,
-        which cannot be measured.
+        Low space alone is not enough, so that a full store can still be copied while little is written. Writes first
+        use the file's free pages, which cannot be measured; so any write counts once the transaction is overdue.
         """
         limits = self._limits
         self._store_bytes = used_bytes(limits.store_directory)
-        if not self._is_near_limit and free_bytes(limits.store_directory) >= limits.keep_free_bytes:
+        is_space_low = self._is_near_limit or free_bytes(limits.store_directory) < limits.keep_free_bytes
+        if not is_space_low:
             return False
+
         is_overdue = not is_spooled and time.monotonic() >= self._due_at and limits.revision() != self._revision
         return is_overdue or self._store_bytes - self._began_bytes > GROWTH_BYTES_MIN

@@ -283,9 +283,10 @@ class SpaceMonitor:
             return None
         kept_bytes = self._machine.history_bytes
         limit_bytes = self._machine.settings.get("history_bytes", 0)
-        if limit_bytes <= DEFAULTS["history_bytes"] or not 0 < self._room_bytes < kept_bytes:
-            return None
-        if kept_bytes + self._room_bytes >= limit_bytes:
+        is_limit_raised = limit_bytes > DEFAULTS["history_bytes"]
+        is_half_used = 0 < self._room_bytes < kept_bytes
+        fills_disk_before_limit = kept_bytes + self._room_bytes < limit_bytes
+        if not (is_limit_raised and is_half_used and fills_disk_before_limit):
             return None
 
         return (
@@ -330,29 +331,32 @@ class SpaceMonitor:
         self.used_bytes = space.used_bytes
         self.page_bytes = space.page_bytes
         self.file_bytes = max(space.file_bytes, space.used_bytes)
-        places = [(space.free_bytes, self.store_low_bytes)]
-        places += [(self._free(directory), self._low_bytes) for directory in self._directories]
-        self.free_bytes = min(free for free, _low in places)
-        self._lacking_bytes = max(int(low * _RECOVERED) - free for free, low in places)
-        in_storage, *on_disks = (free - low for free, low in places)
-        # the old and the new snapshot file exist at once
+
+        free_and_thresholds = [(space.free_bytes, self.store_low_bytes)]
+        free_and_thresholds += [(self._free(directory), self._low_bytes) for directory in self._directories]
+        self.free_bytes = min(free for free, _low in free_and_thresholds)
+        self._lacking_bytes = max(int(low * _RECOVERED) - free for free, low in free_and_thresholds)
+
+        # How much the store may still grow. A snapshot file gets half, as the old and the new one exist at once.
+        in_storage, *on_disks = (free - low for free, low in free_and_thresholds)
         for_files = [] if self._is_durable else [room // 2 for room in on_disks]
         self._room_bytes = min([in_storage, *for_files])
+
         if self._is_durable and self.store_low_bytes:
             usable_bytes = space.free_bytes + space.reserve_bytes
             self._own_budget = budget_of(usable_bytes, space.page_bytes)
             self._committer.limit_buffer(max(BUFFER_BYTES_MIN, usable_bytes // COMMITS_IN_ROOM))
 
-        was = self.low
-        self.low = any(free < low * (_RECOVERED if was else 1) for free, low in places)
+        was_low = self.low
+        self.low = any(free < low * (_RECOVERED if was_low else 1) for free, low in free_and_thresholds)
         self._machine.trims_first = self.low and self._is_critical(self._own_budget)
-        if self.low and not was:
+        if self.low and not was_low:
             self._logger.warning(
                 "disk space is low: rejecting writes that grow the store until space is freed",
                 free_bytes=self.free_bytes,
                 lacking_bytes=self._lacking_bytes,
             )
-        elif was and not self.low:
+        elif was_low and not self.low:
             self._logger.info("there is enough disk space again", free_bytes=self.free_bytes)
 
         self._update_limits()
@@ -370,8 +374,8 @@ class SpaceMonitor:
         self._is_low_reported = any(report.low_space for report in machine.members.values())
         self.may_refuse = self.low or self._is_low_reported
         self.removal_budget = min(self._budgets(), default=None)
-        is_well = machine.accepts_commands and not self.may_refuse and not self._reports.in_flight
-        self._committer.check_at_bytes = self._measured_at_bytes + self._check_every_bytes if is_well else 0
+        can_delay_check = machine.accepts_commands and not self.may_refuse and not self._reports.in_flight
+        self._committer.check_at_bytes = self._measured_at_bytes + self._check_every_bytes if can_delay_check else 0
 
     def _budgets(self) -> Iterator[int]:
         if self._own_budget is not None:
@@ -419,7 +423,9 @@ class SpaceMonitor:
         is_low = self.low and self._node_id in self._members()
         if self._own_budget is not None and self._node_id in self._members():
             formats += encode_budget(self._own_budget)
-        if self._reports.in_flight or (reported is not None and reported[:2] == (formats, is_low)):
+
+        is_up_to_date = reported is not None and reported[:2] == (formats, is_low)
+        if self._reports.in_flight or is_up_to_date:
             return
         self._reports.send(commands.report(self._node_id, formats, low_space=is_low))
 
@@ -457,7 +463,7 @@ class SpaceMonitor:
         if self._has_history_outgrown() or self._is_history_in_reserve():
             revision = machine.revision
             self._sizes_before = (machine.state.history_total, machine.state.live_bytes)
-        else:
+        else:  # keep the changes of the last polls for watches
             revision = min(self._polled[0], machine.revision) if len(self._polled) > KEPT_POLLS else 0
 
         if revision > machine.compacted:
@@ -467,6 +473,10 @@ class SpaceMonitor:
         """Return whether the changes since the last poll take too much space. A deleted record only moves into the
         history, so a delete adds little more than its key."""
         state = self._machine.state
-        history_bytes, live_bytes = self._sizes_before = self._sizes_before or (state.history_total, state.live_bytes)
-        added_bytes = state.history_total - history_bytes - max(0, live_bytes - state.live_bytes)
+        if self._sizes_before is None:
+            self._sizes_before = (state.history_total, state.live_bytes)
+        history_bytes_before, live_bytes_before = self._sizes_before
+
+        deleted_bytes = max(0, live_bytes_before - state.live_bytes)
+        added_bytes = state.history_total - history_bytes_before - deleted_bytes
         return added_bytes > self.store_low_bytes // KEPT_SHARE

@@ -42,6 +42,7 @@ class Durations:
         self._seen: tuple[float, float] = 0, 0.0
 
     def note(self, total_count: float, total_s: float) -> None:
+        """Add the operations since the last sample. A lower count means that the totals have restarted at 0."""
         before_count, before_s = self._seen if total_count >= self._seen[0] else (0, 0.0)
         count = int(total_count - before_count)
         if count:

@@ -114,13 +114,17 @@ class Admission:
 
         `sink` receives one outcome or error per command. The commands are identified by consecutive numbers that
         start at `token`.
+
+        The fast path queues a batch of valid puts without decoding it. It reads each command's opcode, which is the
+        second byte, looking inside wrappers for a user or a sequence number. Wrappers that the store's data format
+        cannot record are removed first.
         """
         if self._digest_check.faulty:
             sink.failed(Batch(sink, token, commands, deadline), self._digest_check.refusal())
             return
 
         try:
-            opcodes = [command[1] for command in commands]  # a prefix may hide the real one
+            opcodes = [command[1] for command in commands]
             if _AS_USER in opcodes and self._machine.state.format_version < PERSONS_FORMAT:
                 commands = [*map(self._without_label, commands)]
                 opcodes = [command[1] for command in commands]
@@ -135,7 +139,7 @@ class Admission:
                 opcodes = [command[_INNER_OPERATION if command[1] == _SEQUENCED else 1] for command in commands]
 
             are_valid_puts = opcodes.count(Op.PUT) == len(commands) and self._are_within_limits(commands)
-        except IndexError:
+        except IndexError:  # a command is truncated; the slow path reports that
             are_valid_puts = False
 
         needs_no_checks = are_valid_puts and self.write_gate is None and not self._machine.is_sealed
@@ -190,7 +194,8 @@ class Admission:
     def _admit_individually(self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float) -> None:
         """Slow path: validate each command separately, and report invalid commands to `sink` as failed.
 
-        Consecutive valid commands are queued as one batch.
+        Consecutive ordinary commands (a run) are queued as one batch; lease renewals form runs of their own. A
+        command that is costly, or must pass a gate, gets its own batch.
         """
         run: list[bytes] = []
         weights: list[int] = []
@@ -211,7 +216,7 @@ class Admission:
                 return
 
             try:
-                principal_id, operation, lacking = self._check(command)
+                principal_id, operation, lacking_sizes = self._check(command)
                 weight = operation.weight()
                 cost = self._cost_estimator.cost_of(operation)
                 growth = self._cost_estimator.make_growth_estimator(operation, cost) if cost else None
@@ -223,7 +228,7 @@ class Admission:
             self._checked_parts += self._cost_estimator.take_scanned_rows()
             is_revoke = isinstance(operation, LeaseRevoke)
             needs_space = self._removals.concerns(operation)
-            needs_own_gate = is_revoke or needs_space or lacking
+            needs_own_gate = is_revoke or needs_space or lacking_sizes
             if not (cost or needs_own_gate or self.write_gate):
                 if renews != isinstance(operation, LeaseKeepalive):
                     end_run(number)
@@ -234,19 +239,19 @@ class Admission:
 
             end_run(number)
             alone = Batch(sink, number, [command], deadline, [weight])
-            alone.cost = cost and max(cost, cost_of_bytes(len(command)))
+            alone.cost = max(cost, cost_of_bytes(len(command))) if cost else 0
             alone.growth = growth
             alone.renews = isinstance(operation, LeaseKeepalive) and not cost
-            forward = partial(self._queue_alone, operation, principal_id, lacking)
+            forward = partial(self._queue_alone, operation, principal_id, lacking_sizes)
             if needs_space:
-                queue = partial(self._removals.add, alone, operation, forward, partial(self._was_applied, command))
+                submit = partial(self._removals.add, alone, operation, forward, partial(self._was_applied, command))
             else:
-                queue = partial(forward, alone)
+                submit = partial(forward, alone)
 
             if self.write_gate is None:
-                queue()
+                submit()
             else:
-                self.write_gate.add(alone, operation, queue)
+                self.write_gate.add(alone, operation, submit)
 
         end_run(token + len(commands))
 
@@ -286,6 +291,7 @@ class Admission:
         self._unchecked.append(check)
 
     def _resume_checks(self) -> None:
+        """Continue the deferred validations, for up to `STEP_PARTS` parts in this event loop iteration."""
         self._checked_parts = 0
         try:
             while self._unchecked and self._checked_parts < STEP_PARTS:
@@ -355,6 +361,6 @@ class Admission:
             return
         if growth is Growth.CLAIM and self._space.accepts_claims():
             return
-        if not self._machine.state.revision and is_put_then_delete(operation):
+        if not self._machine.state.revision and is_put_then_delete(operation):  # see `first_revision_command`
             return
         raise NoSpace(f"{reason}, then retry")

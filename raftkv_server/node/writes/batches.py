@@ -178,13 +178,14 @@ def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: in
         room_bytes = min(room_bytes, max(bytes_max, len(queue[0].commands[0]) + COMMAND_OVERHEAD_BYTES))
 
     room_weight = ENTRY_WEIGHT_MAX
-    horizon = now + ENOUGH_TIME_S
+    deadline_max = now + ENOUGH_TIME_S
     earliest = inf
     latest = -inf
     skipped: list[Batch] = []
     while queue:
         batch = queue.popleft()
-        deadline = min(batch.deadline, horizon)
+        deadline = min(batch.deadline, deadline_max)
+        # Skip a batch whose deadline is too far from those of the batches already taken.
         if batches and not latest - OVERDUE_S_MAX <= deadline <= earliest + OVERDUE_S_MAX:
             skipped.append(batch)
             continue
@@ -192,6 +193,7 @@ def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: in
         count = len(batch.commands)
         weight = count if batch.weights is None else sum(batch.weights)
         if count > room_commands or batch.bytes > room_bytes or weight > room_weight:
+            # Put the batch back, split if a part fits. The next iteration takes that part.
             fitting = batch.fitting(room_commands, room_bytes, room_weight)
             queue.extendleft(reversed(batch.cut(fitting)) if fitting else (batch,))
             if fitting:

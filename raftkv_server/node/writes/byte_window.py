@@ -110,6 +110,7 @@ class ByteWindow:
             return
 
         self._latencies_s.append(applied_after_s)
+        # The bytes that this rate replicates in `TARGET_S`. Only a slow entry may shrink the window.
         fitting = int(sent_bytes * TARGET_S / max(applied_after_s, TARGET_S / GROWTH_MAX))
         self._size_bytes = max(fitting, BYTES_MIN if applied_after_s > TARGET_S else self._size_bytes)
 

@@ -65,7 +65,8 @@ class Advertiser:
         if report is None or not (self._wanted or report.urls) or self._commands.in_flight:
             return
 
-        wanted = {**{name: () for name in report.urls if name not in self._transports}, **self._wanted}
+        withdrawn = {name: () for name in report.urls if name not in self._transports}
+        wanted = {**withdrawn, **self._wanted}
         transport = next((name for name, urls in wanted.items() if report.urls.get(name, ()) != urls), None)
         if transport is None or not self._machine.accepts_commands:
             return

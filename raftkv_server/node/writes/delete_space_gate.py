@@ -131,7 +131,8 @@ class RemovalGate:
         """
         deletes = deletes_of(operation)
         bytes_max = len(deletes) * ONE_KEY_BYTES_MAX
-        if deletes and bytes_max <= self._budget and not any(each.is_range() for each in deletes):
+        surely_fits = deletes and bytes_max <= self._budget and not any(each.is_range() for each in deletes)
+        if surely_fits:
             forward(self._weigh(batch, bytes_max))
         elif self._waiting_bytes >= WAITING_BYTES_MAX and not isinstance(operation, Expire):
             batch.fail(Overloaded("too many deletes are waiting while free space is short; retry later"))
@@ -154,11 +155,13 @@ class RemovalGate:
         return self._space.removal_budget or AMPLE_BYTES
 
     def _weigh(self, batch: Batch, size_bytes: int) -> Batch:
+        """Raise the batch's weight to its share of the space budget, so that an entry's deletes fit together."""
         share = min(ENTRY_WEIGHT_MAX, -(-size_bytes * ENTRY_WEIGHT_MAX // self._budget))
         batch.weights = [max(share, *(batch.weights or [1]))]
         return batch
 
     def _end(self, batch: Batch, task: asyncio.Task[None]) -> None:
+        """Clean up after the task that admits `batch`. Fail the batch with the task's error unless it was sent."""
         self._tasks.discard(task)
         self._waiting_bytes -= batch.bytes + _TASK_BYTES
         if batch in self._unsent:
@@ -247,6 +250,7 @@ class RemovalGate:
             await asyncio.sleep(_RECLAIM_POLL_S)
 
     async def _measure(self, operation: TypedOperation, bytes_max: int, keys_max: int) -> _Fit:
+        """Return how many of the keys that `operation` deletes fit within both limits, and the space they need."""
         keys = size_bytes = 0
         await self._pace(operation.count_parts())
         for needed in needed_bytes(self._machine, operation, self._space.page_bytes):

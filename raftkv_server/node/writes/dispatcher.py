@@ -155,7 +155,7 @@ class Dispatcher:
         queued = backlog.commands - in_flight.commands
         if backlog.bytes > BYTES_MIN:
             self._dispatch_by_bytes(now)
-        elif (
+        elif (  # the group is worth an entry
             GROUP_RATIO * queued >= in_flight.commands - in_flight.commands_in_doubt
             or is_overdue
             or queued >= GROUP_COMMANDS

@@ -160,7 +160,7 @@ class Ticker:
 
         now_s = self._clock.boottime()
         if not (machine.state.dedupe_keys or machine.state.leases):
-            self._counted_s = now_s
+            self._counted_s = now_s  # nothing can expire, so this time needs no tick
             return
 
         tick_ms = machine.settings["tick_ms"]
@@ -188,9 +188,9 @@ class Ticker:
         if term != self._term:
             return
 
-        named_ms = self._in_flight_ms
+        proposed_ms = self._in_flight_ms
         self._in_flight_ms = None
-        assert named_ms is not None
+        assert proposed_ms is not None
         now_s = self._clock.boottime()
         self._latency_ms = (now_s - self._proposed_s) * 1_000
         self._is_lost = outcome.cancelled() or error is not None
@@ -202,8 +202,9 @@ class Ticker:
             self._counted_s = now_s
             return
 
+        # Time beyond what one tick may cover is dropped, so that nothing expires early.
         too_late_s = now_s - self._counted_s - allowed_ms / 1_000
-        self._counted_s += min(named_ms, allowed_ms) / 1_000 + max(0.0, too_late_s)
+        self._counted_s += min(proposed_ms, allowed_ms) / 1_000 + max(0.0, too_late_s)
         self.poll()  # after a slow tick the next one is due
 
 
@@ -247,6 +248,7 @@ class LeaseExpirer:
         self._due.clear()
 
     def poll(self) -> None:
+        """As the leader, find expired leases and propose their expiry, within the limits on commands in flight."""
         machine = self._machine
         in_flight = self._in_flight
         if not self._leads or not machine.accepts_commands or machine.is_moving:
@@ -256,7 +258,8 @@ class LeaseExpirer:
 
         if not self._due and machine.state.clock_ms != self._searched_ms:
             found = machine.leases.due(FETCHED_MAX)
-            self._searched_ms = machine.state.clock_ms if len(found) < FETCHED_MAX else -1
+            found_all = len(found) < FETCHED_MAX
+            self._searched_ms = machine.state.clock_ms if found_all else -1  # -1 allows another search
             self._due.extend(due for due in found if due[0] not in in_flight)
 
         while self._due and len(in_flight) < EXPIRIES_MAX and len(self._large) < LARGE_MAX:
@@ -277,6 +280,7 @@ class LeaseExpirer:
             ended.add_done_callback(partial(self._ended, lease))
 
     def _raised(self, lease: int, expiry_ms: int, outcome: asyncio.Future[Outcome]) -> None:
+        """Queue a lease's expiry again, after the upgrade of the data format that it needed."""
         if self._leads and not outcome.cancelled() and outcome.exception() is None:
             self._due.appendleft((lease, expiry_ms))
         self._ended(lease, outcome)

@@ -375,7 +375,8 @@ class Proposer:
         self._stats.count_failed(unknown, proposal.fail(unknown, now))
 
         deadlines = [batch.deadline for batch in proposal.batches if not batch.ended]
-        if proposal in self._dispatcher.byte_window.in_flight or any(batch.cost for batch in proposal.batches):
+        is_large = proposal in self._dispatcher.byte_window.in_flight
+        if is_large or any(batch.cost for batch in proposal.batches):  # it keeps its capacity for `LINGER_S`
             linger_ends = [batch.deadline + LINGER_S for batch in proposal.batches]
             deadlines += [end for end in linger_ends if end > now]
         if not deadlines:

@@ -93,10 +93,36 @@ class Timekeeper:
         await self._clock.sleep(0)  # a simulated pause stops the node's clock, but not the loop's timers
 
     def poll(self, *, is_stopping: bool = False) -> None:
-        """Propose a timestamp for new revisions when it is due, or at once if `is_stopping`."""
+        """As the leader, propose a new cluster's format upgrade, or else a timestamp for the new revisions.
+
+        A timestamp is proposed when it is due, or at once if `is_stopping`.
+        """
         machine = self._machine
         has_times = machine.state.format_version >= TIMES_FORMAT
-        if self._is_replaying or not (has_times or machine.new_cluster_format in _RAISING):
+        self._observe_revision(has_times=has_times)
+        if not self.leads or self._commands.in_flight or not machine.accepts_commands:
+            return
+
+        target = machine.new_cluster_format
+        if target > machine.state.format_version and target in _RAISING and self._can_raise_format(target):
+            self._commands.send(_RAISING[target]())
+            return
+
+        lacks_timestamp = has_times and self._seen > machine.times.revision
+        if lacks_timestamp and (is_stopping or self._clock.boottime() >= self._due_s):
+            self._due_s = self._clock.boottime() + INTERVAL_S
+            after = max(self._unseen, machine.times.revision, machine.identity.base_revision)
+            time_ms = min(max(0, int(self._seen_s * 1_000)), TIME_MS_MAX)
+            self._commands.send(commands.time(min(after, self._seen), self._seen, time_ms))
+
+    def _observe_revision(self, *, has_times: bool) -> None:
+        """Note when the newest revision was first seen, and up to which revision changes get no timestamp.
+
+        `has_times` is whether the store's data format records timestamps.
+        """
+        machine = self._machine
+        will_have_times = has_times or machine.new_cluster_format in _RAISING
+        if self._is_replaying or not will_have_times:
             self._unseen = machine.revision
             self._seen = -1
             self._is_replaying = machine.applied.index < self.replay_index
@@ -107,18 +133,3 @@ class Timekeeper:
                 self._due_s = self._clock.boottime() + INTERVAL_S
             self._seen = machine.revision
             self._seen_s = self._now_s()
-
-        if not self.leads or self._commands.in_flight or not machine.accepts_commands:
-            return
-        target = machine.new_cluster_format
-        if target > machine.state.format_version and target in _RAISING and self._can_raise_format(target):
-            self._commands.send(_RAISING[target]())
-        elif (
-            has_times
-            and self._seen > machine.times.revision
-            and (is_stopping or self._clock.boottime() >= self._due_s)
-        ):
-            self._due_s = self._clock.boottime() + INTERVAL_S
-            after = max(self._unseen, machine.times.revision, machine.identity.base_revision)
-            time_ms = min(max(0, int(self._seen_s * 1_000)), TIME_MS_MAX)
-            self._commands.send(commands.time(min(after, self._seen), self._seen, time_ms))

@@ -84,10 +84,12 @@ class SizeGate:
         raising.add_done_callback(partial(self._pass_on, batch, sizes))
 
     def _pass_on(self, batch: Batch, sizes: int, raising: asyncio.Future[Outcome]) -> None:
+        """Propose `batch` after the attempt to raise the size limits, or fail it if they are still too low."""
         failure = raising.exception()
         # Apply refuses the command for the same reason, and its worker tries again with the new permissions.
         is_outdated = not failure and raising.result().status == Status.RIGHTS_CHANGED
-        if is_outdated or not sizes & ~self._machine.state.sizes:
+        lacking_sizes = sizes & ~self._machine.state.sizes
+        if is_outdated or not lacking_sizes:
             self._proposer.add(batch)
         else:  # whatever became of `raise_limits`, the command itself was not proposed
             why = failure or raising.result().payload
@@ -100,8 +102,11 @@ def has_short_key(put: bytes) -> bool:
     This reads only the key's header, which is much faster than decoding the command. Raises IndexError for some
     malformed commands.
     """
+    # Skip the wrappers for a user and a sequence number. Byte 1 is an opcode, and byte 3 the length of the user's id.
     at = PRINCIPAL_OFFSET + put[3] if put[1] == _BY else 0
     if put[at + 1] == _IN_TURN:
         at += INNER_OFFSET
-    at += 3 if put[at + 2] == _NIL else 4 + put[at + 3]  # over the operation and the idempotency key
+
+    # Skip the array header, the opcode, and the idempotency key: nil, or a two-byte header and the key's bytes.
+    at += 3 if put[at + 2] == _NIL else 4 + put[at + 3]
     return put[at : at + 3] <= _LONGEST_HEAD

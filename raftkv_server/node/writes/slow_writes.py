@@ -59,13 +59,13 @@ class SlowWrites:
         longest = max(phases, key=phases.__getitem__)
         log_sync_s = min(engine_s, max(0.0, after.log_sync_s - before.log_sync_s))  # a new sidecar counts from 0
         is_own_disk = longest == "commit" and log_sync_s > phases["commit"] / 2
+        hint = f"this node's disk spent {log_sync_s:.1f} s syncing the log" if is_own_disk else _EXPLANATIONS[longest]
+
         self._log.log(
             waited_for=longest,
             duration_s=round(duration_s, 3),
             **{f"{phase}_s": round(seconds, 3) for phase, seconds in phases.items()},
             commands=commands,
             outcome=outcome,
-            hint=f"this node's disk spent {log_sync_s:.1f} s syncing the log"
-            if is_own_disk
-            else _EXPLANATIONS[longest],
+            hint=hint,
         )

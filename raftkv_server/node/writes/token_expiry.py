@@ -54,6 +54,7 @@ class TokenExpirer:
         self.leads = False
 
     def poll(self) -> None:
+        """Detect a jump of the wall clock and, as the leader, propose the removal of the next expired token."""
         now_s = self._now_s()
         monotonic = self._monotonic()
         if abs(now_s - monotonic - self._offset_s) > JUMP_S:
@@ -64,6 +65,7 @@ class TokenExpirer:
         if not self.leads or self._commands.in_flight or not self._machine.accepts_commands:
             return
 
+        # During the grace period, skip the tokens that may seem expired only because the clock is wrong.
         after_s = self._steady_since_s if monotonic < self._grace_ends else 0
         first = self._machine.users.first_to_expire(after_s)
         if first is None:

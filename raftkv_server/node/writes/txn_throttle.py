@@ -68,6 +68,7 @@ def cost_of(
         return COST_MAX
 
     ranges = _ranges_of(operation)
+    # Each range costs as much as the whole store, unless a scan shows that it is small.
     whole = _cost_of_store(state)
     costs = dict.fromkeys(ranges, whole)
     if whole > COST_MIN and len(costs) <= SCANNED_RANGES_MAX:
@@ -81,8 +82,8 @@ def cost_of(
 
 
 def _ranges_of(operation: TypedOperation) -> list[Bounds]:
-    compared = [each.bounds() for each in operation.all_compares() if each.end is not None]
-    return compared + [each.bounds() for each in operation.key_operations() if each.is_range()]
+    compared_ranges = [each.bounds() for each in operation.all_compares() if each.end is not None]
+    return compared_ranges + [each.bounds() for each in operation.key_operations() if each.is_range()]
 
 
 def _cost_of_store(state: State) -> int:
@@ -201,7 +202,7 @@ class CostlyQueue:
                 room -= cost
 
             del self.queues[key]
-            if queue:
+            if queue:  # move it to the end of the round-robin order
                 self.queues[key] = queue
 
         return taken
