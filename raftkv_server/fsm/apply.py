@@ -82,7 +82,11 @@ class Applier(ApplyContext):
 
     # one return per outcome
     def execute(self, data: bytes, at: Position) -> Outcome | Steps[Outcome]:  # noqa: PLR0911
-        """Execute one encoded command of the log entry at `at`. A long-running command returns a generator."""
+        """Execute one encoded command of the log entry at `at`. A long-running command returns a generator.
+
+        It decodes the command, checks its sender, answers a retry from the stored result, and then calls the
+        handler, whose writes are rolled back if it refuses the command.
+        """
         state = self.state
         self.idempotency.write_sequences()
         self.keys.begin_command()
@@ -133,7 +137,7 @@ class Applier(ApplyContext):
         self.at = at
 
         try:
-            if command.format_version > max(2, self.entry_format):
+            if command.format_version > max(2, self.entry_format):  # format 1 allows the commands of format 2
                 raise CommandRefused(Status.UNSUPPORTED, f"log format {self.entry_format} does not allow {op.name}")
             if self.is_moving and conflicts_with_move(operation):
                 raise CommandRefused(Status.MOVING, MOVING)
@@ -152,6 +156,7 @@ class Applier(ApplyContext):
         return self._succeed(command, payload)
 
     def _execute_in_steps(self, command: DecodedCommand) -> Steps[Outcome]:
+        """Run a command whose handler may pause, and roll it back, also in steps, if it is refused."""
         saved = self.state.copy()
         try:
             payload = yield from HANDLERS[command.operation.op](self, command.operation)
@@ -181,8 +186,9 @@ class Applier(ApplyContext):
         format_version = command.format_version
         if self.keys.changes:
             state.revision = self.keys.revision
+        else:
+            self.non_key_commands += 1
 
-        self.non_key_commands += not self.keys.changes
         if format_version > state.format_version:
             name = self.keys.principal.name if self.keys.principal else ""
             self.format_raises.append(FormatRaise(self.at, state.format_version, format_version, op, name))

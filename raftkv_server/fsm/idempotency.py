@@ -33,6 +33,10 @@ __all__ = ["IdempotencyTable"]
 _HEAD: Final = bytes((FORMAT, 0))
 _SEQUENCE_HEAD: Final = b"\x93\xcf"
 """The start of an array of three elements, the first being a sequence number in 8 bytes."""
+_REQUEST_HASH: Final = slice(2, 10)
+_EXPIRY: Final = slice(10, 18)
+_RESULT: Final = slice(18, None)
+"""The fields of a row, after its format and flags."""
 _NIL: Final = b"\xc0"
 _pack: Final = msgpack.Packer(autoreset=True).pack
 EXPIRED_KEYS_MAX: Final = 256
@@ -62,15 +66,16 @@ class IdempotencyTable:
     def _put(self, key: bytes, row: bytes | None) -> None:
         """Store an idempotency record, or delete it if `row` is None, and update the usage counters."""
         state = self._state
-        rows = state.aux_rows
-        size = state.aux_bytes
+        rows_before = state.aux_rows
+        bytes_before = state.aux_bytes
         self._aux.put("dedupe", key, row)
-        rows = state.aux_rows - rows
-        size = state.aux_bytes - size
-        state.dedupe_keys += rows
-        state.dedupe_bytes += size
-        if not key[0]:
-            self._count(key, rows, size)
+        added_rows = state.aux_rows - rows_before
+        added_bytes = state.aux_bytes - bytes_before
+
+        state.dedupe_keys += added_rows
+        state.dedupe_bytes += added_bytes
+        if not key[0]:  # a user's scope begins with a zero byte
+            self._count(key, added_rows, added_bytes)
 
     def _count(self, key: bytes, rows: int, size: int) -> None:
         scope = key[: key.find(0, 1) + 1]
@@ -102,9 +107,9 @@ class IdempotencyTable:
         `sequence` is its sequence number, if it has one.
         """
         row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if sequence else None
-        last = 0 if row is None else _last_sequence(row)
-        if last:
-            return last == sequence
+        last_sequence = 0 if row is None else _last_sequence(row)
+        if last_sequence:
+            return last_sequence == sequence
         return self._buffer.get("dedupe", key) is not None
 
     def sequence_of(self, key: bytes) -> int:
@@ -132,15 +137,17 @@ class IdempotencyTable:
         """
         state = self._state
         row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if sequence else None
-        last = 0 if row is None else _last_sequence(row)
-        if 0 < last < sequence:
+        last_sequence = 0 if row is None else _last_sequence(row)
+        if 0 < last_sequence < sequence:  # the next write of a known client
             return None
-        if not last:  # it may have been sent without a sequence number, while members were older
+        if not last_sequence:  # it may have been sent without a sequence number, while members were older
             row = self._buffer.get("dedupe", key) or row
 
-        if last > sequence or (row is None and sequence > 1):
+        if last_sequence > sequence or (row is None and sequence > 1):
             reason = (
-                f"a later write (turn={last}) was already applied" if last else "this idempotency key has expired"
+                f"a later write (turn={last_sequence}) was already applied"
+                if last_sequence
+                else "this idempotency key has expired"
             )
             return Outcome(Status.TURN_PASSED, state.revision, f"{reason}; use a new idempotency key and turn=1")
 
@@ -149,14 +156,14 @@ class IdempotencyTable:
             return Outcome(Status.DEDUPE_FULL, state.revision, reason) if reason else None
 
         check_head("remembered idempotency key", row)
-        if row[2:10] != _request_hash(data):
+        if row[_REQUEST_HASH] != _request_hash(data):
             return Outcome(
                 Status.IDEMPOTENCY_MISMATCH,
                 state.revision,
                 "this idempotency key was used with another request; use a new key",
             )
 
-        *_sequence, revision, payload = msgpack.unpackb(row[18:])
+        *_sequence, revision, payload = msgpack.unpackb(row[_RESULT])
         return Outcome(Status.OK, revision, payload, True)
 
     def next_put(
@@ -188,7 +195,7 @@ class IdempotencyTable:
         last = _last_sequence(row)
         if not last or _expiry(row) < self._expiry(settings):
             return None
-        return last, 0, b"", row[10:18]
+        return last, 0, b"", row[_EXPIRY]
 
     def write_sequences(self) -> None:
         """Flush the pending client sequence numbers from `next_put` to the `dedupe` table.
@@ -211,23 +218,25 @@ class IdempotencyTable:
     def remember(
         self, key: bytes, data: bytes, outcome: Outcome, settings: Mapping[str, int], *, sequence: int = 0
     ) -> None:
+        """Store the outcome of the command `data` for retries: under `key`, or in its client's row if sequenced."""
         packed = msgpack.packb([outcome.revision, outcome.payload])
         if len(packed) > settings["dedupe_outcome_bytes"]:
             packed = msgpack.packb([outcome.revision, None])
 
         expiry = self._expiry(settings)
         if sequence:
+            # Insert the sequence number as the array's first element.
             packed = _SEQUENCE_HEAD + sequence.to_bytes(8, "big") + packed[1:]
             key = split_sequence_number(key)[0]
             row = self._buffer.get("dedupe", key)
-            known = 0 if row is None else _expiry(row)
-            if known < expiry:
-                if known:
-                    self._expiries.remove(known, key)
-                expiry += settings["dedupe_ttl_ms"]
+            stored_expiry = 0 if row is None else _expiry(row)
+            if stored_expiry < expiry:
+                if stored_expiry:
+                    self._expiries.remove(stored_expiry, key)
+                expiry += settings["dedupe_ttl_ms"]  # twice the TTL, so that the next writes need not move it
                 self._expiries.add(expiry, key)
             else:
-                expiry = known
+                expiry = stored_expiry
         else:
             self._expiries.add(expiry, key)
 
@@ -250,7 +259,7 @@ def _request_hash(data: bytes) -> bytes:
 
 
 def _expiry(row: bytes) -> int:
-    return int.from_bytes(row[10:18], "big")
+    return int.from_bytes(row[_EXPIRY], "big")
 
 
 def _last_sequence(row: bytes) -> int:

@@ -168,24 +168,26 @@ class Leases:
         lost = set()
         for lease in dict.fromkeys(leases):
             row = self._row(lease)
-            if not self._may_take_over(row, lease):
-                if self._has_lost_permission(lease, row):
+            if self._may_take_over(row, lease):
+                if len(leases) > 1 and self._is_at_limit(self.principal):
                     lost.add(lease)
-            elif len(leases) > 1 and self._is_at_limit(self.principal):
+                else:
+                    self._take_over(lease)
+            elif self._has_lost_permission(lease, row):
                 lost.add(lease)
-            else:
-                self._take_over(lease)
 
-        if lost and len(leases) == 1:
+        if lost and len(leases) == 1:  # a single lease gets an error instead of 0
             self._check_permissions(*leases)
         return [0 if lease in lost else self._keep_alive(lease, tick_ms) for lease in leases]
 
     def _keep_alive(self, lease: int, tick_ms: int) -> int:
+        """Restart one lease's time to live, and return it in ms; 0 if the lease has expired or does not exist."""
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return 0
         user = self.principal
         owner = row.principal_id
+        # The caller has checked the keys, so record the owner's current permissions version.
         if user is not None and owner != user.encoded and user_of(owner) == user.name and not is_label(owner):
             row = row._replace(principal_id=user.encoded)
         self._set_expiry(lease, row, expiry_ms(self._state, effective_ttl_ms(row.ttl_ms), tick_ms))
@@ -196,11 +198,9 @@ class Leases:
         if self._may_take_over(self._row(lease), lease):
             return
         self._check_permissions(lease)
-        if (
-            self.principal
-            and self._state.format_version >= LEASE_RULES_FORMAT
-            and self._has_unwritable_key(lease, self.principal)
-        ):
+
+        always_checks_keys = self._state.format_version >= LEASE_RULES_FORMAT  # an admin may have attached any key
+        if self.principal and always_checks_keys and self._has_unwritable_key(lease, self.principal):
             raise CommandRefused(
                 Status.FORBIDDEN,
                 f"lease {lease:x} has a key that {self.principal.name} may not write; let it expire, or ask an "
@@ -210,7 +210,8 @@ class Leases:
     def needs_format_5(self, lease: int, principal: Principal | None = None) -> bool:
         """Return whether upgrading to data format version 5 would change the result of `principal` removing `lease`.
 
-        May be called while an entry is partly applied.
+        That version refuses a revoke if the user may not write one of the keys, and removes more keys in one
+        revision. May be called while an entry is partly applied.
         """
         row = self._row(lease)
         if row is None or not row.expiry_ms:
@@ -219,7 +220,7 @@ class Leases:
         if principal is not None and not principal.is_admin:
             if user_of(row.principal_id) != principal.name:
                 return False
-            if self._has_unwritable_key(lease, principal):
+            if self._has_unwritable_key(lease, principal):  # older formats skip this check for unchanged permissions
                 return row.principal_id == principal.encoded
 
         if self.weight(lease) < COMMAND_WEIGHT_MAX:
@@ -246,6 +247,7 @@ class Leases:
         return user.leases_max is not None and self.counts[user.name] >= user.leases_max
 
     def _take_over(self, lease: int) -> None:
+        """Make the current user the lease's owner, with no permissions version, so that renewals check its keys."""
         user = self.principal
         row = self._row(lease)
         assert user is not None
@@ -275,6 +277,7 @@ class Leases:
         return self._has_unwritable_key(lease, principal)
 
     def _has_unwritable_key(self, lease: int, principal: Principal) -> bool:
+        """Return whether the lease has a key that `principal` may not write, skipping whole writable ranges."""
         at = None if principal.is_admin else b""
         while at is not None:
             key = next(self.keys(lease, at), None)
@@ -286,6 +289,7 @@ class Leases:
         return False
 
     def _check_owner(self, lease: int, row: LeaseRow) -> None:
+        """Raise CommandRefused if the current user is neither the lease's owner nor an admin."""
         if (
             self.principal is not None
             and not self.principal.is_admin

@@ -76,6 +76,9 @@ class Quotas:
         """The first slots of the quotas between two bounds, outermost first."""
         self._innermost: dict[bytes, tuple[int, ...]] = {}
         """Like `_slots`, but keyed by prefix, for each quota that has no other quota below it."""
+
+        # Sweep the sorted prefixes. `ends` is a stack with the ends of the quotas that cover the current key, and the
+        # final None closes them all.
         ends: list[bytes | None] = []
         for number, prefix in enumerate((*self.prefixes, None)):
             while ends and (end := ends[-1]) is not None and (prefix is None or end <= prefix):
@@ -89,7 +92,8 @@ class Quotas:
                 self._slots.append((*self._slots[-1], 2 * number))
                 self._enforce(2 * number, self._definitions[prefix])
                 if len(ends) > 1:
-                    self._innermost.pop(self.prefixes[self._slots[-1][-2] // 2], None)
+                    parent_slot = self._slots[-1][-2]
+                    self._innermost.pop(self.prefixes[parent_slot // 2], None)
                 self._innermost[prefix] = self._slots[-1]
 
         self._slash_min = min(map(len, self._innermost), default=1) - 1
@@ -99,13 +103,15 @@ class Quotas:
         """
 
     def _enforce(self, first: int, definition: _Definition) -> None:
+        """Set the limits and warning levels of the quota at slot `first`, unless it is still being counted."""
         if definition.uncounted is not None:
             self.uncounted[first] = definition.uncounted
             return
         self.uncounted.pop(first, None)
         for slot, limit in enumerate(definition[:2], first):
-            self._limits[slot] = most = _UNLIMITED if limit == NO_LIMIT else limit
-            self._warning[slot] = max(1, -(-most * WARNING_PERCENT // 100))
+            most = _UNLIMITED if limit == NO_LIMIT else limit
+            self._limits[slot] = most
+            self._warning[slot] = max(1, -(-most * WARNING_PERCENT // 100))  # rounded up
 
     # ---------------------------------------------------------------- changes of keys
 
@@ -120,6 +126,7 @@ class Quotas:
             size = len(key) + value_bytes
         else:
             keys = 0
+            # The new value's size less the old one's. Byte 1 holds the record's flags.
             size = value_bytes - len(old) + (value_start(old) if old[1] else _RECORD_HEAD_BYTES)
             if not size:
                 return True
@@ -135,9 +142,9 @@ class Quotas:
 
         used = self._used
         if size > 0:  # as with every new key
-            most = self._limits
+            limits = self._limits
             for slot in slots:
-                if used[slot + 1] + size > most[slot + 1] or (keys and used[slot] >= most[slot]):
+                if used[slot + 1] + size > limits[slot + 1] or (keys and used[slot] >= limits[slot]):
                     return False
 
         for slot in slots:

@@ -96,8 +96,8 @@ class StateMachine(Applier):
         self.trims_first = False
         """Space is so short that entries must wait until compacted history is trimmed."""
         self._is_aborted = False
-        self._before_completion: Callable[[], Steps[None]] | None = None
         """Whether an error left an entry partly applied."""
+        self._before_completion: Callable[[], Steps[None]] | None = None
         self.on_executed: Callable[[int, DecodedEntry, Sequence[Outcome], int], Steps[None]] | None = None
         """Called after the commands of an entry, with its index, their outcomes and the revision before them. Its
         steps are part of the entry."""
@@ -323,6 +323,7 @@ class StateMachine(Applier):
                 is_reported = format_version > self.state.format_version or (
                     self.on_executed is not None and self.is_reported(commands)
                 )
+                # The general path, which can pause. Entries of only plain puts take the shorter one below.
                 if is_reported or not _PUTS.issuperset(map(_KIND, commands)):
                     self.steps = self._apply_in_steps(decoded, at, is_reported)
                     while (applied := self.resume()) is None:
@@ -383,7 +384,7 @@ class StateMachine(Applier):
         if self._before_completion is not None:
             yield from self._before_completion()
         if self.buffer.pending_bytes > self.buffer_bytes_max or (self.trims_first and self.is_trimming):
-            yield
+            yield  # a pause makes the next entry wait for a storage commit
 
         self._completed_state = self.state
         self._set_applied(at)
@@ -514,9 +515,9 @@ class StateMachine(Applier):
         if synced:
             self.durable = self.visible
             commits.clear()
-        elif at_risk is None:
+        elif at_risk is None:  # only a sync makes commits durable
             commits.clear()
-        else:
+        else:  # all but the newest `at_risk` commits are durable
             while len(commits) > at_risk:
                 self.durable = max(self.durable, commits.popleft())
 
@@ -547,6 +548,7 @@ class StateMachine(Applier):
 
 
 def _write_rows(txn: WriteTransaction, table: str, rows: Mapping[bytes, bytes | None]) -> None:
+    """Write and delete buffered rows of a table, in sorted batches. A row of None is a deletion."""
     pending: Iterator[Any] = iter(rows.items())
     has_deletes = None in rows.values()
     while part := [*islice(pending, WRITTEN_ROWS_MAX)]:

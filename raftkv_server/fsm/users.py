@@ -197,13 +197,15 @@ class Users:
         """
         changes = {}
         for name, old in self.by_name.items():
-            kept = tuple(
+            kept_rows = tuple(
                 row
                 for row, token in zip(old.token_rows, old.tokens, strict=True)
                 if issuer not in ("", token.issuer) or person not in ("", token.person)
             )
-            if kept != old.token_rows:
-                changes[name] = old._replace(rights_version=self.number + 1, token_rows=kept).without_stale_logins()
+            if kept_rows != old.token_rows:
+                changes[name] = old._replace(
+                    rights_version=self.number + 1, token_rows=kept_rows
+                ).without_stale_logins()
 
         if not changes:
             raise CommandRefused(Status.NOT_GRANTED, "no such token; `raftkv token list` shows issuers and persons")
@@ -250,7 +252,9 @@ class Users:
         changed = {name for name, role in role_changes.items() if role != self.roles.get(name)}
         deleted = {name for name, role in role_changes.items() if role is None}
         narrowed = {
-            name for name, role in role_changes.items() if not (role and role.includes(self.roles.get(name, Role())))
+            name
+            for name, role in role_changes.items()
+            if role is None or not role.includes(self.roles.get(name, Role()))
         }
         holders = {}
         for name, known in sorted({**self.by_name, **changes}.items()):
@@ -299,6 +303,8 @@ class Users:
         digest = self._state.local_digest + row_hash(USERS_KEY, row)
         self._state.local_digest = (digest - (row_hash(USERS_KEY, self.row) if self.row else 0)) & DIGEST_MASK
         self._buffer.put("meta", USERS_KEY, row)
+
+        # Update the caches that are derived from the users.
         for name, new in changes.items():
             if name in self.by_name:
                 del self.principals[encode_principal(name, self.by_name[name].rights_version)]

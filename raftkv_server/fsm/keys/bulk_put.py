@@ -73,14 +73,15 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     revision = state.revision + 1
     sub_revisions = _SUB_REVISIONS[:count]
     revision_prefix = CHANGE_KEY.pack(revision, 0)[:-4]
-    mark = HAS_ATTRIBUTES if tag else 0
+    record_flags = HAS_ATTRIBUTES if tag else 0
     if tag:
         values = [tag + value for value in values]
 
-    heads = _heads_of_new_keys(mark, revision, sub_revisions)
-    flags = [0] * count
-    changed = [*keys]
-    mods, subs = ([each] * count for each in NO_CHANGE)
+    # Assume that every key is new; then correct the entries of keys that exist, or that have a tombstone.
+    heads = _heads_of_new_keys(record_flags, revision, sub_revisions)
+    change_flags = [0] * count
+    change_bodies = [*keys]
+    previous_revisions, previous_subs = ([each] * count for each in NO_CHANGE)
     if replaced or not buffer.is_empty("tombstones"):
         for number, tkey in enumerate(tkeys):
             old = replaced.get(tkey)
@@ -88,36 +89,50 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
                 mod, sub = remove_tombstone(buffer, tkey, state.compacted)
             else:
                 _form, _flags, create, mod, version, lease, sub = RECORD_HEAD.unpack_from(old)
-                heads[number] = RECORD_HEAD.pack(FORMAT, mark, create, revision, version + 1, 0, number)
-                flags[number], changed[number] = HAS_PREIMAGE, keys[number] + old
+                heads[number] = RECORD_HEAD.pack(FORMAT, record_flags, create, revision, version + 1, 0, number)
+                change_flags[number], change_bodies[number] = HAS_PREIMAGE, keys[number] + old
                 state.kv_digest -= row_hash(keys[number], old)
                 if lease:
                     leases.detach(lease, keys[number])
 
-            mods[number] = mod
-            subs[number] = sub
+            previous_revisions[number] = mod
+            previous_subs[number] = sub
             if mod > state.compacted:
                 layer.tables["next"][CHANGE_KEY.pack(mod, sub)] = POINTER.pack(FORMAT, 0, revision, number)
                 layer.pending_bytes += POINTER_BYTES
 
+    # Build and write all records and history rows at once.
     rows = [*map(add, heads, values)]
     lengths = [*map(len, keys)]
     state.kv_digest = (state.kv_digest + _sum_of_hashes(keys, lengths, rows)) & DIGEST_MASK
 
-    fixed = CHANGE_OVERHEAD + CHANGE_HEAD.size
-    totals = [*accumulate([fixed + len(each) for each in changed], initial=state.history_total)]
-    change_heads = map(CHANGE_HEAD.pack, repeat(FORMAT), flags, repeat(CHANGE_PUT), lengths, mods, subs, totals)
+    fixed_bytes = CHANGE_OVERHEAD + CHANGE_HEAD.size
+    history_totals = [*accumulate([fixed_bytes + len(each) for each in change_bodies], initial=state.history_total)]
+    change_heads = map(
+        CHANGE_HEAD.pack,
+        repeat(FORMAT),
+        change_flags,
+        repeat(CHANGE_PUT),
+        lengths,
+        previous_revisions,
+        previous_subs,
+        history_totals,
+    )
     layer.tables["kv"].update(zip(tkeys, rows, strict=True))
     layer.tables["changes"].update(
-        zip(map(add, repeat(revision_prefix), sub_revisions), map(add, change_heads, changed), strict=True)
+        zip(map(add, repeat(revision_prefix), sub_revisions), map(add, change_heads, change_bodies), strict=True)
     )
 
     tkeys_bytes = sum(map(len, tkeys))
     rows_bytes = sum(map(len, rows))
     layer.pending_bytes += (
-        tkeys_bytes + rows_bytes + totals[-1] - totals[0] + (2 * ROW_COST_BYTES - ROW_OVERHEAD) * count
+        tkeys_bytes
+        + rows_bytes
+        + history_totals[-1]
+        - history_totals[0]
+        + (2 * ROW_COST_BYTES - ROW_OVERHEAD) * count
     )
-    state.history_total = totals[-1]
+    state.history_total = history_totals[-1]
     state.live_bytes += tkeys_bytes - sum(map(len, replaced)) + rows_bytes - replaced_bytes
     state.keys += count - len(replaced)
     return True

@@ -86,7 +86,7 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
     first = state.revision + 1
     _put_keys(chain((put,), puts), buffer, state, leases, bound, settings, quotas)
     outcomes = [new(Outcome, (_OK, revision, None, False)) for revision in range(first, state.revision + 1)]
-    for revision in conditional:
+    for revision in conditional:  # a compare-and-swap gets the result of a transaction that succeeded
         outcomes[revision - first] = new(Outcome, (_OK, revision, [True, [None]], False))
     return outcomes
 
@@ -109,16 +109,17 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
     for index in range(start, len(commands)):
         data = commands[index]
         scope = tag = b""
+        # Unwrap a user's command. Byte 3 is the length of the sender's id.
         if data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
-            inner = PRINCIPAL_OFFSET + data[3]
-            sender = data[PRINCIPAL_OFFSET:inner]
-            principal = principals.get(sender) or principals.get(split_principal(data[:inner])[0])
+            inner_offset = PRINCIPAL_OFFSET + data[3]
+            sender = data[PRINCIPAL_OFFSET:inner_offset]
+            principal = principals.get(sender) or principals.get(split_principal(data[:inner_offset])[0])
             if principal:
                 scope = principal.scope
                 tag = principal.tag
             elif not (state.format_version >= LABELS_FORMAT and is_label(sender)):
-                return
-            data = data[inner:]
+                return  # the general path handles an unknown user
+            data = data[inner_offset:]
 
         if data[:INNER_OFFSET] == SEQUENCED_HEAD and idempotency is not None:
             sequenced = idempotency.next_put(data, state.revision + 1, settings, scope)
@@ -130,6 +131,7 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
         elif (put := decode_put(data)) is not None:
             yield put[0], put[1], tag
         elif (swap := decode_conditional_put(data)) is not None and _mod_revision_of(buffer, swap[0]) == swap[2]:
+            # `swap` is the key, the value and the expected mod revision.
             yield swap[0], swap[1], tag
             conditional.append(state.revision)
         else:
@@ -155,7 +157,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
     layer = buffer.layer_for(())
     kv = layer.tables["kv"]
     changes = layer.tables["changes"]
-    following = layer.tables["next"]
+    next_pointers = layer.tables["next"]
     history_revisions = settings["history_revisions"]
     history_bytes = settings["history_bytes"]
     admit = quotas.admit_put if quotas.prefixes else None
@@ -163,36 +165,36 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
     pending_bytes = 0
     for revision, (key, value, tag) in enumerate(puts, state.revision + 1):
         tkey = KEY_PREFIX + key
-        hashed = _pack_length(len(key)) + key
+        hash_prefix = _pack_length(len(key)) + key
         old = buffer.get("kv", tkey)
         if admit is not None and not admit(key, old, len(value)):
             break
 
-        mark, tail = (HAS_ATTRIBUTES, tag + value) if tag else (0, value)
+        record_flags, tail = (HAS_ATTRIBUTES, tag + value) if tag else (0, value)
         if old is None:
-            flags = 0
-            changed = key
-            row = _pack_record(FORMAT, mark, revision, revision, 1, 0, 0) + tail
+            change_flags = 0
+            change_body = key
+            row = _pack_record(FORMAT, record_flags, revision, revision, 1, 0, 0) + tail
             created.append(tkey)
             mod, sub = remove_tombstone(buffer, tkey, state.compacted)
             state.keys += 1
             state.live_bytes += len(tkey) + len(row)
         else:
-            flags = HAS_PREIMAGE
-            changed = key + old
+            change_flags = HAS_PREIMAGE
+            change_body = key + old
             _form, _flags, create, mod, version, lease, sub = _unpack_record(old)
-            row = _pack_record(FORMAT, mark, create, revision, version + 1, 0, 0) + tail
-            state.kv_digest -= _hash(hashed + old)
+            row = _pack_record(FORMAT, record_flags, create, revision, version + 1, 0, 0) + tail
+            state.kv_digest -= _hash(hash_prefix + old)
             state.live_bytes += len(row) - len(old)
             if lease:
                 leases.detach(lease, key)
 
-        state.kv_digest = (state.kv_digest + _hash(hashed + row)) & DIGEST_MASK
+        state.kv_digest = (state.kv_digest + _hash(hash_prefix + row)) & DIGEST_MASK
         kv[tkey] = row
-        change = _pack_change(FORMAT, flags, CHANGE_PUT, len(key), mod, sub, state.history_total) + changed
+        change = _pack_change(FORMAT, change_flags, CHANGE_PUT, len(key), mod, sub, state.history_total) + change_body
         changes[_pack_change_key(revision, 0)] = change
         if mod > state.compacted:
-            following[_pack_change_key(mod, sub)] = _pack_pointer(FORMAT, 0, revision, 0)
+            next_pointers[_pack_change_key(mod, sub)] = _pack_pointer(FORMAT, 0, revision, 0)
             pending_bytes += POINTER_BYTES
 
         state.history_total += CHANGE_OVERHEAD + len(change)

@@ -136,6 +136,7 @@ class WideExecutor:
         return True
 
     def _examine(self, row: bytes) -> None:
+        """Count a row against what one transaction may examine. Raises CommandRefused."""
         self._examined_rows += 1
         self._examined_bytes += len(row)
         if self._examined_rows > WIDE_EXAMINED_ROWS_MAX or self._examined_bytes > WIDE_EXAMINED_BYTES_MAX:
@@ -148,6 +149,7 @@ class WideExecutor:
     # ---------------------------------------------------------------- compares
 
     def _decide(self, txn: Transaction) -> Steps[_Plan]:
+        """Evaluate the compares of a transaction and of its nested ones, and return the operations to execute."""
         succeeded = True
         for compare in txn.compares:
             succeeded = yield from self._holds(compare)
@@ -159,6 +161,7 @@ class WideExecutor:
         return _Plan(succeeded, steps)
 
     def _holds(self, compare: TypedCompare) -> Steps[bool]:
+        """Return whether a compare holds for every key in its range. A range without keys counts as a missing key."""
         if self._is_strict and compare.target == Target.MOD and not (yield from self._deletions_hold(compare)):
             return False
         result: bool | None = None
@@ -170,7 +173,8 @@ class WideExecutor:
 
         yield from self._scan(compare.key, compare.end, 0, visit)
         if result is None:
-            return (compare.end is None or compare.target != Target.VALUE) and holds(None, compare)
+            compares_values_of_range = compare.end is not None and compare.target == Target.VALUE
+            return not compares_values_of_range and holds(None, compare)
         return result
 
     def _deletions_hold(self, compare: TypedCompare) -> Steps[bool]:
@@ -261,7 +265,7 @@ class WideExecutor:
             nonlocal total
             total += 1
             if limit is not None and total > limit:
-                return read.count
+                return read.count  # beyond the limit, continue only to count
             if read.keys_only:
                 row = without_value(row)
             keys.touch(len(tkey) + len(row))
@@ -276,7 +280,11 @@ class WideExecutor:
     def _scan(
         self, key: bytes, end: bytes | None, revision: int, visit: Callable[[bytes, bytes], bool]
     ) -> Steps[None]:
-        """Pass the rows of a range at `revision` (0: now) to `visit`, in order, until it returns False."""
+        """Pass the rows of a range at `revision` (0: now) to `visit`, in order, until it returns False.
+
+        A storage scan must not be continued after a pause. So the inner loop is left to pause, and the outer loop
+        opens a new scan after the last key.
+        """
         at, stop = _bounds(key, end)
         while at < stop:
             for tkey, newest, is_live in self._buffer.keys(at, stop, with_deleted=revision > 0):
@@ -291,12 +299,10 @@ class WideExecutor:
 
                 if row is not None and not visit(tkey, row):
                     at = stop
-                elif must_pause:
+                    break
+                if must_pause:
                     at = tkey + b"\0"
-                else:
-                    continue
-
-                break
+                    break
             else:
                 return
 
@@ -312,7 +318,7 @@ class WideExecutor:
         if is_live:
             head = RECORD_HEAD.unpack_from(newest)
             row = newest
-            at = (head[3], head[6])
+            at = (head[3], head[6])  # the revision and sub-revision of the change that wrote it
         else:
             at = decode_pointer(newest)
             if at[0] > self._state.compacted:  # older tombstones are gone on some members, so they must not count

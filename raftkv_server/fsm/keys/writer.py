@@ -105,7 +105,7 @@ class KeyWriter:
         sub = self.changes
         if self.principal is not None:
             attributes = {**(attributes or {}), WRITER: self.principal.name}
-        elif attributes and self._users.number:
+        elif attributes and self._users.number:  # once there are users, a client must not forge the writer
             attributes = {name: text for name, text in attributes.items() if name != WRITER}
 
         self.touch(0 if old is None else len(old))
@@ -156,6 +156,7 @@ class KeyWriter:
     def _record_change(
         self, op: int, key: bytes, prev: tuple[int, int], preimage: bytes | None, writer: str = ""
     ) -> None:
+        """Append a change of `key` to the history, and link the key's previous change `prev` to it."""
         buffer = self._buffer
         state = self._state
         row = encode_change(op, key, prev, state.history_total, preimage, writer)

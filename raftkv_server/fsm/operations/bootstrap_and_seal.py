@@ -65,6 +65,7 @@ def _check_base(context: ApplyContext, stated: Base) -> None:
 
 @applies(cluster.SkipRevisions)
 def _skip_revisions(context: ApplyContext, skip: cluster.SkipRevisions) -> None:
+    """Advance a store without keys to at least `skip.revision`, and compact all earlier revisions."""
     state = context.state
     revision = skip.revision
     if revision <= state.compacted:

@@ -73,6 +73,7 @@ def change_settings(context: ApplyContext, settings: cluster.Settings) -> None:
 
 @applies(cluster.Report)
 def _report(context: ApplyContext, report: cluster.Report) -> None:
+    """Store or delete a member's report. A new cluster's target format drops to one that this member reads."""
     known = context.members.get(report.node_id)
     while context.new_cluster_format and context.new_cluster_format not in report.formats:
         context.new_cluster_format -= 1

@@ -21,6 +21,7 @@ def _move_users(context: ApplyContext, move: migration.MoveNames) -> int:
 
 
 def _plan_roles(users: Users, move: migration.MoveNames) -> dict[str, Role | None]:
+    """Return the role changes of a migration: all imported roles are replaced, and None deletes a role."""
     changes: dict[str, Role | None] = {name: None for name, role in users.roles.items() if role.is_moved}
     for each in move.moved_roles():
         known = users.roles.get(each.name)

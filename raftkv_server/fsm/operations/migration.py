@@ -106,10 +106,11 @@ def _replay(context: ApplyContext, replay: migration.MoveReplay) -> None:
     for each in replay.moved_keys():
         tkey = table_key(each.key)
         old = context.buffer.get("kv", tkey)
+        revisions_in_etcd = each[3:]  # create revision, mod revision and version
         if each.value is None and old is not None:
             context.keys.touch(len(old))
             context.keys.remove(tkey, old)
-        elif each.value is not None and _revisions_after_put(old, context.keys.revision) == each[3:]:
+        elif each.value is not None and _revisions_after_put(old, context.keys.revision) == revisions_in_etcd:
             _adopt_lease(context, each.lease)
             context.keys.set(each.key, each.value, each.lease, None)
         else:
@@ -122,6 +123,7 @@ def _replay(context: ApplyContext, replay: migration.MoveReplay) -> None:
 
 @applies(migration.MoveLeases)
 def _move_leases(context: ApplyContext, move: migration.MoveLeases) -> None:
+    """Set the TTLs of migrated leases. A TTL of 0 removes the lease, unless it still has keys."""
     current_move(context, move)
     for lease, ttl_ms in zip(move.leases, move.ttls_ms, strict=True):
         if ttl_ms:
@@ -132,6 +134,7 @@ def _move_leases(context: ApplyContext, move: migration.MoveLeases) -> None:
 
 @applies(migration.MoveEnd)
 def _end_move(context: ApplyContext, end: migration.MoveEnd) -> None:
+    """Finish the migration, and restart the TTL of every lease. A repeat changes nothing."""
     ended = MoveState(end.source, "ended", end.revision)
     if context.identity.move == ended:
         return

@@ -42,6 +42,7 @@ def _grant(context: ApplyContext, grant: roles.RoleGrant) -> int:
 
 @applies(roles.RoleRevoke)
 def _revoke(context: ApplyContext, revoke: roles.RoleRevoke) -> int:
+    """Take a role from a user. The role root stands for the admin flag, which the last admin must keep."""
     old = context.users.existing(revoke.name)
     if revoke.role not in old.all_roles:
         message = f"{revoke.name} has no role {safe_repr(revoke.role)}; `raftkv token list` shows what it has"
@@ -72,15 +73,16 @@ def _set_permission(context: ApplyContext, change: roles.PermissionSet) -> int:
 
 @applies(roles.PermissionsRemove)
 def _remove_permissions(context: ApplyContext, change: roles.PermissionsRemove) -> int:
+    """Remove permissions from a role. Removing read access to a range also removes write access to it."""
     old = context.users.existing_role(change.role)
     removed: set[Permission] = set()
     for each in change.permissions():
-        fitting = {each, each._replace(writes=True)}
-        if fitting.isdisjoint(old.permissions):
+        matching = {each, each._replace(writes=True)}
+        if matching.isdisjoint(old.permissions):
             rule = f"{'write' if each.writes else 'read'} permission {safe_repr(each.describe())}"
             message = f"the role {safe_repr(change.role)} has no {rule}; `raftkv role list` shows what it has"
             raise CommandRefused(Status.NOT_GRANTED, message)
-        removed |= fitting
+        removed |= matching
 
     new = _with_permissions(old, [each for each in old.permissions if each not in removed])
     return context.users.save({}, {change.role: new})

@@ -19,6 +19,7 @@ from raftkv_server.fsm.storage.buffer import CommandRefused
 
 @applies(Txn, LeasedTxn)
 def _txn(context: ApplyContext, txn: Txn) -> Any:
+    """Evaluate the compares and execute the chosen branch; a branch of plain puts takes the bulk fast path."""
     succeeded = _all_hold(context, txn.compares)
     branch = txn.then if succeeded else txn.otherwise
     if isinstance(branch, PlainPuts):
@@ -37,6 +38,7 @@ def _txn_wide(context: ApplyContext, txn: WideTxn) -> Steps[Any]:
 
 
 def _all_hold(context: ApplyContext, compares: Sequence[TypedCompare]) -> bool:
+    """Return whether all compares hold. Raises CommandRefused if they read too many bytes."""
     for compare in compares:
         row = context.buffer.get("kv", table_key(compare.key))
         if row is not None:

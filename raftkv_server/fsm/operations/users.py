@@ -37,6 +37,7 @@ def _record_users_seen(context: ApplyContext, seen: users.NamesSeen) -> None:
 
 @applies(users.UserCreate)
 def _create_user(context: ApplyContext, create: users.UserCreate) -> int:
+    """Create a user. Without a password, its name becomes its certificate subject, unless that is taken."""
     name = create.name
     known = context.users.by_name
     if name in known:
@@ -55,6 +56,7 @@ def _delete_user(context: ApplyContext, delete: users.UserDelete) -> int:
 
 @applies(users.PasswordSet)
 def _set_password(context: ApplyContext, change: users.PasswordSet) -> int:
+    """Set or remove a user's password, which ends its login sessions."""
     name = change.name
     password_hash = change.password_hash or None
     old = context.users.existing(name)

@@ -55,8 +55,9 @@ class LabelWriter:
     def feed(self, chunk: bytes) -> bytes:
         """Take the next chunk of the snapshot, of any length, and return the bytes to append to the backup file."""
         data = self._rest + chunk
-        keep = END.size if self._begun else LABEL_BYTES_MAX + END.size
-        if len(data) < keep:
+        # Always hold back the last bytes, which may be the checksum. At the start, wait for the header and label too.
+        needed_bytes = END.size if self._begun else LABEL_BYTES_MAX + END.size
+        if len(data) < needed_bytes:
             self._rest = data
             return b""
         self._rest = data[-END.size :]
@@ -113,6 +114,7 @@ def read_label(data: bytes) -> Label | None:
 
 
 def _label_row(data: bytes) -> bytes | None:
+    """Return the label row of the snapshot that starts with `data`; None if its first row is another."""
     if len(data) < HEAD.size + ROW.size:
         return None
     table, key_length, row_length = ROW.unpack_from(data, HEAD.size)

@@ -116,12 +116,13 @@ def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
 
     page = Page(meta.identity.history_id.hex(), meta.state.compacted, contents_of(meta))
     page.is_moving = meta.identity.move is not None and meta.identity.move.phase != "ended"
+    unreadable_up_to = page.compacted + 1 if _is_copying(meta) else page.compacted
     if request.digest_at is not None:
         if page.compacted <= request.digest_at <= meta.state.revision:
             page.keys_digest = _keys_digest_at(txn, meta, request.digest_at)
     elif request.cursor is None:
         page.end = End(position_of(meta, add_ids(map(row_id, read_unversioned(txn)))), [])
-    elif page.epoch == request.epoch and CHANGE_KEY.unpack(request.cursor)[0] > page.compacted + _is_copying(meta):
+    elif page.epoch == request.epoch and CHANGE_KEY.unpack(request.cursor)[0] > unreadable_up_to:
         rows = Rows()
         rest = _add_keys(txn, meta.state, request.cursor, rows)
         page.has_more = rest is not None
@@ -142,8 +143,11 @@ def _keys_digest_at(txn: ReadTransaction, meta: Meta, revision: int) -> str:
     digest = meta.state.kv_digest
     for _revision, _sub, change in scan_changes(txn, meta.state, revision + 1):
         if change.prev[0] <= revision:  # the key's first change since then
-            for sign, record in ((1, change.preimage), (-1, txn.get("kv", KEY_PREFIX + change.key))):
-                digest += sign * row_hash(change.key, record) if record else 0
+            current = txn.get("kv", KEY_PREFIX + change.key)
+            if change.preimage:
+                digest += row_hash(change.key, change.preimage)
+            if current:
+                digest -= row_hash(change.key, current)
     return f"{digest & DIGEST_MASK:016x}"
 
 
@@ -167,7 +171,8 @@ def _add_keys(txn: ReadTransaction, state: State, cursor: bytes, rows: Rows) -> 
         rows.records.update(found)
         size += sum(map(len, found.values()))
 
-    for revision, sub, _change in scan_changes(txn, state, *CHANGE_KEY.unpack(cursor)):  # `scan_heads` checks nothing
+    # `scan_heads` verifies nothing, so read the same changes again: this raises for a gap or a bad checksum.
+    for revision, sub, _change in scan_changes(txn, state, *CHANGE_KEY.unpack(cursor)):
         if change_key(revision, sub) == rest:
             break
 
@@ -201,13 +206,16 @@ def _add_unversioned(txn: ReadTransaction, meta: Meta, request: PageRequest, row
     position = position_of(meta, add_ids(ids))
     members = [("members", key, row) for key, row in txn.scan("members")]
     has_same_members = request.members in (None, [key for _table, key, _row in members])
-    if position.rows_digest == request.idle_digest and has_same_members and not (rows.records or rows.deleted):
+    has_changed_keys = rows.records or rows.deleted
+    is_idle = position.rows_digest == request.idle_digest and has_same_members and not has_changed_keys
+    if is_idle:
         return End(position, [])
 
     rows.is_reset = not request.known
     rows.added = added
     rows.removed = [*request.known - ids]
-    if len(request.known) + len(added) - len(rows.removed) < len(ids):
+    rows_in_backup = len(request.known) + len(added) - len(rows.removed)
+    if rows_in_backup < len(ids):
         return None
 
     own = txn.get_many("meta", [ENGINE_KEY, STATE_KEY]).items()

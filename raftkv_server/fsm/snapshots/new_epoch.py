@@ -62,7 +62,7 @@ def base_revision(revision: int, identity: EpochIdentity, now_s: float) -> int:
     """
     if not revision:
         return 0
-    if identity.base_revision:
+    if identity.base_revision:  # `--short-revisions` has set this upper limit
         by_now = min(int(now_s) * SHORT_REVISIONS_PER_S, identity.base_revision)
     else:
         by_now = int(now_s) * REVISIONS_PER_S
@@ -95,7 +95,8 @@ def begin_new_epoch(
     txn.put("meta", STATE_KEY, state.encode())
     former = meta.identity.history_id if succeeds and state.format_version >= _SUCCESSION_FORMAT else b""
     if short or former:
-        txn.put("meta", IDENTITY_KEY, EpochIdentity(base_revision=SHORT_BASE_MAX * short, succeeds=former).encode())
+        identity = EpochIdentity(base_revision=SHORT_BASE_MAX if short else 0, succeeds=former)
+        txn.put("meta", IDENTITY_KEY, identity.encode())
     else:
         txn.delete("meta", IDENTITY_KEY)
 

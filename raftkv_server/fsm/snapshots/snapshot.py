@@ -155,6 +155,7 @@ class SnapshotSource:
         yield chunk + END.pack(END_MARK, checksum.intdigest())
 
     def _check(self, table: str, rows: _Rows, recount: Recount) -> None:
+        """Add `rows` to the recount. History rows are not counted: raise StorageDamaged unless they decode."""
         if table != "changes":
             recount.add(table, rows)
             return
@@ -267,7 +268,7 @@ class SnapshotInstaller:
         size_bytes = len(chunk)
         for table, rows in reader.rows(chunk):
             self._writer.add(table, rows, size_bytes)
-            size_bytes = 0
+            size_bytes = 0  # count the chunk only once
         if self._progress is not None and reader.header is not None:
             length = reader.header.length_bytes
             self._progress(min(reader.fed_bytes, length), length)
@@ -424,6 +425,7 @@ class _RowWriter:
         if table != "changes":
             self._recount.add(table, rows)
         if table == "dedupe":
+            # Rebuild the expiry index. A row has its format and flags in bytes 0 to 2, and its expiry in 10 to 18.
             if any(len(key) > IDEMPOTENCY_KEY_BYTES_MAX + SCOPE_BYTES_MAX or len(row) < 18 for key, row in rows):
                 raise _unreadable(table)
             self._txn.put_many("dedupe_expiry", [(row[10:18] + key, row[:2]) for key, row in rows])
@@ -446,7 +448,7 @@ class _RowWriter:
         compacted = self._meta.state.compacted
         key_bytes_max = largest(self._meta.state.sizes)["key_bytes"]
         deletions: dict[bytes, bytes | None] = {}
-        following: _Rows = []
+        next_pointers: _Rows = []
         has_tombstones = self._has_tombstones
         for key, row in rows:
             try:
@@ -460,20 +462,22 @@ class _RowWriter:
             if not 1 <= key_length <= key_bytes_max:
                 raise _unreadable("changes")
             has_tombstones = has_tombstones or op == CHANGE_DELETE
-            if has_tombstones:
-                this = encode_pointer(revision, sub) if op == CHANGE_DELETE else None
-                deletions[table_key(changed_key(row))] = this
+            if has_tombstones:  # after the first delete, any put may have to remove a tombstone
+                tombstone = encode_pointer(revision, sub) if op == CHANGE_DELETE else None
+                deletions[table_key(changed_key(row))] = tombstone
 
             if prev_revision > compacted:
-                following.append((change_key(prev_revision, prev_sub), encode_pointer(revision, sub)))
+                next_pointers.append((change_key(prev_revision, prev_sub), encode_pointer(revision, sub)))
 
         self._has_tombstones = has_tombstones
         txn = self._txn
         txn.put_many("changes", rows)
-        txn.put_many("next", following)
+        txn.put_many("next", next_pointers)
         if deletions:
-            txn.put_many("tombstones", [(key, this) for key, this in deletions.items() if this is not None])
-            txn.delete_many("tombstones", [key for key, this in deletions.items() if this is None])
+            txn.put_many(
+                "tombstones", [(key, tombstone) for key, tombstone in deletions.items() if tombstone is not None]
+            )
+            txn.delete_many("tombstones", [key for key, tombstone in deletions.items() if tombstone is None])
 
     def _read_meta(self) -> Meta:
         try:

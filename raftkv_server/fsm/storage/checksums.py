@@ -187,6 +187,7 @@ class _CheckedWrite(CheckedRead, WriteTransaction):
         self.put_many(table, ((key, value),))
 
     def put_many(self, table: str, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        """Write rows, with checksums if the store's format has them or these rows raise it that far."""
         if self._adds_checksums is None:
             self._adds_checksums = _wants_checksums(self.get("meta", STATE_KEY))
         if table == "meta" and not self._adds_checksums:

@@ -47,19 +47,21 @@ class Columns(Sequence[_Row]):
         keys = []
         heads = bytearray()
         values = []
-        plain = RECORD_HEAD.size
-        attributes = RECORD_HEAD.size + KEY_LENGTH.size
+        plain_offset = RECORD_HEAD.size
+        attributes_offset = RECORD_HEAD.size + KEY_LENGTH.size
         for tkey, row in rows:
             key = tkey[1:]
             keys.append(key)
             heads += row[:_HEAD_BYTES]
             bytes_left -= len(key)
             if not keys_only:
-                if len(row) > attributes and row[1]:
-                    attributes_bytes = row[plain] << 8 | row[plain + 1]
-                    value = row[attributes + attributes_bytes :]
+                if (
+                    len(row) > attributes_offset and row[1]
+                ):  # it has attributes: skip their 16-bit length and their bytes
+                    attributes_bytes = row[plain_offset] << 8 | row[plain_offset + 1]
+                    value = row[attributes_offset + attributes_bytes :]
                 else:
-                    value = row[plain:]
+                    value = row[plain_offset:]
                 values.append(value)
                 bytes_left -= len(value)
             if bytes_left <= 0:
@@ -84,6 +86,7 @@ class Columns(Sequence[_Row]):
 
 
 def _decode_heads(heads: bytearray, count: int) -> list[array[int]]:
+    """Check `count` concatenated record headers, and return one array for each of their numbers."""
     if len(heads) != count * _HEAD_BYTES:
         raise StorageDamaged("the store is damaged: a record is too short")
     format_versions = heads[::_HEAD_BYTES]
@@ -92,7 +95,8 @@ def _decode_heads(heads: bytearray, count: int) -> list[array[int]]:
         for format_version, flag in zip(format_versions, flags, strict=True):
             check_head("record", bytes((format_version, flag & ~HAS_ATTRIBUTES)))
 
-    del heads[::_HEAD_BYTES], heads[:: _HEAD_BYTES - 1]
+    del heads[::_HEAD_BYTES]  # the format bytes
+    del heads[:: _HEAD_BYTES - 1]  # the flags, which leaves only the numbers
     numbers = array("Q", heads)
     if sys.byteorder == "little":
         numbers.byteswap()

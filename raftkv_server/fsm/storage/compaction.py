@@ -133,23 +133,23 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
     The changes of revision `compacted` itself are reduced to stubs without values. They are deleted instead if one of
     them is corrupt, or if an older release has removed the first of them, which makes the rest useless.
     """
-    kept = change_key(compacted, 0)
-    rows = _heads_below(txn, kept, rows_max)
+    stubs_start = change_key(compacted, 0)
+    rows = _heads_below(txn, stubs_start, rows_max)
     if len(rows) < rows_max:
-        own = _heads_for_stubs(txn, compacted, rows_max - len(rows))
-        if own is None:
-            kept = change_key(compacted + 1, 0)
-            rows = _heads_below(txn, kept, rows_max)
+        stub_rows = _heads_for_stubs(txn, compacted, rows_max - len(rows))
+        if stub_rows is None:
+            stubs_start = change_key(compacted + 1, 0)
+            rows = _heads_below(txn, stubs_start, rows_max)
         else:
-            rows += own
+            rows += stub_rows
 
     stubs: list[tuple[bytes, bytes]] = []
     tombstones: list[bytes] = []
     for key, row in rows:
-        if key < kept and row[_OP_OFFSET] != CHANGE_DELETE:  # nearly all
+        if key < stubs_start and row[_OP_OFFSET] != CHANGE_DELETE:  # an old put needs neither a stub nor decoding
             continue
         change = decode_change(row)
-        if key >= kept:
+        if key >= stubs_start:
             stubs.append((key, encode_change(change.op, change.key, NO_CHANGE, _STUB, None)))
         if change.op == CHANGE_DELETE:
             tombstone = txn.get("tombstones", table_key(change.key))
@@ -198,6 +198,7 @@ def _count_stubs(txn: WriteTransaction, revision: int) -> int:
         row = txn.get("changes", change_key(revision, sub))
         return row is None or decode_change(row).total_before != _STUB
 
+    # Stubs come first, so find their end by doubling and then bisecting.
     above = 1
     while not is_no_stub(above - 1):
         above *= 2

@@ -143,12 +143,14 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool
 def _is_clock_behind(txn: ReadTransaction, time_ms: int, now_ms: int) -> bool:
     """Return whether `time_ms` is in the future by this node's clock, but may be past by the recorded times."""
     present_ms = now_ms + PRESENT_MS
-    was_ahead = False
     if time_ms <= present_ms:
         return False
+
+    was_ahead = False
     for _revision, recorded_ms in read_times(txn):
         is_ahead = recorded_ms > present_ms
-        if recorded_ms > time_ms or (was_ahead and not is_ahead):
+        fell_back = was_ahead and not is_ahead
+        if recorded_ms > time_ms or fell_back:
             return True
         was_ahead = is_ahead
     return False

@@ -257,6 +257,7 @@ def read_state(txn: ReadTransaction) -> State:
     format_version = row[0]
     if format_version == FORMAT and len(row) == _FORMAT_1_STATE.size:
         return _read_format_1_state(row, txn)
+    # Byte 1 holds the mask of raised size limits, which older formats do not have.
     if format_version not in _ROWS or row[1] > (_SIZES_MAX if format_version >= _SIZES_FORMAT else 0):
         raise StorageError(
             f"the store's metadata has format {format_version}, flags {row[1]:#x}, unknown to this release: upgrade "

@@ -27,10 +27,11 @@ def read_usage(
     if after is not None:
         start = max(start, KEY_PREFIX + after + b"\0")
 
-    sums: dict[bytes, list[int]] = {}
+    sums: dict[bytes, list[int]] = {}  # keys and bytes, by folder
     last = None
     rows = txn.scan_sizes("kv", start, end, RECORD_HEAD.size + KEY_LENGTH.size)
     for number, (tkey, head, row_bytes) in enumerate(rows, 1):
+        # A key counts towards its folder below `prefix`; without another slash, towards `prefix` itself.
         folder = sums.setdefault(tkey[: tkey.find(b"/", depth) + 1 or depth], [0, 0])
         folder[0] += 1
         folder[1] += len(tkey) - len(KEY_PREFIX) + row_bytes - value_start(head)

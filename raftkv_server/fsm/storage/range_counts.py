@@ -76,6 +76,8 @@ class RangeCounter:
             return None
         if start <= known.start:
             return known.keys + added + _scan_count(txn, start, known.start)
+
+        # Subtract the keys before `start`, unless they are so many that counting the rest is quicker.
         passed = _scan_count(txn, known.start, start, enough=known.keys / 2)
         return known.keys + added - passed if passed < known.keys / 2 else None
 
@@ -97,7 +99,10 @@ def keys_added(txn: ReadTransaction, after: int, start: bytes, end: bytes, *, ch
         if examined == changes_max:
             return None
         if start <= KEY_PREFIX + change.key < end:
-            added += -1 if change.op == CHANGE_DELETE else change.preimage is None
+            if change.op == CHANGE_DELETE:
+                added -= 1
+            elif change.preimage is None:
+                added += 1
 
     return added
 

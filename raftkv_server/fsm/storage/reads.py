@@ -88,14 +88,13 @@ def leases(txn: ReadTransaction, first: int, limit: int, *, keys: bool, owner: s
     stored = txn.scan("lease", lease_key(first), lease_key(first + 1) if keys else None)
     rows = ((key, decode_lease(packed)) for key, packed in stored)
     owners = (owner, ANYONE) if keys else (owner,)  # any user who knows the id of a migrated lease may look it up
-    for key, row in islice(
-        (each for each in rows if owner is None or user_of(each[1].principal_id) in owners), limit
-    ):
+    owned = ((key, row) for key, row in rows if owner is None or user_of(row.principal_id) in owners)
+    for key, row in islice(owned, limit):
         until_ms = row.due_ms(meta.state, tick_ms) - meta.state.clock_ms - tick_ms if row.expiry_ms else 0
         left_ms = min(row.ttl_ms, max(0, until_ms))
         lease = int.from_bytes(key, "big")
-        names = txn.scan("lease_keys", key, lease_key(lease + 1), limit=COMMAND_KEYS_MAX) if keys else ()
-        found.append(Lease(lease, row.ttl_ms, left_ms, [name[ID_BYTES:] for name, _row in names]))
+        key_rows = txn.scan("lease_keys", key, lease_key(lease + 1), limit=COMMAND_KEYS_MAX) if keys else ()
+        found.append(Lease(lease, row.ttl_ms, left_ms, [name[ID_BYTES:] for name, _row in key_rows]))
 
     return found
 
@@ -136,7 +135,7 @@ def range_rows(
     """
     bounds = table_key(start), KEYS_END if end is None else table_key(end)
     if revision is not None and revision == _check_revision(txn, revision).revision:
-        revision = None
+        revision = None  # the newest revision needs no history
 
     if keys_only:
         rows = txn.scan_heads("kv", *bounds, _HEAD_BYTES, reverse=reverse)
@@ -145,12 +144,19 @@ def range_rows(
 
     if revision is not None:
         rows = _rows_at(txn, rows, bounds, revision, reverse)
-    wanted = islice(rows, limit), keys_only, sys.maxsize if bytes_max is None else bytes_max
-    page = cast("list[tuple[bytes, Record]]", Columns.from_stored(*wanted)) if columns else _decode_page(txn, *wanted)
+
+    page_rows = islice(rows, limit)
+    bytes_left = sys.maxsize if bytes_max is None else bytes_max
+    if columns:
+        page = cast("list[tuple[bytes, Record]]", Columns.from_stored(page_rows, keys_only, bytes_left))
+    else:
+        page = _decode_page(txn, page_rows, keys_only, bytes_left)
+
     more = next(rows, None) is not None
     if not count or not more:
         return page, more, len(page) if count else None
 
+    # Count at the newest revision, less the keys added since `revision`. If that is slow, count the rest of `rows`.
     total = (counter or RangeCounter()).count(txn, *bounds)
     added = 0 if revision is None else keys_added(txn, revision, *bounds, changes_max=total)
     if added is not None:
@@ -246,9 +252,11 @@ def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> boo
         return False
     if 0 <= after < newest:
         for _key, head in txn.scan_heads("changes", change_key(after + 1, 0), change_key(after + 1, 1), _HEAD_BYTES):
-            if state.history_total - CHANGE_HEAD.unpack_from(head)[-1] > _QUICK_HISTORY_BYTES:
+            total_before = CHANGE_HEAD.unpack_from(head)[-1]
+            if state.history_total - total_before > _QUICK_HISTORY_BYTES:
                 return False
 
+    # A revision has many changes if it has one with the sub-revision `_EXAMINED_MAX`.
     return not any(
         txn.get("changes", change_key(revision, _EXAMINED_MAX)) for revision in range(max(after, 0) + 1, newest + 1)
     )
@@ -323,14 +331,14 @@ def _replaced_later(get_row: Get, key: bytes, revision: int, sub: int) -> bytes 
     """
     while True:
         sub += 1
-        row = get_row("changes", change_key(revision, sub))
-        if row is None:
-            if sub == 0:
+        change_row = get_row("changes", change_key(revision, sub))
+        if change_row is None:
+            if sub == 0:  # the revision does not exist: the history ends here
                 return None
             revision = revision + 1
             sub = -1
-        elif changed_key(row) == key:
-            return decode_change(row).preimage
+        elif changed_key(change_row) == key:
+            return decode_change(change_row).preimage
 
 
 def change_that_made(row: bytes) -> tuple[int, int]:
@@ -402,12 +410,14 @@ def _merge(
     live: Iterator[tuple[bytes, bytes]], dead: Iterator[tuple[bytes, bytes]], reverse: bool
 ) -> Iterator[tuple[bytes, bytes | None]]:
     """Merge sorted live rows and tombstones by key, yielding None as the row of a deleted key."""
-    one = next(live, None)
+    next_live = next(live, None)
     for tkey, _pointer in dead:
-        while one is not None and (one[0] < tkey) is not reverse:
-            yield one
-            one = next(live, None)
+        while (
+            next_live is not None and (next_live[0] < tkey) is not reverse
+        ):  # it precedes the tombstone in scan order
+            yield next_live
+            next_live = next(live, None)
         yield tkey, None
-    if one is not None:
-        yield one
+    if next_live is not None:
+        yield next_live
         yield from live

@@ -125,14 +125,14 @@ class Scrub:
             if self.is_done or table_index > self._table_index:
                 return
 
-            passed = {
+            already_scanned = {
                 key: row
                 for key, row in written[table].items()
                 if table_index < self._table_index or key < self._cursor
             }
             with self._recording_damage(table):
-                self._recount.add(table, [*txn.get_many(table, [*passed]).items()], sign=-1)
-                self._recount.add(table, [(key, row) for key, row in passed.items() if row is not None])
+                self._recount.add(table, [*txn.get_many(table, [*already_scanned]).items()], sign=-1)
+                self._recount.add(table, [(key, row) for key, row in already_scanned.items() if row is not None])
 
     def _read(self, txn: ReadTransaction, table: str, state: State) -> list[tuple[bytes, bytes]]:
         self._history_end = self._history_end or change_key(state.revision + 1, 0)
@@ -142,6 +142,7 @@ class Scrub:
         return rows
 
     def _finish(self, txn: ReadTransaction) -> None:
+        """End the scan: check that the history has its oldest change, and compare the recount with the metadata."""
         state = read_meta(txn).state
         if state.compacted < state.revision and txn.get("changes", change_key(state.compacted + 1, 0)) is None:
             raise StorageDamaged("the oldest change is missing from the history")
@@ -153,6 +154,7 @@ class Scrub:
 
     @contextmanager
     def _recording_damage(self, table: str) -> Iterator[None]:
+        """If the block hits corruption, record it in `damage` and end the scan instead of raising."""
         try:
             yield
         except StorageDamaged as error:
@@ -195,6 +197,7 @@ def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, key: 
 
 
 def _is_next_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
+    """Return whether a row of `next` links two successive changes of the same key."""
     at = CHANGE_KEY.unpack(key)
     if at[0] <= state.compacted:
         return True
