@@ -99,6 +99,7 @@ class _RealFile:
         return system.first_hole(self._descriptor)
 
     def read(self, offset: int, size: int) -> bytes:
+        """Read `size` bytes, continuing after short reads; fewer only at the end of the file."""
         data = system.read_at(self._descriptor, size, offset)
         if len(data) in (0, size):
             return data
@@ -113,6 +114,7 @@ class _RealFile:
         return b"".join(pieces)
 
     def write(self, offset: int, data: bytes | bytearray, *, sync: bool) -> None:
+        """Write all of `data`. A small, aligned, synced write uses O_DIRECT, until the file system rejects that."""
         # RWF_DSYNC would do both in one call. It was not faster when measured, even with a busy event loop, and not
         # every file system honours it.
         size = len(data)

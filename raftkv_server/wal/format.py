@@ -167,6 +167,7 @@ def encode_frame(
     _HEADER.pack_into(
         frame, 0, MAGIC, 0, payload_crc, size - HEADER_BYTES, sequence, first_index, len(entries), flags, FORMAT
     )
+    # The header's own checksum follows the four bytes of the magic.
     struct.pack_into("<I", frame, 4, zlib.crc32(frame[_CRC_END:HEADER_BYTES], seed))
     frame.extend(bytes(padding))
     return frame
@@ -221,6 +222,7 @@ def _state_offset(header: Header) -> int:
 
 
 def _state(header: Header, payload: bytes) -> Ballot | None:
+    """Decode the term and vote in a frame's payload; None if the frame has none."""
     if not header.flags & _STATEFUL:
         return None
     offset = _state_offset(header)

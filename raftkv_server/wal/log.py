@@ -152,6 +152,7 @@ class DurableLog(Contents):
         self._writer.hand_over(state=Ballot(term, vote))
 
     def truncate(self, index: int) -> None:
+        """Remove the entries from `index` on: from memory at once, and from the disk with the next write."""
         if index <= self.base.index:
             raise ValueError(
                 f"log entry {index} was compacted and cannot be truncated; the log starts after {self.base}"
@@ -222,6 +223,7 @@ class DurableLog(Contents):
             self._waiters.append((self._writer.ticket, callback, None))
 
     async def wait_flushed(self) -> None:
+        """Wait until all writes so far are durable. Raises DataDirectoryError if the log fails or closes."""
         if self._flushed == self._writer.ticket:
             return
         if self._ended is not None:
@@ -320,13 +322,13 @@ class DurableLog(Contents):
             self._sync_s_max = max(self._sync_s_max, report.seconds)
             self._sync_s_total += report.seconds
             self.on_sync_time(report.seconds)
-            if report.reset_count == self._writer.reset_count:
+            if report.reset_count == self._writer.reset_count:  # otherwise a later reset has discarded the frame
                 self._enter(report)
         elif isinstance(report, Failed):
             self.full = report.full
             self._fail(report.reason)
             return
-        else:
+        else:  # a reset has completed
             self._resets -= 1
             if report.reset_count == self._writer.reset_count:
                 self._frames.open_segment(report.segment, report.base)

@@ -265,7 +265,7 @@ class Contents:
     def _enter(self, written: Written) -> None:
         """Index the disk location of a written batch, except for entries truncated meanwhile."""
         last = written.last
-        if self._cuts:
+        if self._cuts:  # only truncations that the writer had not seen yet affect this frame
             self._cuts = [cut for cut in self._cuts if cut[0] > written.seen]
             last = min([last, *(index - 1 for _, index in self._cuts)])
         if written.opened is not None:
@@ -276,6 +276,7 @@ class Contents:
             self._recent.evict(last)
 
     def read(self, index: int, bytes_max: int) -> list[Entry]:
+        """Return entries from `index` on, up to `bytes_max` bytes but at least one, from the cache or the disk."""
         if index <= self.base.index:
             raise LookupError(f"log entry {index} was compacted; the log begins at {self.first_index}")
         entries: list[Entry] = []

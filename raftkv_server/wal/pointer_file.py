@@ -105,6 +105,7 @@ def _encode(pointer: Pointer) -> bytes:
 
 
 def _decode(data: bytes, path: Path) -> Pointer:
+    """Decode the pointer file at `path`. Raises LogDamaged, or DataDirectoryError for another release's format."""
     if len(data) >= _LAYOUT.size and data[:4] == _MAGIC:
         _, crc, version, length, log_id, history_id, first = _LAYOUT.unpack_from(data)
         if zlib.crc32(data[_CRC_END : _LAYOUT.size]) == crc:

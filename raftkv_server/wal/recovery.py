@@ -72,8 +72,8 @@ def _recover(
     disk: Disk, directory: Path, pointer: Pointer, segment_bytes: int, opened: list[Segment], *, sync: bool
 ) -> Recovered:
     """Read the log up to its last valid frame, and erase what a crash left beyond it."""
-    beyond = [segment for segment in opened if segment.number >= pointer.first]
-    present = [segment.number for segment in beyond]
+    unread = [segment for segment in opened if segment.number >= pointer.first]
+    present = [segment.number for segment in unread]
     for expected in range(pointer.first, max(present, default=pointer.first) + 1):
         if expected not in present:
             # A segment is created only after the previous one is durably in the directory.
@@ -81,22 +81,23 @@ def _recover(
                 f"{directory / segment_name(expected)}, a segment of the log, is missing; put it back, or {REPLACE}"
             )
 
-    reader = _Reader(beyond[0])
-    while beyond and reader.read(beyond[0]):
-        del beyond[0]
+    reader = _Reader(unread[0])
+    while unread and reader.read(unread[0]):
+        del unread[0]
 
-    strays = _find_strays(reader, beyond)
-    _check_sizes(reader, strays, beyond)
+    strays = _find_strays(reader, unread)
+    _check_sizes(reader, strays, unread)
     retired = [segment for segment in opened if segment.number < pointer.first]
     files = SegmentFiles(disk, directory, segment_bytes, retired)
     for stray in strays:
         files.erase(stray.segment, stray.offset)
 
-    while len(beyond) > 1 or (beyond and beyond[0].size < segment_bytes):
-        files.discard(beyond.pop())
+    # Of the segments after the log's end, keep only the first, as the next segment, and only if it has its full size.
+    while len(unread) > 1 or (unread and unread[0].size < segment_bytes):
+        files.discard(unread.pop())
         disk.sync_directory(directory)  # synced one by one, so that a crash leaves no gap
 
-    files.next = beyond[0] if beyond else None
+    files.next = unread[0] if unread else None
     if sync:
         _make_durable(reader, files.next)
 
@@ -142,7 +143,8 @@ class _Reader:
         """Read the frames of a segment that continue the log. Returns whether there are any."""
         for frame in _frames(segment):
             opens = frame.content.base is not None
-            if frame.header.sequence != self._sequence or opens != (frame.offset == 0):
+            is_misplaced = opens != (frame.offset == 0)  # exactly the first frame opens a segment
+            if frame.header.sequence != self._sequence or is_misplaced:
                 break
             self._take(segment, frame)
         return bool(self.segments) and self.segments[-1] is segment
@@ -269,11 +271,11 @@ def _find_strays(reader: _Reader, beyond: list[Segment]) -> list[_Stray]:
 def _check_sizes(reader: _Reader, strays: list[_Stray], beyond: list[Segment]) -> None:
     """Raise LogDamaged if a file ends where frames may have been. No crash shortens a segment, because its size is
     synced before its first frame is written, and before the next segment is created."""
-    least = [(segment, FRAME_ALIGN) for segment in beyond[:-1]]
+    minimum_sizes = [(segment, FRAME_ALIGN) for segment in beyond[:-1]]
     for header, segment, offset in ((reader.last.header, reader.segments[-1], reader.last.offset), *strays):
         if header.room_after:
-            least.append((segment, offset + header.size + HEADER_BYTES))
-    for segment, size in least:
+            minimum_sizes.append((segment, offset + header.size + HEADER_BYTES))
+    for segment, size in minimum_sizes:
         if segment.size < size:
             raise LogDamaged(f"{segment.path} at offset {segment.size}: the file was truncated; {REPLACE}")
 

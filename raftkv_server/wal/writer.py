@@ -194,13 +194,14 @@ class Writer:
         """In the log's thread, do the most urgent work: write a group, trim or reset, or prepare the next segment."""
         if self._stopped:
             return
-        ahead = False
+        may_prepare_more = False
         try:
             worked = self._write_group()
             if not worked and self._trims_and_resets:
                 self._trims_and_resets.popleft()()
                 worked = True
-            ahead = not self._files.prepared and (
+            # Prepare the next segment only in a step that had no other work.
+            may_prepare_more = not self._files.prepared and (
                 worked or self._files.prepare(self._at.segments[-1], self._at.offset, fill=self._sync)
             )
         except OSError as error:
@@ -212,7 +213,7 @@ class Writer:
 
         with self._lock:
             self._scheduled = False
-            if ahead or self._changed or self._trims_and_resets:
+            if may_prepare_more or self._changed or self._trims_and_resets:
                 self._schedule()
 
     def _fail(self, reason: str, *, full: bool = False) -> None:
@@ -235,7 +236,7 @@ class Writer:
             state = self._state
             self._entries = _beyond_group(entries) if len(entries) > 1 else []
             self._state = None
-            self._changed = split = bool(self._entries)
+            self._changed = is_split = bool(self._entries)
             if entries:
                 self._first += len(entries)
                 self._prior_term = entries[-1].term
@@ -249,7 +250,7 @@ class Writer:
         sequence = at.sequence + 1
         room = segment.size - at.offset
         frame = encode_frame(segment.seed, sequence, first, entries, state=state, prior_synced=sync, room_bytes=room)
-        if len(frame) > room:
+        if len(frame) > room:  # encode it again as the opening frame of the next segment
             segment = self._open_next(self._pointer.value.log_id)
             base = Position(first - 1, prior_term)
             room = segment.size
@@ -262,7 +263,7 @@ class Writer:
         written = Written(
             reset_count,
             seen=ticket,
-            flushed=0 if split else ticket,
+            flushed=0 if is_split else ticket,
             first=first,
             last=first + len(entries) - 1,
             segment=segment,
@@ -294,6 +295,7 @@ class Writer:
         return segment
 
     def _trim(self, first: Segment) -> None:
+        """Make `first` the log's first segment in the pointer file, and retire the segments before it."""
         # The pointer may name the segment only once its first frame is on disk, which is not certain without `sync`.
         first.file.sync()
         try:
@@ -305,6 +307,7 @@ class Writer:
         self._retire_before(first)
 
     def _reset(self, reset_count: int, ticket: int, base: Position, state: Ballot, history_id: bytes | None) -> None:
+        """Replace the log with an empty one that begins at `base`, in a new segment and under a new log id."""
         at = self._at
         log_id = self._random_bytes(ID_BYTES)
         segment = self._open_next(log_id)
