@@ -63,7 +63,8 @@ async def open_stream(
     `barrier` waits for all acknowledged writes, `status` returns the node's status, and `begin` starts the snapshot.
     """
     label = await _confirm(barrier, status, stale=stale)
-    if ((await status()).get("move") or {}).get("phase") == "copying":
+    migration = (await status()).get("move") or {}
+    if migration.get("phase") == "copying":
         if not stale:
             raise Unavailable(
                 "the store has only a part of etcd's keys, so no backup was made. Let `raftkv etcd move` finish its "
@@ -103,6 +104,7 @@ async def _confirm(barrier: _Barrier, status: _Status, *, stale: bool) -> Label:
 
 
 async def _with_label(snapshot: Snapshot, label: Label) -> AsyncGenerator[bytes, None]:
+    """Yield the snapshot's chunks with the backup's timestamps inserted. Raises Unavailable if it ends early."""
     writer = LabelWriter(label)
     done = 0
     async for chunk in snapshot.chunks():

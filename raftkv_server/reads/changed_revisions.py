@@ -47,6 +47,7 @@ class RevisionSpans:
         return bool(self._by_range)
 
     def add(self, span: RevisionSpan) -> None:
+        """Add an interval, merging those that it overlaps. Beyond `SPANS_MAX`, the oldest two are merged too."""
         wanted, after, last = span
         if after >= last:
             return

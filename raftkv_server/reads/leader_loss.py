@@ -103,7 +103,10 @@ class LeaderTimer:
             self._had_leader = True
             self._timer = None
             self._publish(LeaderState.PRESENT)
-        elif self._timer is None and (self._had_leader or role != "starting"):
+            return
+
+        is_first_start = not self._had_leader and role == "starting"
+        if self._timer is None and not is_first_start:
             self._timer = asyncio.get_running_loop().call_later(CUT_OFF_S, self._publish, LeaderState.CUT_OFF)
             if self._had_leader and role not in ("starting", "stopped"):
                 self._publish(LeaderState.ELECTION)

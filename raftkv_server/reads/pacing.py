@@ -46,20 +46,20 @@ class Pacer:
 
 def is_small(data: object, bytes_max: int | None = None) -> bool:
     """Return whether rows, changes or other nested lists and tuples are few enough to encode on the event loop."""
-    left = bytes_max or _SMALL_BYTES
-    found = [data]
-    for each in found:
+    bytes_left = bytes_max or _SMALL_BYTES
+    to_visit = [data]
+    for each in to_visit:  # the list grows as nested elements are found
         if isinstance(each, bytes):
-            left -= len(each)
+            bytes_left -= len(each)
         elif isinstance(each, Record):  # quicker than a visit to each field
-            left -= _ELEMENT_BYTES * len(each) + len(each.value)
+            bytes_left -= _ELEMENT_BYTES * len(each) + len(each.value)
         elif isinstance(each, (tuple, list)):
-            left -= _ELEMENT_BYTES * len(each)
-            if left < 0:
+            bytes_left -= _ELEMENT_BYTES * len(each)
+            if bytes_left < 0:
                 break
-            found += each
+            to_visit += each
 
-    return left >= 0
+    return bytes_left >= 0
 
 
 async def build_from(data: object, build: Callable[[], ResultT]) -> ResultT:

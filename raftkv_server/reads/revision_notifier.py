@@ -100,14 +100,14 @@ class RevisionNotifier:
             return
         self._check()
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        is_new = revision != next(reversed(self._waiters.values()), None)
+        differs_from_last_waiter = revision != next(reversed(self._waiters.values()), None)
         self._waiters[waiter] = revision
         if eager:
             self._eager.add(waiter)
 
         limit(waiter)
         self._update_watched()
-        if is_new:
+        if differs_from_last_waiter:
             self.on_awaited(revision)
 
         try:
@@ -128,6 +128,7 @@ class RevisionNotifier:
         self._update_watched()
 
     def _update_watched(self) -> None:
+        """Set `watched` while there is an eager listener, and clear it `LINGER_S` after the last one has left."""
         if self._eager:
             if self._lingering is not None:
                 self._lingering.cancel()

@@ -100,6 +100,7 @@ class SlowReads:
     async def _whole_range(
         self, work: _Work, in_threads: Callable[[ThreadPoolExecutor], Awaitable[ResultT]]
     ) -> ResultT:
+        """Run a read in the range thread. While that is busy, first try whether it ends quickly in a page thread."""
         if self._range_reads >= RANGE_THREADS:
             work.rows_left = TRIAL_ROWS_MAX
             with suppress(_TooLong):

@@ -75,6 +75,7 @@ class ReadingStore:
         max_lag_s: float | None = None,
         timeout_s: float | None = None,
     ) -> tuple[Record | None, ReadInfo]:
+        """Read one key. A plain read of the newest record takes a fast path; all others go through `run`."""
         check_key(key)
         if revision is None and max_lag_s is None:
             newest = partial(reads.get, key=key)
@@ -145,7 +146,9 @@ class ReadingStore:
     ) -> Range:
         _check_bounds(start, end)
         _check_limit(limit)
-        counts = count and (revision is not None or start != b"" or end is not None)  # the total key count is stored
+        must_scan_to_count = count and (
+            revision is not None or start != b"" or end is not None
+        )  # the total key count is stored
         read = self._reading.run(
             lambda txn: reads.range_rows(
                 txn,
@@ -165,14 +168,15 @@ class ReadingStore:
             min_revision=min_revision,
             max_lag_s=max_lag_s,
             timeout_s=self._resolve_timeout(timeout_s),
-            slow=revision is not None or counts or limit > QUICK_ROWS,
-            whole_range=counts,
+            slow=revision is not None or must_scan_to_count or limit > QUICK_ROWS,
+            whole_range=must_scan_to_count,
             places=[(start, end)] if revision is None else (),
         )
         (rows, more, total), info = await self._counted(read, level, timeout_s, min_revision)
         return Range(rows, more, total, info)
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        """Execute a read-only transaction: on the event loop if it is quick, otherwise again in a thread."""
         query = Query(command)
         loop = asyncio.get_running_loop()
         wait_s = self._resolve_timeout(timeout_s)
@@ -298,6 +302,7 @@ class ReadingStore:
         from_compacted: bool = False,
         is_early: bool = False,
     ) -> ChangesPage:
+        """Return a page of changes after `after`. With `is_early`, do not wait for the read floor."""
         _check_bounds(start, end)
         if limit < 1:
             raise InvalidRequest(f"the limit must be at least 1, not {limit}", code="bad_limit")
@@ -332,14 +337,15 @@ class ReadingStore:
         """
         if self._has_cluster_data():
             return
-        whole = cast("Store", self)
-        if not (whole.standing().history_id and (status := await whole.status())["ready"]):
+        store = cast("Store", self)
+        status = await store.status() if store.standing().history_id else None
+        if status is None or not status["ready"]:
             raise Unavailable(
                 "this node does not have the cluster's data yet: it is starting, waits to be added, is catching up "
                 "for the first time, or has lost its disk or its store; use another node",
                 code="no_data",
             )
-        await whole.raise_floor(status["revision"])  # storage may not show it yet
+        await store.raise_floor(status["revision"])  # storage may not show it yet
 
     def _has_cluster_data(self) -> bool:
         """Return whether this node has caught up enough with the cluster's data to serve stale reads.

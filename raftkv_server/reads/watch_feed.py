@@ -147,7 +147,11 @@ class Feed:
     async def follow(
         self, after: int, start: bytes, end: bytes | None, *, is_patient: bool, heartbeat_s: float
     ) -> AsyncIterator[ChangesPage]:
-        """Run a watch: yield pages of the range's changes after revision `after`, indefinitely."""
+        """Run a watch: yield pages of the range's changes after revision `after`, indefinitely.
+
+        Pages come from storage until the watch has caught up, and then from the queue that the feed fills. After
+        `heartbeat_s` without a change, an empty page reports the progress.
+        """
         watch = self._join(after, (start, end), is_patient=is_patient)
         connections = self._connections
         try:
@@ -168,7 +172,7 @@ class Feed:
                     ready = [page]
                     del page  # the caller can then free the page while its slow client still reads
                     yield ready.pop()
-                elif watch.since == since and not (watch.is_live and watch.pages):
+                elif watch.since == since and not (watch.is_live and watch.pages):  # nothing to read or take: wait
                     if not is_patient:
                         self._check()
                     if not await watch.woken(heartbeat_s):
@@ -199,7 +203,8 @@ class Feed:
                 # Clients know a stopping node's error by the general code, so only its text tells it apart.
                 is_down = error.code == "node_away" or str(error) == str(node_stopping())
                 is_starting = connections != self._connections and now() < self._connected_at + STARTING_S
-                if self._is_closed or not watch.is_patient or not (is_down or is_starting):
+                may_retry = watch.is_patient and (is_down or is_starting)
+                if self._is_closed or not may_retry:
                     raise
 
             await asyncio.sleep(min(pause_s, until - now()))
@@ -286,6 +291,7 @@ class Feed:
             self._forget_later(wanted)
 
     def _take(self, watch: WatchPosition) -> ChangesPage:
+        """Remove and return the watch's next queued page, without the changes that its client already has."""
         _delivered_bytes, page = watch.pages.popleft()
         del self._untaken[watch]
         if watch.pages:
@@ -336,6 +342,7 @@ class Feed:
         return bool(self._unconfirmed)
 
     def watching(self, revision: int, applied: int) -> None:
+        """Handle the node's confirmation of the oldest unconfirmed subscription. Implements `Watcher.watching`."""
         ranges, progress_requests = self._unconfirmed.popleft()
         unreported = []
         for wanted in ranges:
@@ -356,6 +363,7 @@ class Feed:
                 request.set_result(applied)
 
     def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
+        """Note which watched ranges have changed up to `revision`, and start reading those changes."""
         self._reported = revision
         if revision >= self._ahead:
             self._recent.clear()
@@ -371,6 +379,7 @@ class Feed:
             self._delivered.announce(revision)
 
     def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
+        """Queue a page sent ahead of its storage commit, for the watches that can take it without a gap."""
         self._ahead = page.revision
         self._recent.append((wanted, after, page))
         watches = self._watches_of(wanted)
@@ -453,6 +462,8 @@ class Feed:
 
         if not needed:
             return
+
+        # Read one range of revisions and keys that covers all needed spans.
         after = min([each.after for each in needed])
         last = max([each.last for each in needed])
         ranges = {each.wanted for each in needed}
@@ -486,22 +497,22 @@ class Feed:
         for change in changes:
             if change.revision > revision:
                 break
-            holding = self._ranges.of(change.key)
-            for wanted in holding:
+            containing_ranges = self._ranges.of(change.key)
+            for wanted in containing_ranges:
                 if wanted in ranges:
                     found.setdefault(wanted, []).append(change)
 
-            size += bytes_of(change) if holding else 0
-            matches += len(holding)
+            size += bytes_of(change) if containing_ranges else 0
+            matches += len(containing_ranges)
             if matches > MATCHES_MAX:
                 return False
-            if pacer.is_due(2 + len(holding)):
+            if pacer.is_due(2 + len(containing_ranges)):
                 await asyncio.sleep(0)
 
         self._delivered_bytes += size
-        for wanted, some in found.items():
-            page = ChangesPage(some, revision)
-            last = some[-1].revision
+        for wanted, range_changes in found.items():
+            page = ChangesPage(range_changes, revision)
+            last = range_changes[-1].revision
             self._record_change(wanted, last)
             watches = self._watches_of(wanted)
             for watch in watches:
@@ -558,7 +569,13 @@ class Feed:
         Apart from those pages, it has missed nothing up to `quiet_until`.
         """
         if watch.is_live:
-            watch.after = max(watch.after, watch.pages[0][1].changes[0].revision - 1 if watch.pages else quiet_until)
+            if watch.pages:
+                _delivered_bytes, first_page = watch.pages[0]
+                complete_until = first_page.changes[0].revision - 1
+            else:
+                complete_until = quiet_until
+            watch.after = max(watch.after, complete_until)
+
         watch.since = max(watch.since or 0, self._reported)
         watch.pages.clear()
         watch.queued = 0

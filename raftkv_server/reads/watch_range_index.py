@@ -79,6 +79,7 @@ class Ranges:
 
 
 def _collect(node: _Node | None, key: bytes, found: list[KeyRange]) -> None:
+    """Append the ranges of a subtree that contain `key` to `found`, skipping subtrees that end before it."""
     while node is not None and key < node.end_max:
         if key < node.start:
             node = node.left
