@@ -126,13 +126,17 @@ class Claims:
 
         lease = lease or LeaseIdGenerator()()
         key = prefix + b"%x" % lease
-        mine = msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
-        command = put_and_list(commands.op_put(key, msgspec.json.encode(mine), lease=lease, ttl_ms=ttl_ms), prefix)
+        own_info = msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
+        command = put_and_list(
+            commands.op_put(key, msgspec.json.encode(own_info), lease=lease, ttl_ms=ttl_ms), prefix
+        )
         put = asyncio.ensure_future(self._store.propose(command))
 
         try:
             with self._changes.of(prefix) as waiter:
-                claim, claims, revision = await self._find_claim(prefix, key, lease, mine, await asyncio.shield(put))
+                claim, claims, revision = await self._find_claim(
+                    prefix, key, lease, own_info, await asyncio.shield(put)
+                )
                 waiter.token = claim.token
                 with guard:
                     if _count_blockers(claims, claim):
@@ -144,7 +148,7 @@ class Claims:
                 return claim
         except BaseException as error:
             if not comes_back(error):
-                self._spawn(self._remove(key, mine.request, ttl_ms, put))
+                self._spawn(self._remove(key, own_info.request, ttl_ms, put))
             raise
 
     async def release(self, name: str, lease: int) -> bool:
@@ -164,7 +168,8 @@ class Claims:
             claims, revision = await self._read(prefix, store=self._store)
             while _first_token(claims) == token:
                 since = self._changes.watch_from(revision)
-                if since <= revision and not await self._wait_until(until, waiter.changes(revision)):
+                is_read_current = since <= revision  # otherwise read again at once
+                if is_read_current and not await self._wait_until(until, waiter.changes(revision)):
                     break
                 claims, revision = await self._read_shared(prefix, max(since, revision))
             if self._refresh_permissions is not None:
@@ -176,14 +181,18 @@ class Claims:
     async def _check_free(self, name: str, prefix: bytes, who: HolderInfo, lease: int | None) -> None:
         """Raise Held if the lock cannot be acquired at once.
 
-        A retry whose `lease` is already in the lock's queue is never rate-limited.
+        A retry whose `lease` is already in the lock's queue passes, even if the caller is rate-limited.
         """
         try:
             claims, _revision = await self._read(prefix, store=self._store)
         except Overloaded:
-            if lease is None or (await self._unrestricted_store.get(prefix + b"%x" % lease))[0] is None:
+            if lease is None:
+                raise
+            own_record, _info = await self._unrestricted_store.get(prefix + b"%x" % lease)
+            if own_record is None:
                 raise
             return
+
         _check_holder_count(who, claims)
         if _blocking_claims(who, claims) and lease not in [claim.lease for claim in claims]:
             raise _held_error(name, holding(claims))
@@ -192,13 +201,16 @@ class Claims:
         self, prefix: bytes, key: bytes, lease: int, who: HolderInfo, outcome: Outcome
     ) -> tuple[Claim, list[Claim], int]:
         """Return the caller's entry in the lock's queue after its put, the whole queue, and the queue's revision."""
-        if outcome.status == Status.LEASE_EXISTS:
+        if outcome.status == Status.LEASE_EXISTS:  # a retry continues the claim that an earlier request left
             await self._check_retry(key, lease)
             # The lease was not kept alive since the last request was interrupted.
-            if not raise_for_status(await self._store.propose(commands.lease_keepalive([lease]))).payload[0]:
+            renewal = raise_for_status(await self._store.propose(commands.lease_keepalive([lease])))
+            if not renewal.payload[0]:
                 raise _claim_lost_error()
+
             claims, revision = await self._read(prefix)
-            return await self._record_holder(claims[_queue_position(claims, key)], who), claims, revision
+            earlier_claim = claims[_queue_position(claims, key)]
+            return await self._record_holder(earlier_claim, who), claims, revision
 
         claim = Claim(key, lease, raise_for_status(outcome).revision, who)
         rows = listed_claims(outcome)
@@ -235,7 +247,7 @@ class Claims:
         try:
             while not keepalive.done():
                 since = self._changes.watch_from(revision)
-                if since > revision:
+                if since > revision:  # the watch began after the queue was read, so read it again
                     claims, revision = await self._read(
                         prefix_of(self._kind, name), level="stale", min_revision=since
                     )
@@ -272,7 +284,9 @@ class Claims:
         """
         replace = msgspec.structs.replace
         is_there = commands.compare(claim.key, Target.VALUE, Operator.EQUAL, msgspec.json.encode(claim.who))
-        for recorded in (replace(who, since=round(time.time(), 3)), replace(claim.who, request=who.request)):
+        full_update = replace(who, since=round(time.time(), 3))
+        same_size_update = replace(claim.who, request=who.request)
+        for recorded in (full_update, same_size_update):
             holder_put = commands.op_put(claim.key, msgspec.json.encode(recorded), lease=claim.lease)
             outcome = await self._store.propose(commands.txn([is_there], [holder_put]))
             if outcome.status != Status.QUOTA_EXCEEDED:
@@ -332,7 +346,9 @@ class Claims:
             missed += 1
             with contextlib.suppress(RequestError):
                 outcome = await self._store.propose(commands.lease_keepalive([lease]), timeout_s=every_s)
-                missed = 0 if raise_for_status(outcome).payload[0] else KEEPALIVES_PER_TTL
+                if not raise_for_status(outcome).payload[0]:  # the lease has expired
+                    return
+                missed = 0
 
     async def _remove(self, key: bytes, request: str, ttl_ms: int, put: asyncio.Future[Outcome]) -> None:
         """Delete the lock key of a failed or cancelled acquire, even if its caller may no longer write it.
@@ -342,7 +358,7 @@ class Claims:
         node.
         """
         await asyncio.wait([put])
-        is_known = not isinstance(put.exception(), OutcomeUnknown)
+        is_outcome_known = not isinstance(put.exception(), OutcomeUnknown)
         clock = asyncio.get_running_loop().time
         until = clock() + ttl_ms / 1_000
         while clock() < until:
@@ -355,7 +371,7 @@ class Claims:
                     )
                     if raise_for_status(outcome).payload[0]:
                         return
-                elif is_known:
+                elif is_outcome_known:
                     return
 
             await asyncio.sleep(RETRY_INTERVAL_S)

@@ -56,6 +56,7 @@ class Waiter:
         return self._wakeup
 
     def notify(self, change: Change) -> None:
+        """Count a change of the lock's queue if it concerns this waiter, and wake the waiter after enough of them."""
         if change.record is not None:
             counts = not self.token
         else:
@@ -116,6 +117,7 @@ class ClaimWatcher:
         return self._since
 
     async def _watch(self, after: int) -> None:
+        """Pass each change to the waiters of its lock. After a failure, watch anew and wake all waiters."""
         while True:
             try:
                 async for page in self._store.watch(after, start=self._start, end=self._end):
