@@ -105,6 +105,7 @@ class IndexReader:
 
         `connection` is the descriptor of the socket to the node. Raises OSError if the memory is not this node's.
         """
+        # The floor of the node's previous process still holds for a while.
         if self._floor[_FLOOR] > self._earlier_floor:
             self._earlier_floor = self._floor[_FLOOR]
             self._earlier_until = time.monotonic() + EARLIER_FLOOR_S

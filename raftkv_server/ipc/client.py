@@ -220,6 +220,7 @@ class NodeClient:
             await self._changed.wait()
 
     async def _keep_connected(self) -> None:
+        """Connect to the node, and reconnect with exponential backoff whenever the connection fails or ends."""
         delay = RECONNECT_MIN_S
         while True:
             try:
@@ -239,6 +240,7 @@ class NodeClient:
             self._pause_detector.check()
 
     def on_welcome(self, protocol: _NodeProtocol, welcome: Welcome) -> None:
+        """Start using a connection whose handshake has succeeded, and renew all subscriptions on it."""
         self._protocol = protocol
         self.node_pid = welcome.pid
         with suppress(OSError):  # the node is in another container, or of an older release: reads must ask it
@@ -357,7 +359,11 @@ class NodeClient:
         self._streams.pop(stream_id, None)
 
     def flush(self) -> None:
-        """Send the batched commands. If the socket is full, this happens once it is writable again."""
+        """Send the batched commands. If the socket is full, this happens once it is writable again.
+
+        Consecutive commands with the same timeout share a message. Large commands beyond `AHEAD_BYTES` wait for the
+        next event loop iteration, and their timeout is shortened by the time that they have waited.
+        """
         protocol = self._protocol
         if protocol is None or not self._gathered or not protocol.writable:
             return
@@ -375,38 +381,39 @@ class NodeClient:
         messages: list[WorkerMessage] = []
         batch: list[bytes] = []
         size = large_bytes = 0
-        timeout_ms = 0
+        batch_timeout_ms = 0
         first_id = self._next_id
         for command, allowed_ms, began, future in gathered:
             if future.done():  # timed out or cancelled before it was sent
                 continue
-            wanted_ms = allowed_ms
+            command_timeout_ms = allowed_ms
             if len(command) > LARGE_BYTES:
                 if large_bytes >= AHEAD_BYTES:
                     self._gathered.append((command, allowed_ms, began, future))
                     continue
                 large_bytes += len(command)
-                wanted_ms = max(1, allowed_ms - int((self._loop.time() - began) * 1_000))
+                command_timeout_ms = max(1, allowed_ms - int((self._loop.time() - began) * 1_000))
 
-            if batch and (wanted_ms != timeout_ms or size + len(command) > FRAME_BYTES_TARGET):
-                messages.append(Propose(first_id, timeout_ms, batch, now))
+            if batch and (command_timeout_ms != batch_timeout_ms or size + len(command) > FRAME_BYTES_TARGET):
+                messages.append(Propose(first_id, batch_timeout_ms, batch, now))
                 batch = []
                 size = 0
                 first_id = self._next_id
 
-            timeout_ms = wanted_ms
+            batch_timeout_ms = command_timeout_ms
             batch.append(command)
             size += len(command)
             self._commands[self._next_id] = future
             self._next_id += 1
 
         if batch:
-            messages.append(Propose(first_id, timeout_ms, batch, now))
+            messages.append(Propose(first_id, batch_timeout_ms, batch, now))
         protocol.flush(*messages)
         if self._gathered:
             self._loop.call_soon(self.flush)
 
     def _request(self, timeout_s: float, *, changes: bool) -> tuple[int, asyncio.Future[Any]]:
+        """Register a new request, and return its id and future. `changes` says whether it may modify state."""
         if self._protocol is None or self._is_node_silent:
             raise self.unavailable()
         if len(self._requests) >= self._pending_max:
@@ -437,6 +444,7 @@ class NodeClient:
     # ---------------------------------------------------------------- receiving
 
     def received(self, frame: NodeFrame) -> None:
+        """Take over the node's state from a frame, and deliver each of its messages."""
         self._is_node_silent = False
         self.standing = frame.standing or self.standing
         self.user_changes = frame.user_changes
@@ -462,6 +470,7 @@ class NodeClient:
                 self._handle_other_message(message)
 
     def _handle_other_message(self, message: NodeMessage) -> None:
+        """Handle a message other than a command's outcome or a request's result."""
         if isinstance(message, Applied):
             self.feed.applied(message.wanted, message.after, message.page)
         elif isinstance(message, Changed):
@@ -478,6 +487,7 @@ class NodeClient:
             self._streams[message.id].put(message)
 
     def _refused(self, message: Failed) -> None:
+        """Fail the commands, requests or snapshot transfers that the node has rejected."""
         if message.count > self._pending_max:
             raise FrameError(f"IPC error: the node rejected {message.count} requests, more than can be pending")
         for request_id in range(message.first_id, message.first_id + message.count):
@@ -510,6 +520,7 @@ class _NodeProtocol(FrameProtocol[NodeFrame, WorkerMessage]):
             raise
 
     def frame_received(self, frame: NodeFrame) -> None:
+        """Complete the handshake with the first frame, and pass frames on to the client."""
         if not self._welcome.done():
             first = frame.messages[0] if frame.messages else None
             if isinstance(first, Welcome):

@@ -99,7 +99,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
 
         frame = bytearray(_HEAD)
         self._encoder.encode_into(self.frame_of(messages) if self.frame_of else messages, frame, _HEAD)
-        if len(frame) > FRAME_BYTES_TARGET:
+        if len(frame) > FRAME_BYTES_TARGET:  # send it in halves, if it can be split
             halves = _halves(messages)
             if halves is not None:
                 self.frame_dropped()
@@ -172,6 +172,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         self.writable_changed()
 
     def data_received(self, data: bytes) -> None:
+        """Decode and deliver each complete frame, and buffer an incomplete one for the next call."""
         buffer: bytes | bytearray = data
         if self._buffer:
             self._buffer += data
