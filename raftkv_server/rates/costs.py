@@ -69,7 +69,7 @@ def _cost_of_keys(command: Command, compares: Sequence[TypedCompare], operations
     compared = [each.bounds() for each in compares if each.end is not None] if compares else []
     ranges = []
     reads = 0
-    for each in () if isinstance(operations, PlainPuts) else operations:
+    for each in () if isinstance(operations, PlainPuts) else operations:  # plain puts have no reads and no ranges
         if not each.writes:
             reads += 1
         if each.is_range():
@@ -82,9 +82,9 @@ def _cost_of_keys(command: Command, compares: Sequence[TypedCompare], operations
         max(1, len(operations) - reads),
         len(compares) + reads,
         compared,
-        bool(compared or ranges),
+        bool(compared or ranges),  # `has_ranges`
         ranges if ranges and isinstance(command.operation, WideTxn) else (),
-        bool(compared or (ranges and {*ranges} - _claimed_locks(operations))),
+        bool(compared or (ranges and {*ranges} - _claimed_locks(operations))),  # `is_scan`
     )
 
 
@@ -122,7 +122,9 @@ def rows_examined(operation: TypedOperation, result: Any) -> int:
         return 0
     rows, counted = operation.rows_in(result)
     reads = sum(len(row) for _key, row in rows) // BYTES_PER_READ
-    return reads + (counted or len(rows)) if operation.is_range() else reads  # apply counts slowly, row by row
+    if operation.is_range():
+        reads += counted or len(rows)  # apply counts slowly, row by row
+    return reads
 
 
 def release_of(operation: TypedOperation) -> tuple[bytes, Sequence[TypedCompare]] | None:

@@ -65,19 +65,22 @@ class Waivers:
                 free = sum(self._spend(lease, ttl_s / FREE_PER_TTL) for lease, ttl_s in ttls_s.items() if ttl_s)
                 return len(renewed) - free if free else None
             case LeaseRevoke(lease), _:
-                is_free = leases.ttl_ms_of(lease, name) and self._spend((lease, b""))
+                is_owner = leases.ttl_ms_of(lease, name) > 0
+                is_free = is_owner and self._spend((lease, b""))
             case Txn([], [], []), bytes():  # cancels a write, as our client must before it releases a lock
                 is_free = self._spend(name)
             case LeasedTxn([], [PutLeased(key=key, lease=lease, ttl_ms=ttl_ms), Get()], []), None if ttl_ms:
                 # The retry of a claim that was made. Apply refuses it, and the worker then continues that claim.
-                is_free = leases.ttl_ms_of(lease, name) and leases.of_key(key) == lease and self._spend((lease, None))
-            case _:  # only a release that would succeed, so a put has paid for each
+                is_owner = leases.ttl_ms_of(lease, name) > 0
+                is_free = is_owner and leases.of_key(key) == lease and self._spend((lease, None))
+            case _:  # a lock release is exempt only if it would succeed, so that a put has paid for each
                 release = release_of(command.operation)
                 if release is None:
                     return None
                 key, compares = release
                 lease = leases.of_key(key, compares)
-                is_free = leases.ttl_ms_of(lease, name) and self._spend((lease, key))
+                is_owner = leases.ttl_ms_of(lease, name) > 0
+                is_free = is_owner and self._spend((lease, key))
         return 0 if is_free else None
 
     def _spend(self, what: Hashable, interval_s: float = INTERVAL_S) -> bool:
@@ -86,6 +89,8 @@ class Waivers:
         if len(self._spent_until) >= self._prune_at:
             self._spent_until = {each: until for each, until in self._spent_until.items() if until > now}
             self._prune_at = 2 * len(self._spent_until) + PRUNE_MIN
+
+        # Each use moves `until` ahead by one interval; at most `BURST` uses may be ahead of the clock.
         until = max(now, self._spent_until.get(what, now))
         if until - now > (BURST - 1) * interval_s + 1e-6:
             return False

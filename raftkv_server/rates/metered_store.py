@@ -105,26 +105,28 @@ class MeteredStore:
 
         admitted = _admitted.get()
         sent = command.head + command.data
-        charged = (await self._accountant.waive(sent)).charged if _may_be_free(cost) else None
-        if charged is None and not (admitted and "writes" in admitted):
+        exempt_charge = (await self._accountant.waive(sent)).charged if _may_be_free(cost) else None
+        if exempt_charge is None and not (admitted and "writes" in admitted):
             # The debt of the request's own reads must not refuse it: each retry would make that debt again.
-            reading = {"scans" if cost.is_scan else "reads"} - (admitted or set()) if cost.has_ranges else ()
-            refusal = await allowance.check(*_WRITING, *reading)
+            read_kind = "scans" if cost.is_scan else "reads"
+            has_passed_reads = admitted and read_kind in admitted
+            read_kinds = (read_kind,) if cost.has_ranges and not has_passed_reads else ()
+            refusal = await allowance.check(*_WRITING, *read_kinds)
             if refusal is not None:
                 if isinstance(command.operation, LeaseKeepalive):  # a free one may be due before the debt is paid
                     refusal.retry_after_s = min(refusal.retry_after_s, YIELD_S)
-                answer = await self._unless_retry(allowance, refusal, cost, sent)
-                if answer:
-                    return answer
+                earlier_outcome = await self._unless_retry(allowance, refusal, cost, sent)
+                if earlier_outcome:
+                    return earlier_outcome
 
         if admitted is not None:  # a refusal of a later call would say that nothing was applied
             admitted.update(("writes", *_READING))
-        if charged is None:
+        if exempt_charge is None:
             self.charge(cost.key, cost.writes, size_bytes, cost.reads)
             await self._charge_ranges(cost.compared)
         else:
             self.tally.add(cost.key, cost.writes, size_bytes, cost.reads)
-            allowance.charge(writes=charged)
+            allowance.charge(writes=exempt_charge)
 
         return None
 
@@ -209,6 +211,7 @@ class MeteredStore:
         return await self.scan(start, partial(self._store.range, start, end, **options), reads_of_page)
 
     async def query(self, command: Command, timeout_s: float | None) -> Outcome:
+        """Run a read-only transaction, charged as gets, or as a scan if it has ranges."""
         cost = cost_of(command)
         query = partial(self._store.query, command.data, timeout_s=timeout_s)
         if not cost.has_ranges:
@@ -304,9 +307,10 @@ class MeteredStore:
         return watch
 
     async def watch(self, after: int, **options: Any) -> AsyncIterator[ChangesPage]:
-        close = await self.open_watch()
+        """Run a watch that counts against the caller's limit on watches, and ends if that limit is lowered."""
+        open_watch = await self.open_watch()
         is_poll = not options.get("is_patient", True)
-        guard = close.guard() if self.tally.name else nullcontext()
+        guard = open_watch.guard() if self.tally.name else nullcontext()
         try:
             async with aclosing(
                 cast(AsyncGenerator[ChangesPage, None], self._store.watch(after, **options))
@@ -314,11 +318,12 @@ class MeteredStore:
                 while True:
                     with guard:
                         ready = [await anext(pages)]
-                    if self.allowance is not None and is_poll and ready[0].changes:  # one may wake all of them
+                    # One change may wake all of a user's long polls, so let them proceed one at a time.
+                    if self.allowance is not None and is_poll and ready[0].changes:
                         await self.allowance.take_turn()
                     yield ready.pop()  # no variable keeps the page while a slow client reads it
         finally:
-            close()
+            open_watch()  # the watch no longer counts
 
 
 def _may_be_free(cost: Cost) -> bool:
@@ -327,6 +332,7 @@ def _may_be_free(cost: Cost) -> bool:
 
 
 async def _admit_read(allowance: Allowance, kind: str) -> RateLimited | None:
+    """Check the read limit `kind`, unless this request has passed it already. Returns the refusal, if any."""
     admitted = _admitted.get()
     refusal = None if admitted and kind in admitted else await allowance.check(kind, "reads")
     if refusal is None and admitted is not None:

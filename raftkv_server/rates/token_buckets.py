@@ -41,28 +41,30 @@ class Ledger:
         """The `COUNTS` and refusals of each limited user."""
 
     async def draw(self, name: str, kind: str, rate: int, owed: int) -> tuple[int, float]:
+        """Deduct the debt `owed` from a token bucket. Return new credit, and the seconds to wait if there is none."""
         now = self._now()
         known_rate, spent_until = self._buckets.get((name, kind), (0, 0.0))
         if known_rate != rate:  # a debt under the old limit must not delay the new one
             spent_until = now - 1
 
-        saved = min(now - spent_until, 1.0) * rate - owed
-        available = max(0, int(saved + 1e-6))
+        balance = min(now - spent_until, 1.0) * rate - owed
+        available = max(0, int(balance + 1e-6))
         portion = max(1, rate // DRAWS_PER_S)
         granted = min(available, portion)
 
-        self._buckets[name, kind] = rate, now - (saved - granted) / rate
-        return granted, 0.0 if granted else max(WAIT_MIN_S, (1 - saved) / rate)
+        self._buckets[name, kind] = rate, now - (balance - granted) / rate
+        return granted, 0.0 if granted else max(WAIT_MIN_S, (1 - balance) / rate)
 
     async def count_watches(self, worker: int, name: str, watches: int) -> int:
         now = self._prune()
         own = self._watches.pop(worker, (now, {}))[1]
-        others = sum(its.get((name, ""), 0) for _reported_at, its in self._watches.values())
+        others = sum(counts.get((name, ""), 0) for _reported_at, counts in self._watches.values())
         own[name, ""] = watches
         self._watches[worker] = now, own
         return others
 
     async def tell_use(self, worker: int, uses: list[Use]) -> None:
+        """Record a worker's usage report and watch counts, and drop the state that is no longer needed."""
         now = self._prune()
         limits = self._machine.users.limits
         self._watches[worker] = now, {(use.name, use.address): use.watches for use in uses if use.watches}

@@ -37,15 +37,16 @@ def shortened(uses: Sequence[Use]) -> list[Use]:
     """
     kept = []
     others = Use("", "")
-    free_rows = {True: NAMES_MAX, False: ADDRESSES_MAX}
+    free_rows = {"users": NAMES_MAX, "addresses": ADDRESSES_MAX}
     for use in sorted(
         uses, key=lambda use: (-_weight(use.totals) - use.refusals, -use.watches, use.name, use.address)
     ):
-        if (use.name or use.address) and free_rows[bool(use.name)]:
-            free_rows[bool(use.name)] -= 1
+        kind = "users" if use.name else "addresses"
+        if (use.name or use.address) and free_rows[kind]:
+            free_rows[kind] -= 1
             kept.append(use)
         else:
-            leases = others.leases + use.leases
+            leases = others.leases + use.leases  # `add` takes the maximum, which suits only reports of one caller
             others.add(use)
             others.leases = leases
             others.limits = {}

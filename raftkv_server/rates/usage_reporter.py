@@ -74,6 +74,7 @@ class Meter:
         self._report_within(URGENT_S if is_urgent else REPORT_INTERVAL_S)
 
     def _report_within(self, delay_s: float) -> None:
+        """Schedule a usage report in `delay_s`, unless an earlier one is scheduled."""
         if self._is_closed:
             return
         loop = asyncio.get_running_loop()

@@ -64,12 +64,12 @@ class WatchCount:
 
     async def open(self, allowance: Allowance | None) -> OpenWatch | None:
         """Register a new watch; return None if the caller has reached its watch limit."""
-        most = self._limit
-        if allowance is None or most is None:
+        limit = self._limit
+        if allowance is None or limit is None:
             return self._add()
 
-        for pause_s in (0.0, CLOSING_S):
-            if len(self._open) >= most:
+        for pause_s in (0.0, CLOSING_S):  # try again once other workers have reported their closed watches
+            if len(self._open) >= limit:
                 break
             if pause_s:
                 await asyncio.sleep(pause_s)
@@ -77,14 +77,14 @@ class WatchCount:
             watch = self._add()
             is_open = False
             try:
-                is_within_limit = len(self._open) + await self._count_elsewhere(len(self._open)) <= most
-                # Only now: workers would otherwise refuse for each other's queues.
+                is_within_limit = len(self._open) + await self._count_elsewhere(len(self._open)) <= limit
+                # Wait only after the count, or workers would count each other's queued requests as watches.
                 if is_within_limit and allowance.is_flooding:
                     await allowance.take_turn()
                 is_open = is_within_limit
             finally:
                 if not is_open:
-                    watch()
+                    watch()  # closes it
 
             if is_open:
                 return watch
@@ -127,11 +127,11 @@ class WatchCount:
         while self._open:
             with suppress(RequestError):  # the node is busy
                 total = await self._count_elsewhere(len(self._open)) + len(self._open)
-                most = self._limit
-                if most is None or total <= most:
+                limit = self._limit
+                if limit is None or total <= limit:
                     return
-                part = most * len(self._open) // total
-                kept = max(part, most - await self._count_elsewhere(part))
+                own_share = limit * len(self._open) // total
+                kept = max(own_share, limit - await self._count_elsewhere(own_share))
                 for watch in [*self._open][kept:]:
                     watch.end(self.refusal())
             await asyncio.sleep(CLOSING_S)

@@ -100,6 +100,7 @@ class Allowance:
         loop = asyncio.get_running_loop()
         async with self._scans:
             with ExitStack() as alone:
+                # After a recent refusal, scans run one at a time, but each blocks the next for `ALONE_S` at most.
                 if loop.time() < self._over_until:
                     await self._only_scan.acquire()
                     alone.callback(self._only_scan.release)
@@ -130,7 +131,7 @@ class Allowance:
         return at once and hold up other clients.
         """
         now = asyncio.get_running_loop().time()
-        if self._quick_until < now:
+        if self._quick_until < now:  # the token bucket of undelayed rejections is not empty
             self._quick_until = max(self._quick_until, now - QUICK_REFUSALS / QUICK_REFUSALS_PER_S)
             self._quick_until += 1 / QUICK_REFUSALS_PER_S
             return 0.0
