@@ -145,7 +145,10 @@ class Streak:
         self.now = now
 
     def add_error(self, error: BaseException, waited_s: float = 0, timeout_s: float | None = None) -> None:
-        """Count a request that raised `error`, unless its caller is to blame. `timeout_s` is the caller's own."""
+        """Count a request that raised `error`, unless its caller is to blame. `timeout_s` is the caller's own.
+
+        A request whose caller gave up early extends the streak, but does not count as a recurring failure.
+        """
         if isinstance(error, asyncio.CancelledError) and waited_s >= TIMEOUT_MIN_S:
             self.state.add(f"the client gave up after {waited_s:.0f} s without a response", self.now())
         if not (isinstance(error, Exception) and is_server_error(error)):

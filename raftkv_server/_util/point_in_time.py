@@ -59,6 +59,8 @@ def find_point_in_time(records: Iterable[_Record], time_ms: float, now_ms: float
     """
     outliers: list[_Record] = []
     plausible = _drop_outliers(_level_skew(each for each in records if each[1] <= now_ms), outliers)
+
+    # Choose the last stretch that continues the chosen one in time, and was not dated by a clock that was behind.
     chosen = None
     is_ambiguous = False
     for stretch in _find_stretches(plausible, time_ms):

@@ -27,13 +27,7 @@ Nothing else has this name, so replacing the directory by a symlink cannot make 
 @contextmanager
 def scratch_folder(parent: Path | None = None) -> Iterator[Path]:
     """Create a private directory in `parent`, by default in TMPDIR, and remove it after the block."""
-    for other in (parent or Path(gettempdir())).glob(SCRATCH_PREFIX + "?" * 8):
-        with suppress(OSError):  # it is in use, or another user's
-            if not other.is_symlink() and (other / _CONTENT).exists():  # else it may be new
-                with _lock_file(other) as descriptor:
-                    system.lock(descriptor)
-                    shutil.rmtree(other / _CONTENT)
-                shutil.rmtree(other)
+    _remove_abandoned(parent or Path(gettempdir()))
 
     with (
         TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=parent) as name,
@@ -48,6 +42,17 @@ def scratch_folder(parent: Path | None = None) -> Iterator[Path]:
             yield content
         finally:
             shutil.rmtree(content, ignore_errors=True)  # TemporaryDirectory tries again, and raises
+
+
+def _remove_abandoned(parent: Path) -> None:
+    """Remove the scratch directories in `parent` that no process has locked, as killed processes leave them."""
+    for folder in parent.glob(SCRATCH_PREFIX + "?" * 8):
+        with suppress(OSError):  # it is in use, or another user's
+            if not folder.is_symlink() and (folder / _CONTENT).exists():  # else it may be new
+                with _lock_file(folder) as descriptor:
+                    system.lock(descriptor)
+                    shutil.rmtree(folder / _CONTENT)
+                shutil.rmtree(folder)
 
 
 @contextmanager

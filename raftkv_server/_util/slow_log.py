@@ -30,6 +30,7 @@ class SlowLog:
         self._lines = self._suppressed = 0
 
     def log(self, **fields: object) -> None:
+        """Write a line with these fields, or count it as suppressed if the window's limit is reached."""
         now = self._now()
         if now >= self._window_end:
             self._window_end = now + WINDOW_S

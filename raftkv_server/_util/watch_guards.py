@@ -52,6 +52,7 @@ class Guard:
     def __exit__(
         self, kind: type[BaseException] | None, _error: BaseException | None, _traceback: TracebackType | None
     ) -> None:
+        """Raise the check's error in place of the cancellation that `review` caused; otherwise check once more."""
         self._entered.discard(self)
         error = self._error
         self._error = None
