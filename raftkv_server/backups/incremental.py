@@ -105,9 +105,14 @@ class Follower:
                 first, rows = await _read_meta(rest)
                 meta = meta_from(rows)
                 position = position_of(meta, None, began_s)
-                now = await self._read(PageRequest(position.epoch, None))
-                if now.end is not None and (now.epoch, now.contents) == (position.epoch, contents_of(meta)):
-                    position = msgspec.structs.replace(position, rows_digest=now.end.position.rows_digest)
+
+                # The snapshot's start lacks `rows_digest`. Take the store's, if the store has not changed since.
+                current_page = await self._read(PageRequest(position.epoch, None))
+                if current_page.end is not None and (current_page.epoch, current_page.contents) == (
+                    position.epoch,
+                    contents_of(meta),
+                ):
+                    position = msgspec.structs.replace(position, rows_digest=current_page.end.position.rows_digest)
 
                 self._full = position
                 self._known = set()
@@ -166,7 +171,7 @@ class Follower:
             if end is None and not page.has_more:
                 await asyncio.sleep(max(0.0, min(POLL_INTERVAL_S, due_at - loop.time())))
 
-        if not end.rows:
+        if not end.rows:  # nothing has changed
             self.position = msgspec.structs.replace(after, complete_s=end.position.complete_s)
             return
 
@@ -233,8 +238,8 @@ def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBa
     meta = meta_from(meta_rows)
     state = meta.state
     state.compacted = state.revision
-    uncounted = {key: row for key, row in meta_rows.items() if key < TIMES_START} | {STATE_KEY: state.encode()}
-    length_bytes = HEAD.size + sum(ROW.size + len(key) + len(row) for key, row in uncounted.items())
+    plain_meta_rows = {key: row for key, row in meta_rows.items() if key < TIMES_START} | {STATE_KEY: state.encode()}
+    length_bytes = HEAD.size + sum(ROW.size + len(key) + len(row) for key, row in plain_meta_rows.items())
     length_bytes += state.aux_bytes + state.live_bytes + ROW.size * state.keys + END.size
     header = encode_header(meta, length_bytes)
 
@@ -245,7 +250,7 @@ def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBa
             for table, rows in reader.rows(chunk):
                 if table != "changes":
                     number = TABLES.index(table)
-                    kept = [(key, uncounted.get(key, row)) for key, row in rows] if table == "meta" else rows
+                    kept = [(key, plain_meta_rows.get(key, row)) for key, row in rows] if table == "meta" else rows
                     data = b"".join([ROW.pack(number, len(key), len(row)) + key + row for key, row in kept])
                     checksum.update(data)
                     yield data

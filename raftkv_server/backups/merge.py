@@ -86,6 +86,7 @@ def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], t
         if first is not None and first.epoch != header.history_id.hex():
             raise StreamInvalid("the full and incremental backups are from different clusters or restores")
 
+        # Without an increment that ends after it, the full backup is the result.
         if first is None or end is None or end.position.index <= header.position.index:
             label = read_label(head)
             return _copy(full, file, (label and label.complete_s) or 0.0)
@@ -108,6 +109,7 @@ class _Chain:
         self.has_reset = False
 
     def add(self, chunks: Iterable[bytes]) -> None:
+        """Collect the rows of the next increment. Raises StreamInvalid unless it continues the previous one."""
         frames = read_frames(chunks)
         begin = next(frames)
         is_reset = False
@@ -130,7 +132,8 @@ class _Chain:
             raise StreamInvalid("the incremental backup is from another cluster or restore than the previous one")
         if self.end.position.index < last.index:
             raise StreamInvalid("the incremental backup is older than the one before it")
-        if after.revision > last.revision or not (is_reset or after.index == last.index):
+        has_all_unversioned_rows = is_reset or after.index == last.index
+        if after.revision > last.revision or not has_all_unversioned_rows:
             raise StreamInvalid(
                 f"the backup begins at revision {after.revision} (index {after.index}), but the one before it ends "
                 f"at revision {last.revision} (index {last.index}): an increment is missing"
@@ -150,6 +153,7 @@ class _Merge:
         self._meta = meta_from(dict(scratch.kept("meta", end=TIMES_START)))
 
     def write(self, full: Iterable[bytes]) -> BackupPosition:
+        """Write the merged backup from the chunks of `full` and the collected changes; return its position."""
         tables = _Tables(full)
         self._file.write(bytes(HEAD.size))
         state_at = self._write_meta(tables.rows("meta"))
@@ -177,7 +181,8 @@ class _Merge:
         scratch.keep([("meta", LABEL_KEY, encode_label(meta.identity.history_id, Label(time_s, time_s)))])
         self._write("meta", scratch.kept("meta", end=STATE_KEY))
         state_at = self._file.tell() + ROW.size + len(STATE_KEY)
-        trimmed = meta.state.compacted if meta.state.compacted > meta.identity.base_revision else 0  # like apply
+        # Leave out the timestamps of compacted revisions, by the rule of `Times.trim`.
+        trimmed = meta.state.compacted if meta.state.compacted > meta.identity.base_revision else 0
         self._write("meta", scratch.kept("meta", STATE_KEY, TIMES_START))
         self._write("meta", scratch.kept("meta", TIMES_START + trimmed.to_bytes(8, "big")))
         return state_at
@@ -282,7 +287,7 @@ def _copy(full: Iterable[bytes], file: BinaryIO, complete_s: float) -> BackupPos
 def _overlay(old: Iterable[Row], changed: Iterator[tuple[bytes, bytes | None]]) -> Iterator[Row]:
     """Merge sorted changes into sorted rows. A change with the value None deletes its row."""
     change = next(changed, None)
-    for row in chain(old, [_AFTER_ALL]):
+    for row in chain(old, [_AFTER_ALL]):  # the sentinel flushes the changes after the last row
         while change is not None and change[0] < row[0]:
             if change[1] is not None:
                 yield change[0], change[1]
