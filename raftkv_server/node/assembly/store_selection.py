@@ -96,7 +96,7 @@ def _keep_or_rebuild(
         raise _refusal(env)
 
     may_be_only_copy = reach != "complete" and stored is not None
-    if may_be_only_copy and _unless_corrupt(env, lambda: _read_all(storage)):
+    if may_be_only_copy and _unless_corrupt(env, lambda: _read_all(storage)) is not None:
         _save_store(file, has_data=has_data)
         return
 
