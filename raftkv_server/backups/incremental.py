@@ -107,12 +107,9 @@ class Follower:
                 position = position_of(meta, None, began_s)
 
                 # The snapshot's start lacks `rows_digest`. Take the store's, if the store has not changed since.
-                current_page = await self._read(PageRequest(position.epoch, None))
-                if current_page.end is not None and (current_page.epoch, current_page.contents) == (
-                    position.epoch,
-                    contents_of(meta),
-                ):
-                    position = msgspec.structs.replace(position, rows_digest=current_page.end.position.rows_digest)
+                page = await self._read(PageRequest(position.epoch, None))
+                if page.end is not None and (page.epoch, page.contents) == (position.epoch, contents_of(meta)):
+                    position = msgspec.structs.replace(position, rows_digest=page.end.position.rows_digest)
 
                 self._full = position
                 self._known = set()
@@ -238,8 +235,10 @@ def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBa
     meta = meta_from(meta_rows)
     state = meta.state
     state.compacted = state.revision
-    plain_meta_rows = {key: row for key, row in meta_rows.items() if key < TIMES_START} | {STATE_KEY: state.encode()}
-    length_bytes = HEAD.size + sum(ROW.size + len(key) + len(row) for key, row in plain_meta_rows.items())
+
+    # The state's counters cover all rows except these.
+    uncounted_rows = {key: row for key, row in meta_rows.items() if key < TIMES_START} | {STATE_KEY: state.encode()}
+    length_bytes = HEAD.size + sum(ROW.size + len(key) + len(row) for key, row in uncounted_rows.items())
     length_bytes += state.aux_bytes + state.live_bytes + ROW.size * state.keys + END.size
     header = encode_header(meta, length_bytes)
 
@@ -250,7 +249,7 @@ def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBa
             for table, rows in reader.rows(chunk):
                 if table != "changes":
                     number = TABLES.index(table)
-                    kept = [(key, plain_meta_rows.get(key, row)) for key, row in rows] if table == "meta" else rows
+                    kept = [(key, uncounted_rows.get(key, row)) for key, row in rows] if table == "meta" else rows
                     data = b"".join([ROW.pack(number, len(key), len(row)) + key + row for key, row in kept])
                     checksum.update(data)
                     yield data

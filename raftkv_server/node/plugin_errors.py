@@ -50,7 +50,7 @@ class Blame:
 
     @classmethod
     def of(cls, plugin: StoragePlugin | ConsensusPlugin | TransportPlugin, registry: Registry, logger: Any) -> Blame:
-        """Create the `Blame` for `plugin`, whose code is its top-level package, or its module if RaftKV ships it."""
+        """Create the `Blame` for `plugin`, whose code is its top-level package; in `_OUR_PACKAGES`, its module."""
         row = registry.find(plugin.kind, plugin.name)
         owner = f" ({row.distribution})" if row else ""
         module = str(plugin.load).partition(":")[0]

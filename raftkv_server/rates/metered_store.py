@@ -307,10 +307,10 @@ class MeteredStore:
         return watch
 
     async def watch(self, after: int, **options: Any) -> AsyncIterator[ChangesPage]:
-        """Run a watch that counts against the caller's limit on watches, and ends if that limit is lowered."""
-        open_watch = await self.open_watch()
+        """Run a watch that counts against the caller's limit on watches. A lowered limit may cancel it."""
+        registration = await self.open_watch()
         is_poll = not options.get("is_patient", True)
-        guard = open_watch.guard() if self.tally.name else nullcontext()
+        guard = registration.guard() if self.tally.name else nullcontext()
         try:
             async with aclosing(
                 cast(AsyncGenerator[ChangesPage, None], self._store.watch(after, **options))
@@ -323,7 +323,7 @@ class MeteredStore:
                         await self.allowance.take_turn()
                     yield ready.pop()  # no variable keeps the page while a slow client reads it
         finally:
-            open_watch()  # the watch no longer counts
+            registration()  # closes it, so that the watch no longer counts
 
 
 def _may_be_free(cost: Cost) -> bool:

@@ -146,9 +146,9 @@ class ReadingStore:
     ) -> Range:
         _check_bounds(start, end)
         _check_limit(limit)
-        must_scan_to_count = count and (
-            revision is not None or start != b"" or end is not None
-        )  # the total key count is stored
+
+        # Only the current number of all keys is stored.
+        must_scan_to_count = count and (revision is not None or start != b"" or end is not None)
         read = self._reading.run(
             lambda txn: reads.range_rows(
                 txn,

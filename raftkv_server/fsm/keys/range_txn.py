@@ -161,7 +161,10 @@ class WideExecutor:
         return _Plan(succeeded, steps)
 
     def _holds(self, compare: TypedCompare) -> Steps[bool]:
-        """Return whether a compare holds for every key in its range. A range without keys counts as a missing key."""
+        """Return whether a compare holds for every key in its range.
+
+        A range without keys counts as one missing key, except that a compare of its values always fails.
+        """
         if self._is_strict and compare.target == Target.MOD and not (yield from self._deletions_hold(compare)):
             return False
         result: bool | None = None

@@ -425,7 +425,7 @@ class _RowWriter:
         if table != "changes":
             self._recount.add(table, rows)
         if table == "dedupe":
-            # Rebuild the expiry index. A row has its format and flags in bytes 0 to 2, and its expiry in 10 to 18.
+            # Rebuild the expiry index. A row starts with its format and flags; `row[10:18]` is its expiry.
             if any(len(key) > IDEMPOTENCY_KEY_BYTES_MAX + SCOPE_BYTES_MAX or len(row) < 18 for key, row in rows):
                 raise _unreadable(table)
             self._txn.put_many("dedupe_expiry", [(row[10:18] + key, row[:2]) for key, row in rows])

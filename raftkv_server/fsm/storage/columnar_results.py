@@ -55,9 +55,7 @@ class Columns(Sequence[_Row]):
             heads += row[:_HEAD_BYTES]
             bytes_left -= len(key)
             if not keys_only:
-                if (
-                    len(row) > attributes_offset and row[1]
-                ):  # it has attributes: skip their 16-bit length and their bytes
+                if len(row) > attributes_offset and row[1]:  # skip the attributes and their 16-bit length
                     attributes_bytes = row[plain_offset] << 8 | row[plain_offset + 1]
                     value = row[attributes_offset + attributes_bytes :]
                 else:

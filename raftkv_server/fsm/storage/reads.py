@@ -412,9 +412,8 @@ def _merge(
     """Merge sorted live rows and tombstones by key, yielding None as the row of a deleted key."""
     next_live = next(live, None)
     for tkey, _pointer in dead:
-        while (
-            next_live is not None and (next_live[0] < tkey) is not reverse
-        ):  # it precedes the tombstone in scan order
+        # First yield the live rows that precede this tombstone in scan order.
+        while next_live is not None and (next_live[0] < tkey) is not reverse:
             yield next_live
             next_live = next(live, None)
         yield tkey, None

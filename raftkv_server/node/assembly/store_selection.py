@@ -88,7 +88,8 @@ def _keep_or_rebuild(
     """Handle a non-durable store that is unreadable, or has writes that the snapshot file lacks.
 
     An intact store that the log cannot rebuild is saved to the file. Any other is rebuilt from the file and the log,
-    if they allow that. Raises ConfigError if the log does not reach back to a file that has data.
+    if they allow that. Raises ConfigError if the log does not reach back to the file, unless the file is empty, or
+    has no epoch and the store is intact.
     """
     header = file.read_header()
     has_data = bool(header.history_id or header.revision)

@@ -116,8 +116,8 @@ class Admission:
         start at `token`.
 
         The fast path queues a batch of valid puts without decoding it. It reads each command's opcode, which is the
-        second byte, looking inside wrappers for a user or a sequence number. Wrappers that the store's data format
-        cannot record are removed first.
+        second byte, looking inside wrappers for a user or a sequence number. Audit labels that the store cannot
+        record, and sequence numbers that a member does not support, are removed first.
         """
         if self._digest_check.faulty:
             sink.failed(Batch(sink, token, commands, deadline), self._digest_check.refusal())
