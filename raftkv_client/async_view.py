@@ -44,7 +44,8 @@ class AsyncView(BaseView[V]):
         Also works after `close`. Raises RequestError.
         """
         self._notice_fork()
-        if self._is_starting or (self._is_closed and self._is_following):
+        is_closing = self._is_closed and self._is_following
+        if self._is_starting or is_closing:
             raise RuntimeError("another task is starting or closing the view")
 
         if self._is_closed or not self._is_started:
@@ -77,8 +78,13 @@ class AsyncView(BaseView[V]):
         self._wake()
         if asyncio.current_task() is self._callback:
             return  # cancelling would cut the callback short; the view's task ends after it
-        if self._task is not None and self._task.get_loop() is asyncio.get_running_loop() and self._task.cancel():
-            await asyncio.wait([self._task])
+
+        task = self._task
+        if task is not None and task.get_loop() is asyncio.get_running_loop():
+            was_running = task.cancel()
+            if was_running:
+                await asyncio.wait([task])
+
         await asyncio.sleep(0)  # the loop closes the connection in its next iteration
 
     def snapshot(self) -> Snapshot[V]:
@@ -92,7 +98,7 @@ class AsyncView(BaseView[V]):
 
     async def wait_for(self, revision: int | None = None, timeout: Seconds = 30.0) -> None:
         """Wait until the view has reached `revision`, and its callbacks have run. See `View.wait_for`."""
-        self.snapshot()
+        self.snapshot()  # raises if the view was not started, and restarts a task that has stopped
         timeout = seconds(timeout)
         is_reached = self._goal(revision, is_in_callback=asyncio.current_task() is self._callback)
         loop = asyncio.get_running_loop()
@@ -118,12 +124,14 @@ class AsyncView(BaseView[V]):
         return not (self._task is None or self._task.done() or self._task.get_loop().is_closed())
 
     def _resume(self) -> None:
+        """Start the task that watches for changes, if the view is open and has no running task."""
         self._notice_fork()
         if not self._is_following and self._is_started and not self._is_closed:
             with suppress(RuntimeError):  # this thread has no event loop
                 self._task = asyncio.get_running_loop().create_task(self._follow())
 
     async def _follow(self) -> None:
+        """Apply changes and run their callbacks, until the view is closed."""
         leave_trace()
         pool = AsyncPool()
         try:
@@ -136,6 +144,7 @@ class AsyncView(BaseView[V]):
             pool.close()
 
     async def _run_callbacks(self) -> None:
+        """Run the callbacks for the current state one after the other, then wake the callers of `wait_for`."""
         state = self._follower.state
         for callback in self._due_callbacks(state):
             # In a task of its own, so that a CancelledError from the callback does not end the view.

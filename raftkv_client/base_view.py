@@ -154,7 +154,7 @@ class BaseView(Mapping[str, V]):
         log.error("callback %r of the view of %r failed", callback, self._follower.prefix, exc_info=error)
 
     def _goal(self, revision: int | None, *, is_in_callback: bool) -> Callable[[], bool]:
-        """Return a predicate that is true once the cache has caught up.
+        """Return a predicate that is true once the cache has reached `revision`, or by default the time of this call.
 
         The predicate raises RuntimeError if waiting cannot help.
         """
@@ -167,7 +167,8 @@ class BaseView(Mapping[str, V]):
 
         def is_reached() -> bool:
             state = self._announced
-            if state.fresh_at >= began if revision is None else state.snapshot.revision >= revision:
+            has_caught_up = state.fresh_at >= began if revision is None else state.snapshot.revision >= revision
+            if has_caught_up:
                 return True
             if self._is_closed:
                 raise RuntimeError("the view is closed; create a new one with the client's `view()`")

@@ -110,6 +110,7 @@ class Client:
         revision: read the key as of this revision. Raises Compacted if it is no longer kept.
         """
         nodes = self._operations.nodes
+        # An embedded store can serve a plain read directly, without HTTP.
         if nodes.local and not nodes.has_token and (level, revision, min_revision) == (None, None, None):
             namespace = self._operations.namespace
             full_key = namespace.expand_key(key) if namespace.prefix else octets(key)

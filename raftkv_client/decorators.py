@@ -35,6 +35,7 @@ class _LockName(Formatter):
         return self.vformat(self._template, (), bound.arguments)
 
     def convert_field(self, value: Any, conversion: str | None) -> Any:
+        """Convert an argument for the lock's name. Raises TypeError if its text would differ between processes."""
         converted = super().convert_field(value, conversion)
         has_address = not isinstance(value, str) and re.search(r" at 0x[0-9a-fA-F]+>", format(converted))
         if has_address or isinstance(value, set | frozenset):  # the order of a set follows a random hash
@@ -62,7 +63,7 @@ def lock_calls(
 
         def call(*arguments: Any, **options: Any) -> Any:
             with _skip_if_held(skip=skip) as skipping, lock(name.of_call(arguments, options)):
-                skipping.pop_all()
+                skipping.pop_all()  # the lock is taken, so a Held from the function must propagate
                 result = function(*arguments, **options)
                 if inspect.iscoroutine(result):
                     result.close()

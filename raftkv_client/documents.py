@@ -97,17 +97,18 @@ def _to_union_member(plain: Any, union: Any, place: str) -> Any:
     for kind in kinds:
         try:
             value = from_plain(plain, kind, place)
-            kept = 0
+            kept_fields = 0
         except ValueError:  # the error below names all of them
             continue
         with suppress(TypeError, ValueError):  # it cannot be stored
-            if {*kinds} <= {kind, NoneType}:
+            is_only_choice = {*kinds} <= {kind, NoneType}
+            if is_only_choice:
                 return value
-            again = json.loads(json.dumps(to_plain(value)))
-            if again == plain:
+            round_tripped = json.loads(json.dumps(to_plain(value)))
+            if round_tripped == plain:
                 return value
-            kept = _count_kept(plain, again)
-        fitting.append((kept, value))
+            kept_fields = _count_kept(plain, round_tripped)
+        fitting.append((kept_fields, value))
 
     if not fitting:
         raise _type_mismatch_error(plain, union, place)
@@ -124,19 +125,22 @@ def _count_kept(plain: Any, again: Any) -> int:
 def _to_dataclass(plain: dict[str, Any], kind: Any, place: str) -> Any:
     """Build a dataclass from a JSON object. Unknown fields are ignored, so older programs can read newer data."""
     hints = get_type_hints(kind)
-    given: dict[str, Any] = {}
-    later: dict[str, Any] = {}
+    init_arguments: dict[str, Any] = {}
+    other_fields: dict[str, Any] = {}
     for field in dataclasses.fields(kind):
         if field.name in plain:
             value = from_plain(plain[field.name], hints[field.name], f"{place}.{field.name}")
-            (given if field.init else later)[field.name] = value
+            if field.init:
+                init_arguments[field.name] = value
+            else:
+                other_fields[field.name] = value
         elif field.init and field.default is field.default_factory is dataclasses.MISSING:
             raise ValueError(f"{place} lacks the field {field.name!r} of {kind.__name__}")
 
-    made = kind(**given)
-    for name, value in later.items():
-        object.__setattr__(made, name, value)  # it may be frozen
-    return made
+    instance = kind(**init_arguments)
+    for name, value in other_fields.items():
+        object.__setattr__(instance, name, value)  # it may be frozen
+    return instance
 
 
 def _refuse_skipped_fields(value: Any, plain: Any) -> None:
@@ -190,19 +194,28 @@ def _to_key(name: str, kind: Any, place: str) -> Any:
 
 
 def _to_leaf(plain: Any, kind: Any) -> Any:
+    """Convert decoded JSON to a scalar, enum, UUID, date or time, or by a library to any other type.
+
+    Raises ValueError if it does not fit.
+    """
     if kind in (str, int, float, bool, NoneType):
         if type(plain) is kind or (kind is float and type(plain) is int):
             return plain
-    elif not (isinstance(kind, type) and issubclass(kind, date | time | UUID | Enum)):
+        raise ValueError(plain)
+
+    is_known_type = isinstance(kind, type) and issubclass(kind, date | time | UUID | Enum)
+    if not is_known_type:
         value = convert_by_library(plain, kind)
         _refuse_skipped_fields(value, plain)
         return value
-    elif issubclass(kind, Enum):
-        return kind(plain)
-    elif isinstance(plain, str):  # Python 3.10 does not know the suffix Z
-        return kind(plain) if issubclass(kind, UUID) else kind.fromisoformat(plain.replace("Z", "+00:00"))
 
-    raise ValueError(plain)
+    if issubclass(kind, Enum):
+        return kind(plain)
+    if not isinstance(plain, str):
+        raise ValueError(plain)
+    if issubclass(kind, UUID):
+        return kind(plain)
+    return kind.fromisoformat(plain.replace("Z", "+00:00"))  # Python 3.10 does not know the suffix Z
 
 
 def _expect(plain: Any, kind: type, place: str) -> Any:

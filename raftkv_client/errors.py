@@ -187,8 +187,8 @@ def error_of(status: int, body: bytes) -> RequestError:
 
 def _proxy_error(status: int) -> RequestError:
     """Return the exception for an error page from a proxy or another server. The node may have got the request."""
-    is_passing = status in (408, 429, 502, 503, 504)
-    what = f"the server does not answer like a RaftKV node (HTTP {status}); check the URL and any proxy in between"
-    if is_passing or (status >= 500 and status not in (501, 505, 511)):  # these three refuse the request itself
-        return OutcomeUnknown(what, code="foreign_answer", outcome="unknown", retryable=is_passing)
-    return InvalidRequest(what, code="foreign_answer")
+    is_transient = status in (408, 429, 502, 503, 504)
+    message = f"the server does not answer like a RaftKV node (HTTP {status}); check the URL and any proxy in between"
+    if is_transient or (status >= 500 and status not in (501, 505, 511)):  # these three refuse the request itself
+        return OutcomeUnknown(message, code="foreign_answer", outcome="unknown", retryable=is_transient)
+    return InvalidRequest(message, code="foreign_answer")

@@ -76,6 +76,7 @@ def get(key: Data, *, end: Data | None = None, limit: int = 0) -> Operation:
 
 
 def _row(key: Data, **fields: Any) -> dict[str, Any]:
+    """Build the JSON object of a condition or operation, encoding its key and value and omitting fields of None."""
     row: dict[str, Any] = {}
     for name, field in {"key": key, **fields}.items():
         if name == "value" and isinstance(field, bytes) and len(field) > _TEXT_BYTES_MAX:

@@ -175,7 +175,7 @@ def octets(data: Data) -> bytes:
 
 def value_of(value: Data | None, document: Any) -> bytes:
     """Encode the `value` or the `json` of a put; `...` stands for no `json`. Raises TypeError or ValueError."""
-    if (value is None) == (document is ...):
+    if (value is None) == (document is ...):  # both are given, or neither
         raise TypeError("pass either a value as text or bytes, or json=")
     if value is not None:
         if not isinstance(value, (str, bytes, bytearray, memoryview)):

@@ -91,6 +91,7 @@ class View(BaseView[V]):
                 raise self._timeout_error(timeout)
 
     def _start(self, pool: BlockingPool) -> None:
+        """Create this process's locks and start the update thread, unless the view is closed or in a uWSGI master."""
         self._pool = pool
         self._mutex = threading.RLock()
         """The condition's lock. It is acquired directly, as Ctrl-C in a Condition's `with` can leave it locked."""
@@ -118,6 +119,7 @@ class View(BaseView[V]):
         self._start(BlockingPool())
 
     def _resume(self) -> None:
+        """Restart the updates after a fork. In a new child, wait up to `CATCH_UP_S` for a stale view to catch up."""
         self._notice_fork()
         if self._catch_up_until and not self._role.is_follower:
             follower = self._follower
@@ -129,6 +131,7 @@ class View(BaseView[V]):
             self._catch_up_until = 0.0
 
     def _follow(self, pool: BlockingPool, *, must_list: bool = False) -> None:
+        """Apply changes and run their callbacks, until the view is closed or `pool` is replaced. Runs on a thread."""
         leave_trace()
         self._role.is_follower = True
         try:
@@ -155,6 +158,7 @@ class View(BaseView[V]):
             self._role.is_follower = False
 
     def _run_callbacks(self) -> None:
+        """Run the callbacks for the current state, logging their errors, then wake the callers of `wait_for`."""
         state = self._follower.state
         process = os.getpid()
         for callback in self._due_callbacks(state):

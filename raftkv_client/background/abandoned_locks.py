@@ -58,16 +58,16 @@ _QUEUES: Final[dict[_WorkerKey, deque[_Release]]] = {}
 def release_later(hold: Hold) -> Latch:
     """Release a lease or lock on a background thread. The returned latch is set on success or when retries stop."""
     release = _Release(hold)
-    lanes = [(os.getpid(), hold.operations, number) for number in range(THREADS_MAX)]
+    workers = [(os.getpid(), hold.operations, number) for number in range(THREADS_MAX)]
     with process_mutex():
-        lane = min(lanes, key=lambda each: len(_QUEUES.get(each, ())))
-        if lane in _QUEUES:
-            _QUEUES[lane].append(release)
+        least_busy = min(workers, key=lambda each: len(_QUEUES.get(each, ())))
+        if least_busy in _QUEUES:
+            _QUEUES[least_busy].append(release)
         else:
             queue = deque([release])
             with suppress(RuntimeError):  # the program is ending, and the claim will expire
-                start_daemon(partial(_run_worker, lane, queue))
-                _QUEUES[lane] = queue
+                start_daemon(partial(_run_worker, least_busy, queue))
+                _QUEUES[least_busy] = queue
 
     return release.done
 

@@ -33,12 +33,17 @@ def start_checks(nodes: Nodes) -> None:
 
 
 def _check(nodes: Nodes, node: Node) -> None:
+    """Probe an avoided node, and switch back to it once it has been healthy for `HEALTHY_MIN_S`.
+
+    `nodes.avoided` maps each such node to the time when it last failed.
+    """
     is_healthy = False
     with suppress(OSError), closing(BlockingPool()) as pool:
         response = pool.exchange(node, Request("GET", "/readyz").encode(node.head), CHECK_INTERVAL_S)
         is_healthy = response.status == 200 and "raftkv-impaired" not in response.headers
 
-    if nodes.all.index(node) >= nodes.all.index(nodes.current):
+    is_earlier_url = nodes.all.index(node) < nodes.all.index(nodes.current)
+    if not is_earlier_url:
         nodes.avoided.pop(node, None)
     elif not is_healthy:
         nodes.avoided[node] = clock()
@@ -55,6 +60,7 @@ def start_uplink_probe(node: Node, uplink: Uplink) -> None:
 
 
 def _measure_uplink(node: Node, uplink: Uplink) -> None:
+    """Estimate the upload time per byte, from how much longer than a round trip a padded request takes."""
     padded = Request("GET", "/livez", {"raftkv-padding": os.urandom(PADDING_BYTES // 2).hex()})
     with suppress(OSError), closing(BlockingPool()) as pool:  # the next probe may reach a member that does not hang
         pool.exchange(node, Request("GET", "/livez").encode(node.head), UPLINK_TIMEOUT_S)  # handshakes are not timed

@@ -22,10 +22,10 @@ Starting a thread for each lock would take 40 % of the client's time.
 
 def renew_on_thread(pool: BlockingPool, renewer: Renewer) -> Callable[[], object]:
     """Start a thread that keeps leases alive, and return the function that stops it."""
-    left = Latch()
+    stop_requested = Latch()
 
     def pause(seconds: float) -> None:
-        if left.wait(seconds):
+        if stop_requested.wait(seconds):
             raise Stopped
 
     def keep() -> None:
@@ -38,4 +38,4 @@ def renew_on_thread(pool: BlockingPool, renewer: Renewer) -> Callable[[], object
             renewer.end()
 
     start_daemon(keep)
-    return left.set
+    return stop_requested.set

@@ -48,11 +48,12 @@ def main() -> int:
     )
     app.callback()(lambda: None)  # keeps `raftkv` a group when only one command is loaded
     words = sys.argv[1:]
-    if words[:1] == ["help"]:  # followed by a command and its subcommand, at most
+    if words[:1] == ["help"]:  # `help token add` becomes `token add --help`
         words = [*takewhile(lambda word: not word.startswith("-"), words[1:3]), "--help"]
 
-    named = [command for command in COMMANDS if [command[0]] == words[:1]]
-    for name, load, summary in named or COMMANDS:
+    # To start quickly, import only the requested command. Help and usage errors need all of them.
+    requested = [command for command in COMMANDS if [command[0]] == words[:1]]
+    for name, load, summary in requested or COMMANDS:
         module, _, attribute = load.partition(":")
         command = getattr(import_module(module), attribute)
         if isinstance(command, typer.Typer):

@@ -125,19 +125,21 @@ def _with_options(
 
     @wraps(command)
     def run(*arguments: P.args, **given: P.kwargs) -> None:
-        where: dict[str, Any] = {option.name: given.pop(option.name, option.default) for option in options}
+        connection_options: dict[str, Any] = {
+            option.name: given.pop(option.name, option.default) for option in options
+        }
         system.use_utf8()
         with reported():
             try:
-                command(partial(CliClient, **where), *arguments, **given)
+                command(partial(CliClient, **connection_options), *arguments, **given)
             except (client.Conflict, client.PreconditionFailed) as error:
                 key = given.get("key")
                 if key and repr(key) not in str(error):
                     error.args = (f"{key!r}: {error}",)
                 raise
 
-    own = list(signature.parameters.values())[1:]
-    run.__signature__ = signature.replace(parameters=[*own, *options])  # type: ignore[attr-defined]
+    own_parameters = list(signature.parameters.values())[1:]
+    run.__signature__ = signature.replace(parameters=[*own_parameters, *options])  # type: ignore[attr-defined]
     return run
 
 
@@ -178,10 +180,12 @@ class CliClient(Client):
             raise client.InvalidRequest(str(error)) from error
 
         local = self._operations.nodes.local
-        if local and local.is_memory and chosen == url:
+        is_substitute = chosen != url  # an empty store in memory may stand in for a missing `file:` store
+        if local and local.is_memory and not is_substitute:
             raise client.InvalidRequest(f"{url} loses its data when the command ends; use file:FOLDER, or {SERVE_IT}")
 
-        self._operations.nodes.is_patient = timeout == TIMEOUT_S
+        has_default_timeout = timeout == TIMEOUT_S
+        self._operations.nodes.is_patient = has_default_timeout
         self._operations.nodes.outage_log.grace_s = math.inf  # a command reports its failures itself
         self._example = example
         self._token_file = tokens
@@ -213,18 +217,18 @@ class CliClient(Client):
         except NotSent as error:
             from raftkv_client.connections.wrong_url_diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
 
-            why = diagnose(nodes.current, error)
-            if why:
-                raise client.InvalidRequest(why) from error
+            diagnosis = diagnose(nodes.current, error)
+            if diagnosis:
+                raise client.InvalidRequest(diagnosis) from error
 
             where = " or ".join(self.urls)
-            is_chosen = where not in (DEFAULT_URL, MANAGEMENT_URL) or any(
+            is_user_address = where not in (DEFAULT_URL, MANAGEMENT_URL) or any(
                 os.environ.get(name) for name in ("RAFTKV_URL", "RAFTKV_MANAGEMENT_URL")
             )
             remedy = f"start one with `raftkv up`, or give another address: `{self._example}`"
             raise client.Unavailable(
                 f"nothing answers at {where} ({error}); a node that is starting needs a few seconds. Otherwise "
-                + ("check that it runs, and that the address is right" if is_chosen else remedy)
+                + ("check that it runs, and that the address is right" if is_user_address else remedy)
             ) from error
 
         return self
@@ -239,16 +243,17 @@ class CliClient(Client):
 
         error = raised[1]
         if isinstance(error, client.RequestError):
-            better = _with_remedy(error, nodes.current.url, self._token_file)
-            if better:
-                raise better from error
+            error_with_hint = _with_remedy(error, nodes.current.url, self._token_file)
+            if error_with_hint:
+                raise error_with_hint from error
 
     def exchange_token(self) -> None:
         """Exchange a short-lived external token, such as a JWT, for a longer-lived RaftKV token, if the node
         allows it.
         """
         nodes = self._operations.nodes
-        if not self._token_file or "Bearer rkv_" in nodes.current.head:
+        has_raftkv_token = "Bearer rkv_" in nodes.current.head
+        if not self._token_file or has_raftkv_token:
             return
         try:
             nodes.send_token(self.ask("POST", "/v1/exchange", read=document)["token"])
@@ -342,7 +347,8 @@ class CliClient(Client):
             while True:
                 head = node.head
                 answer = self._pool.exchange(node, call.request.encode(head), self._operations.timeout)
-                if answer.status != 401 or not self._operations.nodes.has_new_token(node, head):
+                should_retry = answer.status == 401 and self._operations.nodes.has_new_token(node, head)
+                if not should_retry:
                     return answer
         except OSError as error:
             raise no_answer_error(node, error, call) from error

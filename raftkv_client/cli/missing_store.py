@@ -32,7 +32,8 @@ def choose_store(url: str, if_missing: IfMissing) -> str:
     Raises InvalidRequest, or ValueError for an invalid URL.
     """
     address = url.strip().rstrip("/")
-    if if_missing is IfMissing.CREATE or not (address.startswith("file:") and is_local(address)) or "," in url:
+    is_one_file_url = address.startswith("file:") and is_local(address) and "," not in url
+    if if_missing is IfMissing.CREATE or not is_one_file_url:
         return url
 
     folder = folder_of(address)

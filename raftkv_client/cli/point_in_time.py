@@ -79,13 +79,15 @@ def _parse_date(words: str, now: datetime) -> datetime:
     if found is None or not (found["date"] or found["clock"]):
         raise ValueError(words)
 
+    # Before Python 3.11, `fromisoformat` needs fixed widths: HH:MM:SS.ffffff+HH:MM.
     second = found["second"] or ":00.0"
     second = f"{second:0<10.10}" if "." in second else f"{second}.999999"
     clock = f"{found['clock'] or '00:00':0>5}{second}"
     zone = {"z": "+00:00", "utc": "+00:00", None: ""}.get(found["zone"])
-    if zone is None:
+    if zone is None:  # a numeric offset, with or without a colon
         zone = f"{found['zone'][:3]}:{found['zone'][-2:]}"
 
-    today = now.astimezone(datetime.fromisoformat(f"2000-01-01T00:00{zone}").tzinfo).date()
+    tzinfo = datetime.fromisoformat(f"2000-01-01T00:00{zone}").tzinfo  # any date serves to parse the offset
+    today = now.astimezone(tzinfo).date()
     date = {None: today, "today": today, "yesterday": today - timedelta(days=1)}.get(found["date"], found["date"])
     return datetime.fromisoformat(f"{date}T{clock}{zone}")

@@ -68,15 +68,15 @@ class AsyncConnection(asyncio.Protocol):
             self.answer = Response(self.route)
             self._is_complete = False
 
-        self._response_future = over = asyncio.get_running_loop().create_future()
+        self._response_future = future = asyncio.get_running_loop().create_future()
         if self._is_complete:
-            over.set_result(self.answer)
+            future.set_result(self.answer)
         elif self.transport is None:
             self.fail(BrokenAnswer("the connection was closed"))
         else:
             self.transport.write(data)
 
-        return over
+        return future
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)  # uvloop's transports do not inherit from asyncio's
@@ -113,6 +113,10 @@ class AsyncConnection(asyncio.Protocol):
             self.timer = loop.call_later(timeout, self.fail, TimeoutError("timed out"))
 
     def _check_silence(self, timeout: float, rivals: Rivals, data: bytes, until: float = 0.0) -> None:
+        """Fail the request with `Silent` if it may be repeated; otherwise check again, or fall back to its timeout.
+
+        `until` is the request's deadline on the loop's clock. The first call, after `rivals.silence_s`, computes it.
+        """
         loop = asyncio.get_running_loop()
         until = until or loop.time() + timeout - rivals.silence_s
         left_s = until - loop.time()
@@ -154,6 +158,7 @@ class AsyncPool:
         self._pools_by_loop: dict[_LoopKey, defaultdict[Node, _Pool]] = {}
 
     def _add_loop(self, home: _LoopKey) -> None:
+        """Create the pools for an event loop, and drop those of closed loops and of the parent process."""
         for process, loop in list(self._pools_by_loop):
             if process != home[0] or loop.is_closed():
                 self._pools_by_loop.pop((process, loop), None)
@@ -170,7 +175,7 @@ class AsyncPool:
                     continue
 
                 try:
-                    overdue = step[3].overdue
+                    overdue = step.rivals.overdue
                     answer = await (self._race(step, overdue) if overdue else self._exchange(*step))
                 except OSError as error:
                     step = steps.throw(error)
@@ -198,12 +203,12 @@ class AsyncPool:
 
     async def _exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals) -> Response:
         """Send a request and return the response. Raises OSError."""
-        home = (os.getpid(), asyncio.get_running_loop())
-        if home not in self._pools_by_loop:
-            self._add_loop(home)
+        loop_key = (os.getpid(), asyncio.get_running_loop())
+        if loop_key not in self._pools_by_loop:
+            self._add_loop(loop_key)
 
         until = time.monotonic() + timeout
-        semaphore, idle = self._pools_by_loop[home][node]
+        semaphore, idle = self._pools_by_loop[loop_key][node]
         if not await semaphore.acquire(timeout):
             raise NotSent(f"all {self._maximum} connections to the node were in use")
 
@@ -211,8 +216,8 @@ class AsyncPool:
             if rivals.resumed:
                 connection = cast("AsyncConnection", rivals.resumed)
             else:
-                kept = None if node.local and node.local.is_removed() else _take(node, idle)
-                connection = kept or await _connect(node, until - time.monotonic(), rivals)
+                idle_connection = None if node.local and node.local.is_removed() else _take(node, idle)
+                connection = idle_connection or await _connect(node, until - time.monotonic(), rivals)
 
             try:
                 answer = await self._send_request(connection, data, until - time.monotonic(), rivals)
@@ -238,10 +243,11 @@ class AsyncPool:
     async def _send_request(
         self, connection: AsyncConnection, data: bytes, timeout: float, rivals: Rivals
     ) -> Response:
-        over = connection.ask(data)
+        """Send a request and await its response. Any failure but `Silent` closes the connection."""
+        response = connection.ask(data)
         connection.limit(timeout, rivals, data)
         try:
-            return await over
+            return await response
         except Silent:
             raise
         except BaseException:  # closing the connection withdraws a claim that still waits
@@ -278,6 +284,7 @@ async def in_own_thread(node: Node, function: Callable[..., T], *arguments: obje
 
 
 def _start_thread(function: Callable[..., T], *arguments: object) -> Future[T]:
+    """Call a function on a new thread, in the caller's context, and return a future that cannot be cancelled."""
     result: Future[T] = Future()
     result.set_running_or_notify_cancel()
 
@@ -311,24 +318,26 @@ def _take(node: Node, idle: list[AsyncConnection]) -> AsyncConnection | None:
 
 async def _connect(node: Node, timeout: float, rivals: Rivals) -> AsyncConnection:
     """Connect to a node. Raises NotSent. Avoids `wait_for`, which can swallow a cancellation before Python 3.12."""
-    made = AsyncConnection()
-    task = asyncio.ensure_future(_open(node, made, timeout, rivals))
+    connection = AsyncConnection()
+    task = asyncio.ensure_future(_open(node, connection, timeout, rivals))
     try:
-        if not (await asyncio.wait({task}, timeout=timeout + _LOCAL_GRACE_S if node.local else timeout))[0]:
+        wait_s = timeout + _LOCAL_GRACE_S if node.local else timeout
+        done, _pending = await asyncio.wait({task}, timeout=wait_s)
+        if not done:
             raise NotSent("timed out") from TimeoutError()
         task.result()
     except BaseException as error:
         task.cancel()
-        made.close()
+        connection.close()
         if isinstance(error, OSError):
-            node.routes.retire(made.route)  # a hung node accepts connections, but completes no TLS handshake
+            node.routes.retire(connection.route)  # a hung node accepts connections, but completes no TLS handshake
         else:
             rivals.on_unsent()
         if isinstance(error, (OSError, UnicodeError)) and not isinstance(error, NotSent):
             raise NotSent(str(error) or type(error).__name__) from error
         raise
 
-    return made
+    return connection
 
 
 async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals: Rivals) -> None:
@@ -360,6 +369,7 @@ async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals:
 
 
 async def _look_up(node: Node) -> Addresses:
+    """Resolve the node's host on a thread. Tasks that ask within the same second share one look-up."""
     try:  # an IP address needs no look-up in a thread
         return socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:

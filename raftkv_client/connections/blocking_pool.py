@@ -255,7 +255,7 @@ class BlockingPool:
         finally:
             self._used.discard(connection)
 
-        if overdue and overdue.result:
+        if overdue and overdue.result:  # the earlier attempt won, so this connection's response is unread
             connection.close()
             return overdue.result
 
@@ -279,6 +279,7 @@ class BlockingPool:
 
         Raises OSError.
         """
+        # Read in short waits if an earlier attempt must be polled too, or if silence may trigger a repeat.
         silence_s = POLL_INTERVAL_S if rivals.overdue else rivals.silence_s
         wait_s = min(silence_s, timeout)
         send_s = timeout if rivals.overdue or len(data) > PART_BYTES else wait_s
@@ -297,6 +298,7 @@ class BlockingPool:
             except TimeoutError as error:
                 if error.errno:  # the kernel has given up on the connection
                     raise
+                # A wait that was cut short for hedging is not the request's timeout; that is checked below.
                 if is_silent and rivals.silence_s < timeout:
                     if rivals.may_repeat(len(data), timeout, until - time.monotonic()):
                         raise Silent(connection) from None
@@ -321,6 +323,7 @@ class BlockingPool:
         self._process = os.getpid()  # last, so that no other thread takes an inherited connection meanwhile
 
     def _take(self, node: Node) -> BlockingConnection | None:
+        """Return the most recently used idle connection that is still usable, or None. Closes stale ones."""
         if self._process != os.getpid():
             self._drop_inherited()
         while True:
@@ -335,6 +338,7 @@ class BlockingPool:
             connection.close()
 
     def _keep(self, node: Node, connection: BlockingConnection) -> None:
+        """Return a connection to the pool, and close the oldest one if it has been idle for too long."""
         connection.since = time.monotonic()
         idle = self._idle[node]
         idle.append(connection)

@@ -67,6 +67,7 @@ class SequenceNumbers:
             if error.outcome == "unknown":
                 self.abandoned.add(sequence)
                 return
+            # The store has forgotten the id, or may never have recorded it because its first write was refused.
             if error.code == "turn_passed" or (sequence.number == 1 and error.code != "precondition_failed"):
                 return
         sequence.number += 1

@@ -258,6 +258,7 @@ def folder_of(url: str) -> str:
 
 
 def _load(scheme: str, name: str) -> Store:
+    """Create the embedded store for a URL scheme through its entry point. Raises ValueError if that is impossible."""
     from importlib.metadata import entry_points  # noqa: PLC0415 - slow to import
 
     for patched in (socket.socket, _thread.start_new_thread):

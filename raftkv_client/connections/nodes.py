@@ -154,8 +154,8 @@ class Nodes:
         """Switch to another node, by default the next, unless another thread has already done so."""
         if self.current is node:
             self.current = to or self.all[(self.all.index(node) + 1) % len(self.all)]
-            is_news = clock() - self._switch_logged_at.get(node, -math.inf) >= REMINDER_S
-            if self.current is not node and is_news and not self.outage_log.is_failing:
+            is_log_due = clock() - self._switch_logged_at.get(node, -math.inf) >= REMINDER_S
+            if self.current is not node and is_log_due and not self.outage_log.is_failing:
                 self._switch_logged_at[node] = clock()
                 log_change_of_node(node.url, self.current.url, reason)
 
@@ -235,10 +235,10 @@ class Nodes:
         try:
             port = parts.port
         except ValueError:
-            port = 0
+            port = 0  # refused below
 
-        is_odd = port == 0 or parts.path or parts.query or parts.username
-        if parts.scheme not in ("http", "https") or not parts.hostname or is_odd:
+        has_unsupported_part = port == 0 or parts.path or parts.query or parts.username
+        if parts.scheme not in ("http", "https") or not parts.hostname or has_unsupported_part:
             local_hint = "" if "://" in given else "; for a store without a server, write file:FOLDER or memory:"
             raise ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {given!r}{local_hint}")
 

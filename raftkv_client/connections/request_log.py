@@ -59,6 +59,7 @@ class OutageLog:
         self._is_reported = False
 
     def note_failure(self, message: str, *arguments: object) -> None:
+        """Record a failure. Log it if the grace period is over, and nothing was logged for `REMINDER_S`."""
         now = clock()
         if not self.is_failing:
             self._began_at = now

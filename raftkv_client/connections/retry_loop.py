@@ -276,6 +276,7 @@ class _RetryState:
         if nodes.local:
             return left_s, self._rivals
 
+        # This attempt's share of the time. With one address, it grows after each timeout: the node may just be slow.
         has_one_address = len(nodes.all) == 1
         share_s = ATTEMPT_S * (1 + self._timeouts) if has_one_address else ATTEMPT_S
         patience = PATIENCE if call.needs_outcome else 1.0
@@ -288,6 +289,8 @@ class _RetryState:
 
         if not has_one_address:
             return share_s, self._rivals
+
+        # With one address, the attempt stays open after its share, while a repeat uses another connection.
         if call.repeat == "replace":  # it is cut off only when even a slow node would have responded
             share_s = min(left_s, max(share_s, call.waits + REFUSAL_S))
             if call.waits > PROBE_INTERVAL_S:  # its probes use the silence timer
@@ -307,7 +310,7 @@ class _RetryState:
             self._refused_epochs = self.overdue.refused_epochs
             if self._call.only_reads:  # the later attempts had no effect, so a view need not list its keys again
                 self._call.tried = self.overdue.number
-        elif self.overdue and answer.status < 429:
+        elif self.overdue and answer.status < 429:  # the repeat was served instead
             latency_s = self._clock() - self._call.sent - self._call.waits
             self._nodes.repeats.note_win(latency_s, has_overtaken=self.overdue.is_open)
 
@@ -315,6 +318,7 @@ class _RetryState:
             _drop_superseded(self._nodes, answer, self._refused_epochs)
 
     def note_no_answer(self, raised: OSError) -> None:
+        """Record an attempt that failed without a response. A silent one becomes `overdue`: it may yet succeed."""
         if isinstance(raised.__cause__ or raised, TimeoutError):
             self._timeouts += 1
         if isinstance(raised, Silent):
@@ -336,10 +340,11 @@ class _RetryState:
         self._rivals = Rivals(self._rivals.nodes, self._rivals.after_s * 2)
 
     def note_answer(self, answer: Response) -> None:
+        """Update the client's state from a response: the node's health, the repeat budget and the sequence number."""
         self._node.has_answered = True
         nodes = self._nodes
         call = self._call
-        if answer.status < 429:
+        if answer.status < 429:  # the request was served; higher statuses mean overload or a failure
             nodes.repeats.note_response(call.sent, self._clock() - call.sent - call.waits, call.is_sequenced)
             if nodes.outage_log.is_failing:
                 nodes.outage_log.note_success("%s serves requests again", self._node.url)
@@ -431,8 +436,8 @@ class _RetryState:
         if self._call.tried >= len(self._nodes.all):
             self._nodes.outage_log.note_failure("requests to %s fail: %s", str(self._nodes), self.error.code)
         self._nodes.leave(self._node, reason=self.error.code)
-        rounds, others = divmod(self._call.tried, len(self._nodes.all))
-        return _backoff_s(rounds, others, self.error)
+        rounds, tried_in_round = divmod(self._call.tried, len(self._nodes.all))
+        return _backoff_s(rounds, tried_in_round, self.error)
 
     def _wait(self, pause_s: float) -> Steps[None]:
         """Sleep before the next attempt, or raise the last error if too little time would remain."""
@@ -523,6 +528,7 @@ def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
 
 
 def _log_exchange(steps: Steps[Response], node: Node, request: Request, attempt: int) -> Steps[Response]:
+    """Run the steps of an exchange, and log its response or failure with its duration."""
     url = node.url
     began = clock()
     try:
@@ -546,6 +552,7 @@ def settle(nodes: Nodes, timeout: float, clock: Callable[[], float] = clock) -> 
     until = clock() + timeout
     abandoned = nodes.sequence_numbers.abandoned
     earlier = tuple(abandoned)
+    # The first pass skips the writes that other callers are settling, and the second waits for them.
     for waits_for_others in (False, True):
         for sequence in earlier:
             while sequence in abandoned:

@@ -45,6 +45,7 @@ class TlsFiles:
         return self._context
 
     def _read_stamps(self) -> list[tuple[int, int, int]]:
+        """Return the inode, size and change time of each existing file, which reveal when it is replaced."""
         stamps = []
         for file in filter(None, self._files):
             with suppress(OSError):

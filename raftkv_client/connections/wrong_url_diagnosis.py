@@ -31,7 +31,7 @@ def speaks_tls(node: Node, timeout: float) -> bool:
         with socket.create_connection(at, min(_PROBE_S, timeout)) as plain, context.wrap_socket(plain):
             return True
     except ssl.SSLError as error:
-        return "_ALERT_" in (error.reason or "")
+        return "_ALERT_" in (error.reason or "")  # only a TLS server sends an alert
     except OSError:
         return False
 

@@ -176,6 +176,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         return [job]
 
     def _work(self) -> None:
+        """Record due runs and pass them to the event loop's scheduler, for as long as it runs. Runs on a thread."""
         leave_trace()
         try:
             while self._is_running():
@@ -188,6 +189,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
             self._runs.step_down()
 
     def _hand_over(self, job: DueJob) -> None:
+        """Wait until the scheduler takes a recorded job. If it stops first, undo the record of the run."""
         self._ready.append(job)
         with suppress(AttributeError, RuntimeError):  # the scheduler or its loop has ended
             self._scheduler.wakeup()
@@ -214,11 +216,12 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         """Give a `@scheduled_job` a stable id from its function's name. For other jobs with random ids, only warn."""
         function = job.func_ref
         is_at_start = self._scheduler.state == STATE_STOPPED
-        if is_at_start and replaces and not (job.args or job.kwargs or ismethod(job.func)):
+        looks_decorated = is_at_start and replaces and not (job.args or job.kwargs or ismethod(job.func))
+        if looks_decorated:
             is_dated = isinstance(job.trigger, DateTrigger)  # another date is another run, not a new schedule
             name = f"{function}@{job.trigger.run_date.timestamp()}" if is_dated else function
             self._declared[name] += 1
-            job.id = f"{name}#{self._declared[name]}".removesuffix("#1")
+            job.id = f"{name}#{self._declared[name]}".removesuffix("#1")  # only further jobs of a name get a number
 
             if self._client.get(self._prefix + job.id) is None:
                 ids = [each.id for each in self.get_all_jobs() if each.func_ref == function]
@@ -252,8 +255,10 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
             raise ConflictingIdError(job.id) from None
 
     def update_job(self, job: Job) -> None:
-        if job is self._recorded:
+        """Store a changed job, keeping its last run. Retries if another process writes the job meanwhile."""
+        if job is self._recorded:  # the scheduler reports a run that this store has already recorded
             return
+
         while True:
             entry = self._client.get(self._prefix + job.id)
             if entry is None and job is not self._conflicting:
@@ -285,6 +290,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
             if not self._is_next_run_given and _schedule_of(job.trigger) == _schedule_of(stored.trigger):
                 job.next_run_time = stored.next_run_time
         elif self._looked_up and self._looked_up[0] is job and self._looked_up[1] == job.next_run_time:
+            # The caller has modified the result of `lookup_job`, but not its next run time.
             job.next_run_time = stored.next_run_time
             self._looked_up = job, job.next_run_time
 

@@ -84,10 +84,14 @@ class Runs:
         """Yield the jobs that this process shall run now: as the leader, or from those that the leader offers."""
         self._has_more = True
         try:
-            last = self._leadership.term
-            if self._leadership.poll() is not last:
+            previous_term = self._leadership.term
+            if self._leadership.poll() is not previous_term:
                 self._forget()
-            yield from self._lead(now) if self._leadership.term else self._take_offers(now)
+
+            if self._leadership.term:
+                yield from self._lead(now)
+            else:
+                yield from self._take_offers(now)
             self._outage_log.note_success("jobs of %r can start again", self._prefix)
         except ClientError as error:
             self._outage_log.note_failure("no jobs of %r start for now: %s", self._prefix, error)

@@ -103,6 +103,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         super().merge_inplace({name: fields for name, fields in b.items() if self._is_usable(name, fields)})
 
     def _is_usable(self, name: object, fields: Any) -> bool:
+        """Return whether an entry of `beat_schedule` can be built and recorded. If not, log the reason."""
         try:
             if not isinstance(name, str):
                 raise TypeError("a Celery task's name must be text")
@@ -192,6 +193,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         for name, entry in self.schedule.items():
             if name not in stored or not self._restore(entry, stored[name]):
                 self._record(entry)
+
+        # Mark the records of tasks that have left the schedule, so that their missed runs are not made up later.
         for name, each in stored.items():
             if name not in self.schedule and not self._shares_prefix and _is_record_of(name, each):
                 self._write(name, {**each.json(), "removed_s": self.app.now().timestamp()})
@@ -206,7 +209,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             record = stored.json()
             last = datetime.fromisoformat(record["last_run_at"])
             count = int(record["total_run_count"])
-            is_restored = "removed_s" in record and record["removed_s"] < self._started_s
+            was_added_back = "removed_s" in record and record["removed_s"] < self._started_s
         except (KeyError, TypeError, ValueError) as error:
             log.error("key %s holds no valid last run time (%r); resetting it", stored.key, error)
             return False
@@ -218,7 +221,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             log.warning("the time zone has changed, so the last run time stored in %s is reset", stored.key)
             return False
 
-        if is_restored:  # the runs before this process started are not made up for
+        if was_added_back:  # the runs before this process started are not made up for
             local = datetime.fromtimestamp(max(last.timestamp(), self._started_s), now.tzinfo)
             count = 0
 

@@ -42,7 +42,9 @@ def read_summary(value: bytes) -> Summary | None:
             record = json.loads(value.rpartition(b"\n")[2]) if value.endswith(b"}") else {}
             next_s = read_next_run_s(value)
             due = None if next_s == math.inf else datetime.fromtimestamp(next_s, timezone.utc)
-            return Summary("apscheduler", record.get("schedule"), _time(record.get("last_run_at")), due, not due)
+            return Summary(
+                "apscheduler", record.get("schedule"), _time(record.get("last_run_at")), due, paused=not due
+            )
 
         if value.startswith(b'{"last_run_at"'):
             record = json.loads(value)
@@ -63,6 +65,7 @@ def read_election(key: str, value: bytes) -> str:
     if head:
         texts = (text for _op, text, _at in pickletools.genops(value[head.end(1) + 1 :]) if isinstance(text, str))
         with suppress(ValueError):  # a damaged job is listed too
+            # `in` consumes the pickle's strings up to "id", so the next one is the job's id.
             name = next(texts, None) if "id" in texts else None
     else:
         name = json.loads(value).get("name")

@@ -57,6 +57,7 @@ class TypedDocument:
         return f"{self._fold(key)}/".startswith(f"{path}/")
 
     def _takes(self, names: list[str], annotation: Any) -> bool:
+        """Return whether a value of this type may have a member at the path `names`."""
         if not names:
             return True
         kinds = list(_alternatives(annotation))
@@ -85,6 +86,7 @@ class TypedDocument:
         return found
 
     def _insert(self, into: Any, names: list[str], text: str, annotation: Any) -> Any:
+        """Return `into` with the parsed `text` set at the path `names`, creating nested dicts as needed."""
         kinds = list(_alternatives(annotation))
         if not names:
             return self._parse(text, kinds)
@@ -94,6 +96,11 @@ class TypedDocument:
         return table
 
     def _parse(self, text: str, kinds: list[Any]) -> Any:
+        """Parse a stored JSON value for a field that accepts the types `kinds`.
+
+        A string may be decoded further, to a container or an enum member. A field that takes only text gets other
+        values as they are stored.
+        """
         value = json.loads(text)
         if isinstance(value, str):
             if all(map(_is_container, kinds)) and self._config.get("enable_decoding", True):
@@ -153,6 +160,7 @@ def _below(path: str, key: str) -> list[str]:
 
 
 def _may_have(kind: Any, name: str) -> bool:
+    """Return whether a value of this type may have a member called `name`."""
     if kind in (*_TEXTS, int, float, bool):
         return False
     fields = dict(_fields(kind))
@@ -161,6 +169,7 @@ def _may_have(kind: Any, name: str) -> bool:
 
 
 def _alternatives(annotation: Any) -> Iterator[Any]:
+    """Yield the types that an annotation allows, unwrapping `Annotated` and unions and leaving out None."""
     origin = get_origin(annotation)
     arguments = get_args(annotation)
     if origin is Annotated:

@@ -75,6 +75,7 @@ class SettingsSource(EnvSettingsSource):
         return f"SettingsSource({self._prefix!r})"
 
     def __call__(self) -> dict[str, Any]:
+        """Return the values for the settings' fields, and warn once of stored keys that match no field."""
         fields = {
             path: Any if isinstance(field.validation_alias, AliasPath) else field.annotation
             for name, field in self.settings_cls.model_fields.items()
@@ -92,6 +93,7 @@ class SettingsSource(EnvSettingsSource):
             raise
 
     def _load_env_vars(self) -> Mapping[str, str | None]:
+        """Read the keys, which stand in for the environment variables of the base class."""
         values = (_READER.get() or _read)(self._client, self._prefix)
         # pydantic refuses text that was no UTF-8, but only in a field.
         texts = {name: value.decode("utf-8", "surrogateescape") for name, value in values.items()}
@@ -102,6 +104,7 @@ class SettingsSource(EnvSettingsSource):
         return {path: path for path in self._document.paths()}
 
     def prepare_field_value(self, field_name: str, field: FieldInfo, value: Any, value_is_complex: bool) -> Any:
+        """Return a field's value. With `typed`, `value` is a path, whose JSON is read from the document."""
         if self._is_typed and value is not None:
             value = self._document.read(value, input_type(field))
             if value is None:
@@ -116,9 +119,9 @@ def _hide_values_in_errors(model: type[BaseSettings]) -> None:
     with _REBUILDING:  # meanwhile the model has no validator
         if "hide_input_in_errors" not in model.model_config:
             model.model_config["hide_input_in_errors"] = True
-            built = {name: part for name, part in vars(model).items() if name.startswith("__pydantic_")}
+            previous_parts = {name: part for name, part in vars(model).items() if name.startswith("__pydantic_")}
             if not model.model_rebuild(force=True, raise_errors=False):  # it names types that only its author sees
-                for name, part in built.items():
+                for name, part in previous_parts.items():
                     setattr(model, name, part)
                 log.warning("validation errors of %s may leak data; set `hide_input_in_errors=True`", model.__name__)
 
@@ -211,6 +214,7 @@ class LiveSettings(Generic[S]):
         return callback
 
     def _build_from_view(self) -> S:
+        """Build the settings, with their `SettingsSource` reading from one snapshot of the view."""
         self._snapshot = None
         reset = _READER.set(self._read)
         try:
@@ -222,6 +226,7 @@ class LiveSettings(Generic[S]):
         return settings
 
     def _read(self, client: Client | None, prefix: str) -> Mapping[str, bytes]:
+        """Return the keys for the build that is in progress. The first call starts the view."""
         operations = getattr(client, "_operations", None)  # a mock may have none
         full_prefix = operations.namespace.prefix + prefix if operations else prefix
         if self._view is None:
@@ -262,6 +267,7 @@ class LiveSettings(Generic[S]):
 
 
 def _call(callback: Callable[[S], object], loop: asyncio.AbstractEventLoop | None, settings: S) -> None:
+    """Call a change callback. If it is async, run it on `loop`, or on a new loop if that is missing or closed."""
     result = callback(settings)
     if not isawaitable(result):
         return

@@ -26,20 +26,22 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
     `more` holds additional findings from the caller. With `needs_all`, a check that could not run is a warning.
     """
     findings = [*more]
-    if survey.is_outsider and not survey.leader:
+    if survey.is_outsider and not survey.leader:  # its view of the cluster is unreliable, so report only on itself
         own_findings = [each for each in survey.own["findings"] if not each.get("member")]
         findings[:0] = node_findings.findings(
             survey._replace(statuses={survey.asked: {"findings": own_findings}}), ()
         )
     elif survey.statuses:
         survey = cluster_checks.without_settled_alarms(add_findings(survey))
-        made = [each for part in (cluster_checks, node_checks, config_drift) for each in part.findings(survey)]
-        findings[:0] = [*made, *node_findings.findings(survey, made)]
+        check_findings = [
+            each for part in (cluster_checks, node_checks, config_drift) for each in part.findings(survey)
+        ]
+        findings[:0] = [*check_findings, *node_findings.findings(survey, check_findings)]
 
     if needs_all:
         findings = [each._replace(severity="warning") if each.check == "not_checked" else each for each in findings]
-    checks = list(dict.fromkeys(finding.check for finding in findings))
-    findings.sort(key=lambda finding: (SEVERITIES.index(finding.severity), checks.index(finding.check)))
+    check_order = list(dict.fromkeys(finding.check for finding in findings))
+    findings.sort(key=lambda finding: (SEVERITIES.index(finding.severity), check_order.index(finding.check)))
 
     own = survey.own
     newest = max(survey.statuses.values(), key=lambda each: each.get("revision", 0), default={})

@@ -34,8 +34,8 @@ def _quorum(survey: Survey) -> Iterator[Finding]:
     up = len(voters) - len(away)
     needed = len(voters) // 2 + 1
     if voters and up < needed:
-        told = (each for status in survey.answers.values() for each in status["findings"])
-        if any((each["check"], each["severity"]) == ("rolled_back", "critical") for each in told):
+        reported = (each for status in survey.answers.values() for each in status["findings"])
+        if any((each["check"], each["severity"]) == ("rolled_back", "critical") for each in reported):
             remedy = "Start the members that are not refused. A refused member has lost acknowledged writes"
         elif any(each in _other_nodes(survey) or _has_other_directory(survey, each) for each in away):
             remedy = "Follow the warnings below: a node with other data, which may be newer, answered for a member"
@@ -67,6 +67,7 @@ def _quorum(survey: Survey) -> Iterator[Finding]:
 
 
 def _zones(survey: Survey) -> Iterator[Finding]:
+    """Warn if the voters span several zones, but one zone has so many that its failure would stop the cluster."""
     zones = Counter(filter(None, (survey.answers.get(each, {}).get("zone") for each in survey.voters)))
     for zone, count in zones.most_common(1):
         if len(zones) > 1 and 2 * count >= len(survey.voters):
@@ -76,6 +77,7 @@ def _zones(survey: Survey) -> Iterator[Finding]:
 
 def _clocks(survey: Survey) -> Iterator[Finding]:
     """Report each member whose clock differs from at least half of all clocks, beyond what latency explains."""
+    # Each member reports the earliest and the latest time, by its own clock, at which the survey can have started.
     clocks = {name: status["survey_start_s"] for name, status in survey.answers.items() if "survey_start_s" in status}
     for node_id, (earliest_s, latest_s) in clocks.items():
         ahead_s = {other: earliest_s - bounds[1] for other, bounds in clocks.items()}
@@ -230,8 +232,8 @@ def _digests(survey: Survey) -> Iterator[Finding]:
     Releases up to 0.1.5 compare digests only at every 1,024th entry, which an idle cluster never reaches. Its members
     are at the same index, though, so their current digests can be compared here.
     """
-    told = (each for status in survey.answers.values() for each in status["findings"])
-    found = [(each["summary"], each["member"]) for each in told if each["check"] == "digests"]
+    reported = (each for status in survey.answers.values() for each in status["findings"])
+    mismatches = [(each["summary"], each["member"]) for each in reported if each["check"] == "digests"]
     observers = survey.observers
     at_index: dict[tuple[str, int], dict[str, str]] = defaultdict(dict)
     for node_id, status in survey.answers.items():
@@ -239,19 +241,23 @@ def _digests(survey: Survey) -> Iterator[Finding]:
             at_index[status["history_id"], status["applied_index"]][node_id] = status["digest"]
 
     for (_history, index), digests in at_index.items():
-        counted = Counter(digest for node_id, digest in digests.items() if node_id not in observers)
-        for commonest, count in counted.most_common(1):
+        voter_counts = Counter(digest for node_id, digest in digests.items() if node_id not in observers)
+        for commonest, count in voter_counts.most_common(1):
             if count > len(survey.voters) // 2:
-                odd = [node_id for node_id, digest in digests.items() if digest != commonest]
-            else:
-                odd = [node_id for node_id in digests if node_id not in observers and len(counted) > 1]
-            if not odd:
+                differing = [node_id for node_id, digest in digests.items() if digest != commonest]
+            else:  # no digest has a majority, so all voters are suspect if they disagree
+                differing = [node_id for node_id in digests if node_id not in observers and len(voter_counts) > 1]
+            if not differing:
                 continue
-            found.append(
-                (f"the data of {' and '.join(odd)} differs at index {index}", odd[0] if len(odd) == 1 else "")
+            mismatches.append(
+                (
+                    f"the data of {' and '.join(differing)} differs at index {index}",
+                    differing[0] if len(differing) == 1 else "",
+                )
             )
 
-    for summary, member in found:
+    # Report only the first mismatch, skipping those about a node that is no longer a member.
+    for summary, member in mismatches:
         if member in (*survey.voters, *observers):
             remedy = (
                 "Stop that node, keep its data directory for inspection, start a new node and replace it "
@@ -290,19 +296,19 @@ def without_settled_alarms(survey: Survey) -> Survey:
 
 def _releases(survey: Survey) -> Iterator[Finding]:
     """Report members that run different releases, or an upgrade that was not finished."""
-    running: dict[str, list[str]] = defaultdict(list)
+    nodes_by_release: dict[str, list[str]] = defaultdict(list)
     older = survey.own.get("older_members", ())
     for member in survey.members:
         node_id = member["node_id"]
         status = survey.statuses.get(node_id)
         if status:
-            running[status["version"]].append(node_id)
+            nodes_by_release[status["version"]].append(node_id)
         elif node_id in older:
-            running["0.1.2 or older"].append(node_id)
+            nodes_by_release["0.1.2 or older"].append(node_id)
 
-    if len(running) > 1:
-        releases = sorted(running, key=lambda release: [*map(int, re.findall(r"\d+", release))])
-        summary = "; ".join(f"{release} on {listed(running[release])}" for release in releases)
+    if len(nodes_by_release) > 1:
+        releases = sorted(nodes_by_release, key=lambda release: [*map(int, re.findall(r"\d+", release))])
+        summary = "; ".join(f"{release} on {listed(nodes_by_release[release])}" for release in releases)
         remedy = "Upgrade the older nodes, one at a time; new features are refused until then"
         yield Finding("releases", "warning", None, f"members run different releases: {summary}", remedy)
     elif survey.own.get("history_id") == "":

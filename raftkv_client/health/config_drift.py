@@ -29,19 +29,19 @@ def findings(survey: Survey) -> Iterator[Finding]:
 
     Differences that may be intended get only the severity `note`.
     """
-    told = {node_id: status.get("shared_options", {}) for node_id, status in survey.answers.items()}
-    compared: tuple[str, ...] = ()
-    if not all(told.values()):
-        compared = ("service.", "write_check.")
+    checksums = {node_id: status.get("shared_options", {}) for node_id, status in survey.answers.items()}
+    already_compared: tuple[str, ...] = ()
+    if not all(checksums.values()):  # some statuses lack them, so compare services and write checks by other fields
+        already_compared = ("service.", "write_check.")
         yield from _compare({node_id: _checks(status) for node_id, status in survey.answers.items()})
-        started = {}
+        services_by_node = {}
         for node_id, status in survey.answers.items():
             services = _services(status)
             if services or status.get("uptime_s", 0) > STARTING_S:
-                started[node_id] = services
-        yield from _compare(started)
+                services_by_node[node_id] = services
+        yield from _compare(services_by_node)
 
-    yield from _compare({node_id: tables for node_id, tables in told.items() if tables}, compared)
+    yield from _compare({node_id: tables for node_id, tables in checksums.items() if tables}, already_compared)
 
 
 def _checks(status: Status) -> Tables:
@@ -70,15 +70,15 @@ def _compare(members: Mapping[str, Tables], skipped: tuple[str, ...] = ()) -> It
             remedy = f"Add {name!r} to [{kind}] use there, and restart"
             yield Finding(check.format(name), severity, None, summary, remedy)
 
-        known = set.intersection(*map(set, having.values()))  # a newer release may have more options
-        keys = sorted(key for key in known if len({options[key] for options in having.values()}) > 1)
-        if keys:
-            sides = defaultdict(list)
+        common_keys = set.intersection(*map(set, having.values()))  # a newer release may have more options
+        differing_keys = sorted(key for key in common_keys if len({options[key] for options in having.values()}) > 1)
+        if differing_keys:
+            nodes_by_values = defaultdict(list)
             for node_id, options in having.items():
-                sides[tuple(options[key] for key in keys)].append(node_id)
-            versus = " versus ".join(map(listed, sides.values()))
+                nodes_by_values[tuple(options[key] for key in differing_keys)].append(node_id)
+            versus = " versus ".join(map(listed, nodes_by_values.values()))
             summary = f"{subject} has different settings or versions: {versus}"
-            if all(keys):
-                summary += f", in {listed(keys)}"
+            if all(differing_keys):  # the key from `_checks` has no name
+                summary += f", in {listed(differing_keys)}"
             remedy = f"Give all members the same plugins and the same [{table}], and restart them"
             yield Finding(check.format(name), severity, None, summary, remedy)

@@ -45,6 +45,7 @@ def add_findings(survey: Survey) -> Survey:
 
 
 def _alarms(status: Status, voters: Sequence[str]) -> Iterator[dict[str, str]]:
+    """Convert an old node's alarms to findings, choosing the check by the alarm's text."""
     for text in status.get("alarms", ()):
         differs = re.match(r"the data of (.+) differs at ", text)
         if differs:

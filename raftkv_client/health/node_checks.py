@@ -40,6 +40,7 @@ def _readiness(node_id: str, status: Status, survey: Survey) -> Iterator[Finding
 
 
 def _space(node_id: str, status: Status) -> Iterator[Finding]:
+    """Report a node whose free disk space is below, or close to, the threshold at which writes are refused."""
     space = status.get("space", {})
     free = space.get("free_bytes")
     threshold = space.get("low_bytes", status.get("limits", {}).get("space_low_bytes"))
@@ -109,7 +110,7 @@ def _listener_remedy(listener: str) -> tuple[str, str]:
 
 def _skipped_checks(survey: Survey) -> Iterator[Finding]:
     """Report the checks that could not run, so that missing data is not mistaken for health."""
-    if survey.own.get("digest") == "":
+    if survey.own.get("digest") == "":  # the node blanks it for callers other than admins
         summary = "digests, listeners and the configuration were not checked"
         yield Finding("not_checked", "note", None, summary, "Only an admin may see them; use an admin's token")
 

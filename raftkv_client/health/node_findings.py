@@ -21,7 +21,8 @@ def findings(survey: Survey, made: Iterable[Finding]) -> Iterator[Finding]:
         for each in status["findings"]:
             if each.get("listed_in") and (each["check"], each["severity"]) in covered:
                 continue
-            if each.get("member") in survey.unreachable and each["member"] not in survey.answers:
+            is_about_absent_member = each.get("member") in survey.unreachable and each["member"] not in survey.answers
+            if is_about_absent_member:  # the cluster checks report that member
                 continue
             finding = Finding(each["check"], each["severity"], None, each["summary"], each["remedy"], each["command"])
             if node_id not in reporters.setdefault(finding, []):

@@ -55,6 +55,7 @@ def delete_range(
     end: Data | None = None,
     timeout: Seconds | None = None,
 ) -> Steps[int]:
+    """Delete a range of keys, page by page, and return their number. See `Client.delete_range`."""
     if not prefix and start is None and end is None:
         raise ValueError("this would remove every key; pass start='' if you mean that")
 

@@ -90,6 +90,7 @@ class _Relative(list[T]):
 
 
 def history(operations: Operations, key: Data, *, limit: int | None, timeout: Seconds | None) -> Steps[list[Version]]:
+    """Fetch up to `limit` versions of a key, newest first, page by page."""
     if limit is not None and limit < 1:
         raise ValueError(f"limit must be at least 1, not {limit}")
     versions: list[Version] = []
@@ -102,6 +103,7 @@ def history(operations: Operations, key: Data, *, limit: int | None, timeout: Se
 
 
 def revision_at(operations: Operations, time: Time, *, timeout: Seconds | None) -> Steps[int]:
+    """Fetch the revision that the store had at a time, and log a warning if that time is ambiguous."""
     if isinstance(time, timedelta):
         if time < timedelta(0):
             raise ValueError(f"a timedelta says how long ago, so it must not be negative: {time!r}")
@@ -128,33 +130,39 @@ def revision_at(operations: Operations, time: Time, *, timeout: Seconds | None) 
 def plan_revert(
     operations: Operations, prefix: Data, to: int | Time, *, timeout: Seconds | None
 ) -> Steps[RevertPlan]:
+    """Fetch the differences between a prefix's keys now and at `to`, and check that the history can hold them.
+
+    Each page that has changes stands for one transaction of the revert.
+    """
     to = index(to) if isinstance(to, int) else (yield from revision_at(operations, to, timeout=timeout))
     changes: list[KeyRevert] = []
     leased: list[str] = []
-    needs: list[Mapping[str, int]] = []
+    history_needs: list[Mapping[str, int]] = []
     target = f"/v1/revert{query(prefix=operations.namespace.expand_prefix(prefix), to=to)}"
     for number in count():
-        part = yield from _get(operations, target, timeout, is_patient=number > 0)
+        page = yield from _get(operations, target, timeout, is_patient=number > 0)
         changes += (
-            KeyRevert(_key_of(row), _value_in(row, "current"), _value_in(row, "old")) for row in part["changes"]
+            KeyRevert(_key_of(row), _value_in(row, "current"), _value_in(row, "old")) for row in page["changes"]
         )
-        leased += map(_key_of, part["leased"])
-        if part["changes"]:
-            needs.append(part["history_needed"])
-        target = part.get("next")
+        leased += map(_key_of, page["leased"])
+        if page["changes"]:
+            history_needs.append(page["history_needed"])
+        target = page.get("next")
         if not target:
             break
 
     missing = {}
-    for unit, available in part["history_room"].items():
-        needed = sum(need[unit] for need in needs[:-1])  # `to` is no longer needed once the last transaction is built
+    for unit, available in page["history_room"].items():
+        needed = sum(
+            need[unit] for need in history_needs[:-1]
+        )  # `to` is no longer needed once the last transaction is built
         if needed > available:
             missing[f"history_{unit}"] = needed - available
 
     namespace = operations.namespace
     changes = _Relative(namespace.strip_keys(changes), namespace.prefix)
     leased = _Relative((key.removeprefix(namespace.prefix) for key in leased), namespace.prefix)
-    return RevertPlan(prefix, to, part["revision"], changes, leased, len(needs), missing)
+    return RevertPlan(prefix, to, page["revision"], changes, leased, len(history_needs), missing)
 
 
 def check_room(plan: RevertPlan) -> None:
@@ -186,6 +194,7 @@ def _check_namespace(plan: RevertPlan, namespace: str) -> None:
 
 
 def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout: Seconds | None) -> Steps[int]:
+    """Check that a plan can be completed, then apply it, one transaction at a time. Returns the last revision."""
     _check_namespace(plan, operations.namespace.prefix)
     if plan.transactions > 1 and not in_parts:
         raise ValueError(f"this revert needs {plan.transactions} transactions; pass in_parts=True to allow that")

@@ -84,9 +84,10 @@ class Renewer:
             self._linger_s = 0.0
 
         while holds := self._list_live_holds():
-            first = min(hold.until for hold in holds)
-            due = first - self.ttl + self._interval_s
-            self._next = min(first, max(due, clock() + self._interval_s / 10))
+            first_expiry = min(hold.until for hold in holds)
+            due = first_expiry - self.ttl + self._interval_s
+            earliest = clock() + self._interval_s / 10  # the backoff after a failed renewal
+            self._next = min(first_expiry, max(due, earliest))
             yield Pause(max(0.0, self._next - clock()))
             holds = self._list_live_holds()
             if holds:  # the machine may have been suspended

@@ -339,7 +339,8 @@ class Claim(Hold):
         """
         blocked = []
         for claim in claims.copy():
-            if (self.blocks_thread or claim.blocks_thread or claim.task is self.task) and not claim.has_ended():
+            cannot_run_meanwhile = self.blocks_thread or claim.blocks_thread or claim.task is self.task
+            if cannot_run_meanwhile and not claim.has_ended():
                 blocked.append(claim)
         return blocked if len(blocked) >= self.places else []
 
@@ -391,6 +392,10 @@ class Claim(Hold):
             yield Pause(0.1)
 
     def _enqueue(self, wait: float) -> Steps[None]:
+        """Send one lock request, which waits in the lock's queue for up to `wait` seconds.
+
+        `_pending_key` stays set for as long as the store may have a claim whose lease this client does not know.
+        """
         earlier_key = self._pending_key
         self._pending_key = earlier_key or os.urandom(12).hex()
         call = self._call(wait, wait + self.operations.timeout if wait else None)

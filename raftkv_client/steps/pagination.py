@@ -87,7 +87,8 @@ class Pages:
             self._first = yield from self.next_batch()
 
     def next_batch(self, wait: float = math.inf) -> Steps[list[Entry] | None]:  # noqa: ARG002
-        if self._first is not None:
+        """Return the next page of entries, or None after the last page or once the limit is reached."""
+        if self._first is not None:  # `begin` has fetched it
             first = self._first
             self._first = None
             return first
@@ -148,6 +149,7 @@ class WatchBatches:
                 yield Pause(RETRY_INTERVAL_S)
 
     def next_batch(self, wait: float = math.inf) -> Steps[list[Change] | None]:
+        """Return the next changes, or an empty list after `wait` seconds. Transient failures are retried."""
         self.revision = self._next
         until = clock() + wait
         left = max(wait, 0.001)  # a wait of 0 still sends one request
@@ -176,6 +178,7 @@ class WatchBatches:
         return error.retryable and self._operations.nodes.have_answered
 
     def _begin(self, timeout: float | None = None) -> Steps[None]:
+        """Fix the watch's starting revision and, for `catch_up`, remember the keys that exist at that revision."""
         if self.has_begun and self.revision == 0:  # the store was empty
             self._keys = {}
             return
@@ -187,6 +190,7 @@ class WatchBatches:
     def _list(
         self, revision: int | None, timeout: float | None, *, keys_only: bool
     ) -> Steps[tuple[list[Entry], int]]:
+        """Return the range's entries and their revision. Without `catch_up`, read one entry, for the revision."""
         options = {**self._bounds, "revision": revision, "keys_only": "true" if keys_only else None}
         pages = Pages(self._operations, options, limit=None if self._catch_up else 1, timeout=timeout)
         entries: list[Entry] = []
@@ -259,6 +263,7 @@ def watch(
     after: int | None = None,
     catch_up: bool = True,
 ) -> Batches[Change]:
+    """Return the source of changes for one key or a range. See `Client.watch`."""
     if key is not None:
         if prefix or start is not None or end is not None:
             raise ValueError("pass either a key or a range, not both")

@@ -71,6 +71,7 @@ def remove_quota(operations: Operations, prefix: Data, *, timeout: Seconds | Non
 
 
 def usage(operations: Operations, prefix: Data, *, timeout: Seconds | None) -> Steps[list[Usage]]:
+    """Fetch the keys and bytes of each folder below a prefix, summed over all pages and sorted by name."""
     folders: dict[str, Usage] = {}
     target = f"/v1/usage{query(prefix=octets(prefix))}"
     while target:
@@ -93,30 +94,30 @@ def require_room(
     """
     by_prefix = {octets(each.prefix): each for each in known if not each.counting}
     lengths = {len(prefix) for prefix in by_prefix}
-    growth: Counter[tuple[bytes, str]] = Counter()
+    total_growth: Counter[tuple[bytes, str]] = Counter()
     lacking: Counter[tuple[bytes, str]] = Counter()
-    for part in parts if by_prefix else ():
-        its: Counter[tuple[bytes, str]] = Counter()
+    for part in parts if by_prefix else ():  # without quotas, `parts` need not be read
+        part_growth: Counter[tuple[bytes, str]] = Counter()
         for name, before, after in part:
             key = octets(name)
-            keys = 0
+            key_delta = 0
             if before is None:
-                keys += 1
+                key_delta += 1
             if after is None:
-                keys -= 1
+                key_delta -= 1
             for prefix in by_prefix.keys() & {key[:length] for length in lengths}:
-                its[prefix, "keys"] += keys
-                its[prefix, "bytes"] += keys * len(key) + len(after or b"") - len(before or b"")
+                part_growth[prefix, "keys"] += key_delta
+                part_growth[prefix, "bytes"] += key_delta * len(key) + len(after or b"") - len(before or b"")
 
-        growth.update(its)
-        for prefix, unit in +its:  # a write that does not increase usage always passes
+        total_growth.update(part_growth)
+        for prefix, unit in +part_growth:  # only the positive counts: a write that adds no usage always passes
             used = getattr(by_prefix[prefix], unit)
-            most = getattr(by_prefix[prefix], f"{unit}_max")
-            over = 0 if most is None else used + growth[prefix, unit] - most
-            if over > lacking[prefix, unit]:  # noqa: PLR1730 - `max` would add an entry for each quota that has room
-                lacking[prefix, unit] = over
+            limit = getattr(by_prefix[prefix], f"{unit}_max")
+            excess = 0 if limit is None else used + total_growth[prefix, unit] - limit
+            if excess > lacking[prefix, unit]:  # noqa: PLR1730 - `max` would add an entry for each quota that has room
+                lacking[prefix, unit] = excess
 
-    for (prefix, unit), amount in lacking.items():
+    for (prefix, unit), amount in lacking.items():  # report the first
         raise QuotaExceeded(
             f"the quota on {by_prefix[prefix].prefix!r} lacks room for {amount:,} {unit}, so nothing was changed; "
             f"{remedy or 'delete some keys'}, or ask an admin to raise it with `raftkv quota set`",

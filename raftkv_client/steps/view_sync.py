@@ -116,16 +116,16 @@ class Follower(Generic[V]):
             was_listing = self.must_list
             self.must_list = True
             if not was_listing and (isinstance(error, Compacted) or error.code == "future_revision"):
-                return
+                return  # no outage: the store cannot continue from this revision, so the next call lists the keys
 
             if self.error is None:
                 revision = self.state.snapshot.revision
                 log.warning("view of %r is disconnected and stays at revision %d: %s", self.prefix, revision, error)
 
             self.error = error
-            may_pass = error.retryable or isinstance(error, Compacted)
-            longest = min(self.interval, RETRY_INTERVAL_S) if may_pass else REFUSED_RETRY_S
-            yield Pause(longest * (0.5 + os.urandom(1)[0] / 512))  # views that failed together do not list together
+            is_transient = error.retryable or isinstance(error, Compacted)
+            backoff_s = min(self.interval, RETRY_INTERVAL_S) if is_transient else REFUSED_RETRY_S
+            yield Pause(backoff_s * (0.5 + os.urandom(1)[0] / 512))  # views that failed together do not list together
 
     def _list(self) -> Steps[None]:
         """Read all keys again, and publish the difference as one change."""
@@ -167,6 +167,7 @@ class Follower(Generic[V]):
                 page = yield from self._read_changes(None)
 
         self._check_continues(page)
+        # The view is as fresh as the latest check whose revision it has now reached.
         while self._checks and self._checks[0][0] <= page.revision:
             fresh_at = self._checks.popleft()[1]
 
@@ -204,6 +205,10 @@ class Follower(Generic[V]):
         return self._fetch_page(f"/v1/changes{options}", wait or 0.0)
 
     def _fetch_page(self, target: str, wait: float) -> Steps[_Page]:
+        """Send a request that may wait for `wait` seconds, and parse its response.
+
+        Raises _Diverged if it needed a retry, as another store may have responded then.
+        """
         unchanged = _Page(self.state.snapshot.revision, "", [])
         call = Call(Request("GET", target), _read_page, timeout=wait + ANSWER_S, waits=wait, is_patient=True)
         call.absent = {"too_many_watches": unchanged}
@@ -215,6 +220,7 @@ class Follower(Generic[V]):
         return page
 
     def _publish(self, state: State) -> None:
+        """Make `state` visible to readers, and log each value that has newly failed to decode."""
         known = self.state.snapshot.errors
         self.state = state
         for name, error in state.snapshot.errors.items():

@@ -95,9 +95,9 @@ def _send(connect: Connect, request: Request) -> Any:
     body = b"" if request.document is None else json.dumps(request.document).encode()
     if_missing = IfMissing.READ_EMPTY if method == "GET" else IfMissing.CREATE_AND_WARN
     with connect(timeout=_TIMEOUT_S, if_missing=if_missing, example=f"raftkv token list --url {MOVED_URL}") as db:
-        return (
-            db.ask(method, target, read=document) if method == "GET" else document(db.ask_once(method, target, body))
-        )
+        if method == "GET":
+            return db.ask(method, target, read=document)
+        return document(db.ask_once(method, target, body))
 
 
 def describe_rules(holder: dict[str, Any]) -> list[str]:
@@ -106,6 +106,7 @@ def describe_rules(holder: dict[str, Any]) -> list[str]:
 
 
 def require_confirmed(done: dict[str, Any]) -> None:
+    """Raise OutcomeUnknown if some members have not confirmed a change that removes access."""
     late = done["unconfirmed"]
     if late:
         raise OutcomeUnknown(

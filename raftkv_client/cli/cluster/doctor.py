@@ -57,14 +57,14 @@ def doctor(
                 db.ask("POST", "/v1/scrub", read=lambda _answer: None)
         _wait_for_scrubs(lambda: ask()[0])
 
-    survey, more = _poll_until_checked(ask)
+    survey, extra_findings = _poll_until_checked(ask)
     key_file = os.environ.get("RAFTKV_BACKUP_KEY_FILE")
     if key_file:
         backups = find_backups()
         if backups:
-            more += backups.findings(survey, Path(key_file))
+            extra_findings += backups.findings(survey, Path(key_file))
 
-    found = report(survey, more, needs_all=True)
+    found = report(survey, extra_findings, needs_all=True)
     use_folder(found)
     if as_json:
         typer.echo(json.dumps(found, indent=2))
@@ -81,20 +81,20 @@ def _wait_for_scrubs(ask: Callable[[], Survey]) -> None:
 
     There is no timeout, as large stores take long.
     """
-    said: list[str] = []
+    last_printed: list[str] = []
     while True:
         states = {name: status.get("scrub", {}).get("state") for name, status in ask().statuses.items()}
         running = sorted(name for name, state in states.items() if state == "running")
         if not running:
             break
-        if running != said:
+        if running != last_printed:
             typer.echo(printable(f"scrubbing: {', '.join(running)}"), err=True)
-            said = running
+            last_printed = running
         time.sleep(0.5)
 
-    older = sorted(name for name, state in states.items() if state is None)
-    if older:
-        typer.echo(printable(f"not scrubbed, as that needs release 0.1.5: {', '.join(older)}"), err=True)
+    too_old = sorted(name for name, state in states.items() if state is None)
+    if too_old:
+        typer.echo(printable(f"not scrubbed, as that needs release 0.1.5: {', '.join(too_old)}"), err=True)
 
 
 def _poll_until_checked(ask: Callable[[], tuple[Survey, list[Finding]]]) -> tuple[Survey, list[Finding]]:

@@ -22,35 +22,43 @@ def use_folder(report: dict[str, Any]) -> None:
     this cluster's deployment directory.
     """
     folder = Path(os.environ.get("RAFTKV_CA_FILE", "")).parent
-    choices = ""
+    cluster_toml = ""
     with suppress(OSError):  # there is no such folder
         hosts = {path.name: path.read_text("utf-8", "replace").strip() for path in folder.glob("hosts/node*[0-9]")}
-        choices = (folder / "cluster.toml").read_text("utf-8", "replace")
+        cluster_toml = (folder / "cluster.toml").read_text("utf-8", "replace")
 
-    if f'"{report["cluster_id"]}"' not in choices:
+    is_this_cluster = f'"{report["cluster_id"]}"' in cluster_toml
+    if not is_this_cluster:
         return
-    name = shlex.quote(str(folder.absolute()))
+
+    quoted_folder = shlex.quote(str(folder.absolute()))
     is_trial = any(re.fullmatch(r"127\.[\d.]+|localhost|::1", host) for host in hosts.values())
-    deploy = f"raftkv deploy {name}"
-    install = deploy if "\nnamespace = " in choices else f"{deploy} --wheel dist/"
+    deploy = f"raftkv deploy {quoted_folder}"
+    is_kubernetes = "\nnamespace = " in cluster_toml
+    install = deploy if is_kubernetes else f"{deploy} --wheel dist/"
+
     for finding in report["findings"]:
         for field in ("remedy", "command"):
-            finding[field] = re.sub(r"(raftkv \w+) FOLDER", lambda found: f"{found[1]} {name}", finding[field])
+            finding[field] = re.sub(
+                r"(raftkv \w+) FOLDER", lambda found: f"{found[1]} {quoted_folder}", finding[field]
+            )
+
+        # Members are added and removed with `raftkv init`, so that the directory stays current.
         command = finding["command"]
-        then = deploy
-        change = re.match(r"raftkv members (?:add|replace) (\S+)", command)
-        if change:
-            command = f"raftkv init {name} --add {shlex.quote(hosts.get(change[1]) or 'HOST')}"
-            then = install
+        next_step = deploy
+        new_member = re.match(r"raftkv members (?:add|replace) (\S+)", command)
+        if new_member:
+            command = f"raftkv init {quoted_folder} --add {shlex.quote(hosts.get(new_member[1]) or 'HOST')}"
+            next_step = install
         elif finding["check"] == "observer_away" and not is_trial:
-            command = command.replace("raftkv members remove", f"raftkv init {name} --remove")
+            command = command.replace("raftkv members remove", f"raftkv init {quoted_folder} --remove")
 
         if command.startswith("raftkv init ") and not is_trial:  # for a trial, `init` prints the next steps
-            command += f" && {then}"
+            command += f" && {next_step}"
         elif not command and _CONFIGURATION_CHECKS.fullmatch(finding["check"]):
             finding["remedy"] += f". Make the change in {folder / 'raftkv.toml'} or in a node's own file, and run"
-            command = f"raftkv init {name} --update" if is_trial else deploy
-        elif not (command or is_trial) and finding["check"] == "releases":
+            command = f"raftkv init {quoted_folder} --update" if is_trial else deploy
+        elif not command and not is_trial and finding["check"] == "releases":
             command = install
 
         finding["command"] = command

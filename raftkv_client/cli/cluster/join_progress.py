@@ -47,6 +47,7 @@ class Newcomer:
 
     @contextmanager
     def watched(self) -> Iterator[None]:
+        """Poll and display the new member's progress on a thread while the block runs."""
         done = threading.Event()
 
         def watch() -> None:
@@ -63,11 +64,13 @@ class Newcomer:
             watching.join()
 
     def say(self, step: str, text: str) -> None:
+        """Show a status line. Without a terminal, print new text for the same `step` at most once per `_REPEAT_S`."""
         if sys.stderr.isatty():
             self._draw(0, 0, text)
             return
         last_step, last_text, printed_at = self._printed
-        if step != last_step or (text != last_text and time.monotonic() >= printed_at + _REPEAT_S):
+        is_update_due = text != last_text and time.monotonic() >= printed_at + _REPEAT_S
+        if step != last_step or is_update_due:
             self._printed = step, text, time.monotonic()
             typer.echo(printable(text), err=True)
 
@@ -76,7 +79,7 @@ class Newcomer:
             self._show(done, total, title)
 
     def _poll(self) -> None:
-        """Query how far the new member is, and report it."""
+        """Report how far the new member is: first in receiving the snapshot, then in catching up with the log."""
         node_id = self._node_id
         with self._connect() as db:
             members = db.ask("GET", "/v1/members", read=document)["members"]
@@ -85,23 +88,24 @@ class Newcomer:
         if member is None or member["role"] != "learner":
             return
 
-        if member["match_index"] and member["lag"] is not None:
+        is_receiving_log = member["match_index"] and member["lag"] is not None
+        if is_receiving_log:
             self._record_progress(self._done_bytes, member["lag"])
             self.say("log", f"{node_id}: {member['lag']:,} entries behind")
             return
 
         self._survey()
-        copy = self._snapshot_progress
-        if copy is not None:
-            self._record_progress(copy["done_bytes"], self._lag)
+        transfer = self._snapshot_progress
+        if transfer is not None:
+            self._record_progress(transfer["done_bytes"], self._lag)
 
         if self._failure:
-            self.say("failure", self._failure + (f"; now {copy_text(copy)}" if copy else ""))
-        elif copy is not None:
-            if sys.stderr.isatty() and not copy["lacking_bytes"]:
-                self._draw(copy["done_bytes"], copy["total_bytes"], f"copying to {node_id}")
+            self.say("failure", self._failure + (f"; now {copy_text(transfer)}" if transfer else ""))
+        elif transfer is not None:
+            if sys.stderr.isatty() and not transfer["lacking_bytes"]:
+                self._draw(transfer["done_bytes"], transfer["total_bytes"], f"copying to {node_id}")
             else:
-                self.say("room" if copy["lacking_bytes"] else "figures", f"{node_id}: {copy_text(copy)}")
+                self.say("room" if transfer["lacking_bytes"] else "figures", f"{node_id}: {copy_text(transfer)}")
         elif not member["reachable"] and not self._done_bytes:
             self.say("silent", f"{node_id}: no answer yet at {member['address']}; is it running?")
         elif not self._done_bytes:

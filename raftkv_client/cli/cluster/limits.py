@@ -21,6 +21,7 @@ def parse_limits(**given: str | None) -> dict[str, int | None]:
 
 
 def _parse(kind: str, text: str) -> int | None:
+    """Parse one limit: a count, a rate such as `200/s`, or a size per second. Returns None for `none`."""
     if text == "none":
         return None
     is_rate = kind not in ("watches", "leases")

@@ -58,7 +58,9 @@ def ask_node(db: CliClient, *, needs_right: bool = False) -> Survey:
     try:
         found = db.ask("GET", "/v1/cluster?statuses=true", read=document)
     except RequestError as error:
-        if error.code != "not_found" and (needs_right or not isinstance(error, Forbidden)):
+        is_old_node = error.code == "not_found"
+        is_tolerated_refusal = isinstance(error, Forbidden) and not needs_right
+        if not (is_old_node or is_tolerated_refusal):
             raise
         status, members = (db.ask("GET", path, read=document) for path in ("/v1/status", "/v1/members"))
         return Survey(status["node_id"], {status["node_id"]: status}, members["members"], has_asked_all=False)
@@ -86,7 +88,7 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
     findings = [_url_finding(url, error, _why_not_ready(connect, url, error)) for url, error in errors.items()]
     if not statuses:
         if not any(_has_no_leader(error) for error in errors.values()):
-            error = min(errors.values(), key=lambda each: isinstance(each, Unavailable))
+            error = min(errors.values(), key=lambda each: isinstance(each, Unavailable))  # Unavailable sorts last
             if isinstance(error, Unavailable) and len(errors) > 1:
                 raise Unavailable(f"all {len(errors)} URLs fail; {error}", code=error.code) from error
             raise error
@@ -100,12 +102,13 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
         return Survey("", {}, []), [quorum, *findings]
 
     histories = Counter(status.get("history_id") for status in statuses.values())
-    given_up = {status.get("succeeds") for status in statuses.values()} - {None, ""}
+    superseded_histories = {status.get("succeeds") for status in statuses.values()} - {None, ""}
 
     def rank(url: str) -> tuple[bool, int, bool, bool, bool]:
+        """Prefer a node of the current and most common history, with a leader, a recent release and no impairment."""
         status = statuses[url]
         return (
-            status.get("history_id") not in given_up,
+            status.get("history_id") not in superseded_histories,
             histories[status.get("history_id")],
             bool(status["leader"]),
             "older_members" in status,
@@ -123,9 +126,9 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
 
     merged = dict(survey.statuses)
     for url, status in statuses.items():
-        stranger = _check_membership(url, status, survey)
-        if stranger:
-            findings.append(stranger)
+        membership_finding = _check_membership(url, status, survey)
+        if membership_finding:
+            findings.append(membership_finding)
         elif not merged.get(status["node_id"]):
             merged[status["node_id"]] = status
 

@@ -208,12 +208,12 @@ def _add_member(connect: Connect, timeout_s: float | None, **parameters: str) ->
                 try:
                     return _change(connect, "POST", "/v1/members", left_s, **parameters)
                 except (Unavailable, OutcomeUnknown) as error:
-                    end = newcomer.advanced_at + ADD_S if timeout_s is None else began + timeout_s
-                    if not error.retryable or time.monotonic() + _RETRY_INTERVAL_S >= end:
+                    deadline = newcomer.advanced_at + ADD_S if timeout_s is None else began + timeout_s
+                    if not error.retryable or time.monotonic() + _RETRY_INTERVAL_S >= deadline:
                         raise
                     newcomer.say(f"error {error}", f"{error}; retrying")
                 time.sleep(_RETRY_INTERVAL_S)
-                left_s = max(end - time.monotonic(), 0.001)
+                left_s = max(deadline - time.monotonic(), 0.001)
 
 
 def _check_newcomer(old: str, new: str, address: str, found: Members) -> None:

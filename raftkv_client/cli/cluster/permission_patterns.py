@@ -50,18 +50,21 @@ def warning_for(rule: str) -> str:
 
 def _claims_warning(rule: str, kind: str, rest: str) -> str:
     """Return a warning if a permission on locks or elections covers less than it seems to; or ""."""
-    one = kind.removesuffix("s")
+    singular = kind.removesuffix("s")
     name = rest.removesuffix("*").removesuffix("/")
-    escaped = re.sub(r"%(?!25|2F)", "%25", name.replace("%2f", "%2F")).replace("/", "%2F")
-    exact = f"{kind}/{escaped}/*"
-    below = f"{kind}/{escaped}%2F*"
-    name = name.replace("%2f", "/").replace("%2F", "/")
-    folder = f"For the {kind} whose names begin with {name + '/'!r}, use {below!r}"
 
-    if rule == exact:
-        return "" if "/" in name else f"{rule!r} covers only the {one} {name!r}. {folder}"
+    # Spell the name as in a key, with / as %2F and % as %25. The user may have escaped some of it already.
+    escaped = re.sub(r"%(?!25|2F)", "%25", name.replace("%2f", "%2F")).replace("/", "%2F")
+    exact_rule = f"{kind}/{escaped}/*"
+    folder_rule = f"{kind}/{escaped}%2F*"
+
+    name = name.replace("%2f", "/").replace("%2F", "/")
+    folder_advice = f"For the {kind} whose names begin with {name + '/'!r}, use {folder_rule!r}"
+
+    if rule == exact_rule:
+        return "" if "/" in name else f"{rule!r} covers only the {singular} {name!r}. {folder_advice}"
     if rule == f"{kind}/{escaped}*":
         return ""
     if rule.endswith("*") and not rule.endswith("/*"):
-        return f"{rule!r} covers no {one}: in its key, / is %2F and % is %25. Use {f'{kind}/{escaped}*'!r}"
-    return f"{rule!r} covers no {one}. For the {one} {name!r}, use {exact!r}. {folder}"
+        return f"{rule!r} covers no {singular}: in its key, / is %2F and % is %25. Use {f'{kind}/{escaped}*'!r}"
+    return f"{rule!r} covers no {singular}. For the {singular} {name!r}, use {exact_rule!r}. {folder_advice}"

@@ -146,6 +146,7 @@ def _describe_share(quota: Quota) -> str:
 
 
 def _prefixes(prefix: str | None, team: str | None) -> list[bytes]:
+    """Return the prefixes that a command selects: the given prefix, or those of a team's keys and locks."""
     if team is None:
         if prefix is None:
             raise InvalidRequest("no prefix given; pass one such as red/, or --team red")

@@ -102,6 +102,7 @@ def _describe_scrub(scrub: Mapping[str, Any]) -> str:
 
 
 def _backups(backups: Mapping[str, Any] | None) -> list[tuple[str, str]]:
+    """Return the summary row about backups as a list, which is empty if the cluster reports none."""
     if backups is None:
         return []
     unsaved_s = backups["unsaved_s"]
@@ -121,6 +122,7 @@ def _format_history_age(own: Mapping[str, Any]) -> str:
 
 
 def _row(member: Mapping[str, Any], is_away: bool) -> list[str]:
+    """Return a member's cells for the table: name, address, role, state, lag, release, used and free space."""
     if is_away:
         state = "AWAY"
     elif member["answered"]:

@@ -101,6 +101,7 @@ def list_names(connect: Connect, context: typer.Context, *, config: Config = Non
 
 
 def _row(known: dict[str, Any]) -> tuple[str, str, str]:
+    """Return a user's cells for the table: name, permissions and tokens."""
     permissions = [right for right in ("admin", "metrics", "backup") if known.get(right)]
     permissions += describe_rules(known)
     permissions += [f"role {shlex.quote(role)}" for role in known.get("roles", ())]
@@ -152,15 +153,18 @@ def remove(
     if token_id == "":  # most likely an unset shell variable, which must not remove the whole user
         raise InvalidRequest("--id is empty; give a token's id, or leave the option out to remove the whole user")
     given = collect_rules(team, read, write)
-    given |= {"admin": admin, "metrics": metrics, "subject": subject} | ({"backup": True} if backup else {})
-    parts = {key: "true" if part is True else part for key, part in {"id": token_id, **given}.items() if part}
-    request = Request("DELETE", f"/v1/names/{quoted(name)}", parts)
+    given |= {"admin": admin, "metrics": metrics, "subject": subject}
+    if backup:  # older nodes refuse the field
+        given["backup"] = True
+
+    selected = {key: part for key, part in {"id": token_id, **given}.items() if part}
+    parameters = {key: "true" if part is True else part for key, part in selected.items()}
+    request = Request("DELETE", f"/v1/names/{quoted(name)}", parameters)
     done = ask_node(
         connect, context, config, request, lambda users: users.remove(name, token_id=token_id or "", **given)
     )
-    print_result(
-        done, f"removed from {name}" if token_id or any(given.values()) else f"{name} is removed", as_json=as_json
-    )
+
+    print_result(done, f"removed from {name}" if selected else f"{name} is removed", as_json=as_json)
     require_confirmed(done)
 
 

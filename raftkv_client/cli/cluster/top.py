@@ -23,6 +23,8 @@ __all__ = ["top"]
 
 INTERVAL_S: Final = 1.0
 _CLEAR: Final = "\x1b[H\x1b[2J"
+_FRAME_LINES: Final = 7
+"""The lines of the screen that are reserved for the title, the headings, blank lines and notices."""
 _RATES: Final = ("writes/s", "written/s", "reads/s")
 
 
@@ -56,10 +58,11 @@ def _fetch_usage(db: CliClient) -> Any:
 
 
 def _show_live(db: CliClient, found: Any) -> None:
+    """Redraw the tables until interrupted. During an outage, keep the last ones and add a notice."""
     failure = ""
     while True:
         typer.echo(_CLEAR, nl=False)
-        _show(found, shutil.get_terminal_size().lines - 7 - len(found["missing"]))
+        _show(found, shutil.get_terminal_size().lines - _FRAME_LINES - len(found["missing"]))
         typer.echo(failure, nl=False)
         time.sleep(INTERVAL_S)
         try:

@@ -61,6 +61,7 @@ def read(data: bytes, name: str, given: Format | None, *, typed: bool = False) -
 
 
 def _note_invisible_characters(contents: Contents) -> None:
+    """Add notes about names with spaces around them, and about byte order marks inside keys or values."""
     padded = [row.key for row in contents.rows if _PADDED.search(row.key.decode())]
     if padded:
         contents.notes.append(f"spaces around a name are part of the key, as in {key_name(padded[0])}")
@@ -120,18 +121,19 @@ def _write_exactly(rows: Sequence[Row], chosen: Format, *, typed: bool) -> str |
     """Serialize the rows, and return the text only if parsing it gives the same rows; otherwise return None."""
     try:
         text: str = _module(chosen).write(rows, **_options(chosen, typed=typed))
-        again = _parse(text, chosen, typed=typed).rows
+        parsed_rows = _parse(text, chosen, typed=typed).rows
         if typed:  # JSON may be spelled in many ways, and an object comes back as several keys
-            return text if nest(again, typed=True) == nest(rows, typed=True) else None
+            return text if nest(parsed_rows, typed=True) == nest(rows, typed=True) else None
     except (BadFile, RecursionError):
         return None
 
-    parsed = {row.key: row.value for row in again}
+    parsed = {row.key: row.value for row in parsed_rows}
     original = {row.key: row.value for row in rows}
     return text if parsed == original else None
 
 
 def _parse(text: str, chosen: Format, *, typed: bool) -> Contents:
+    """Parse `text` with the module of its format. Raises BadFile."""
     try:
         contents: Contents = _module(chosen).read(text, **_options(chosen, typed=typed))
     except RecursionError as error:
@@ -148,6 +150,7 @@ def _options(chosen: Format, *, typed: bool) -> dict[str, object]:
 
 
 def _module(chosen: Format) -> ModuleType:
+    """Import the module that implements a format. Raises ClientError if it needs a missing package."""
     try:
         return import_module(f"{__name__}.{'csv' if chosen is Format.tsv else chosen.value}_file")
     except ModuleNotFoundError as error:

@@ -13,13 +13,17 @@ __all__ = ["read", "write"]
 
 
 def read(text: str) -> Contents:
+    """Parse Consul's export: a JSON list of rows, or bare rows one after the other. Raises BadFile."""
     contents = Contents(Format.consul, [])
     flagged = 0
     for start, value in json_values(text):
-        line = 0 if isinstance(value, list) else start
-        if line:
+        is_bare_row = not isinstance(value, list)
+        line = start if is_bare_row else 0  # the lines inside a list are unknown
+        if is_bare_row:
             contents.maybe_cut = "bare rows have no end marker. Import the whole output of Consul"
-        for each in [value] if line else value:
+
+        rows = [value] if is_bare_row else value
+        for each in rows:
             fields = row_object(each, line)
             if not isinstance(fields.get("key"), str) or "value" not in fields:
                 raise BadFile(f'expected a "key" as text and a "value" in {json.dumps(fields)[:80]}', line)

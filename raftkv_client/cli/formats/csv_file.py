@@ -79,21 +79,23 @@ def read(text: str, delimiter: str) -> Contents:
 
 def _records(text: str, delimiter: str, *, is_padded: bool = False) -> Iterator[tuple[int, list[str]]]:
     """Yield the starting line number and the cells of each non-empty record."""
-    line = 1
+    record_line = 1
 
     def lines() -> Iterator[str]:
-        for number, each in enumerate(io.StringIO(_unpad(text, delimiter) if is_padded else text, newline=""), 1):
-            yield each.lstrip("\ufeff") if number == line else each  # the mark of a joined file, unless in a cell
+        """Yield the lines, without the byte order mark that joining files may leave at the start of a record."""
+        source = _unpad(text, delimiter) if is_padded else text
+        for number, each in enumerate(io.StringIO(source, newline=""), 1):
+            yield each.lstrip("\ufeff") if number == record_line else each
 
     reader = csv.reader(lines(), delimiter=delimiter, strict=True)
     try:
         for cells in reader:
             if any(map(str.strip, cells)):
-                yield line, cells
-            line = reader.line_num + 1
+                yield record_line, cells
+            record_line = reader.line_num + 1
     except csv.Error as error:
         cause = f"a quoted cell does not end properly ({error}); close it, and double each quote inside"
-        raise BadFile(cause, line) from error
+        raise BadFile(cause, record_line) from error
 
 
 def _unpad(text: str, delimiter: str) -> str:
@@ -104,6 +106,7 @@ def _unpad(text: str, delimiter: str) -> str:
 
 
 def _find_header(text: str, delimiters: str) -> _Layout | None:
+    """Return the layout given by the first row that names a key column and one value column; None if none does."""
     for delimiter in delimiters:
         with suppress(BadFile):  # another delimiter may fit; if none does, reading the rows reports it
             for line, cells in islice(_records(text, delimiter), _TITLE_ROWS_MAX):
@@ -118,12 +121,14 @@ def _find_header(text: str, delimiters: str) -> _Layout | None:
 
 def _find_delimiter(text: str, delimiters: str, notes: list[str]) -> str:
     """Choose among the delimiters in the first row, preferring those that divide every row in two."""
-    first = re.split(r"[\r\n]", re.sub(r'^"[^"]*(?:""[^"]*)*"', "", text.lstrip()), maxsplit=1)[0]
-    found = list(dict.fromkeys(re.findall(f"[{re.escape(delimiters)}]", first)))
+    without_quoted_key = re.sub(r'^"[^"]*(?:""[^"]*)*"', "", text.lstrip())
+    first_row = re.split(r"[\r\n]", without_quoted_key, maxsplit=1)[0]
+    found = list(dict.fromkeys(re.findall(f"[{re.escape(delimiters)}]", first_row)))
     if delimiters[0] == "\t" and "\t" in found:
         return "\t"
 
-    found.sort(key=lambda each: (each != "\t", f"{each} " in first))  # text has few tabs, and spaces after commas
+    # Tabs come first, as values seldom contain them. A delimiter before a space comes last: it may be punctuation.
+    found.sort(key=lambda each: (each != "\t", f"{each} " in first_row))
     fitting = [each for each in found if _has_two_columns(text, each)]
     if len(fitting) > 1:
         notes.append(
@@ -142,10 +147,11 @@ def _has_two_columns(text: str, delimiter: str) -> bool:
 
 
 def _row(cells: list[str], line: int, layout: _Layout) -> Row:
-    named = {at for at, name in enumerate(layout.headings) if name} | {0}
+    """Return the key and value of a record. Raises BadFile if it lacks one, or has text in an unnamed column."""
+    named_columns = {at for at, name in enumerate(layout.headings) if name} | {0}
     if len(cells) <= max(layout.key, layout.value):
         raise BadFile(f"expected a key and a value, separated by {layout.delimiter!r}, not {cells[0][:40]!r}", line)
-    if any(cell.strip() for at, cell in enumerate(cells) if at not in named):
+    if any(cell.strip() for at, cell in enumerate(cells) if at not in named_columns):
         raise BadFile(
             f"the row has more cells than the columns {', '.join(filter(None, layout.headings))}; put a value that "
             f"contains {layout.delimiter!r} in double quotes, or name the columns in a header with key and value",
@@ -159,6 +165,7 @@ def _unguard(cell: str) -> str:
 
 
 def write(rows: Sequence[Row], delimiter: str) -> str:
+    """Format the rows with a header, escaping cells that a spreadsheet would evaluate. Raises Unfit."""
     output = io.StringIO()
     plain = csv.writer(output, delimiter=delimiter, lineterminator="\n")
     quoting = csv.writer(output, delimiter=delimiter, lineterminator="\n", quoting=csv.QUOTE_ALL)
@@ -168,6 +175,8 @@ def write(rows: Sequence[Row], delimiter: str) -> str:
             raise Unfit(row.key, "the key or its value has a zero byte, which CSV cannot hold")
         cells = [f"'{cell}" if _FORMULA.match(cell) else cell for cell in row.texts()]
         # A spreadsheet may divide at any of these, and the rest of the cell could be a formula.
-        (quoting if re.search(r"[,;\t\r\ufeff]", "".join(cells)) else plain).writerow(cells)
+        needs_quotes = re.search(r"[,;\t\r\ufeff]", "".join(cells))
+        writer = quoting if needs_quotes else plain
+        writer.writerow(cells)
 
     return output.getvalue()

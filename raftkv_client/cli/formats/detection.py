@@ -96,11 +96,20 @@ def decode(data: bytes) -> str:
 
 def detect(text: str, name: str) -> Format:
     """Choose a format. Exports are known by their content, whatever their name. Raises BadFile."""
-    found = format_of_lines(text)
-    if found and not (may_be_settings(text, name) and len(list(_first_objects(text))) == 1):
-        return found
+    export_format = format_of_lines(text)
+    if export_format:
+        is_one_settings_object = may_be_settings(text, name) and len(list(_first_objects(text))) == 1
+        if not is_one_settings_object:
+            return export_format
+
     path = PurePath(name.lower())
-    found = _SUFFIXES.get(path.suffix) or (Format.env if ".env" in f".{path.name}" else _format_of_start(text))
+    if path.suffix in _SUFFIXES:
+        found = _SUFFIXES[path.suffix]
+    elif ".env" in f".{path.name}":  # such as `.env.local`
+        found = Format.env
+    else:
+        found = _format_of_start(text)
+
     return _format_of_document(text) if found is Format.json else found
 
 
@@ -125,7 +134,7 @@ def may_be_settings(text: str, name: str) -> bool:
     first = next(_first_objects(text), {})
     match first:
         case {"error": {"code": _, "outcome": _}} | {"end": True, "rows": _} | {"key": _, "mod_revision": _}:
-            return False
+            return False  # an export's error line, end line or row
 
     has_value = "value" in first or "value_base64" in first
     is_exported_row = has_value and first.keys() <= FIELDS | {"flags"}
@@ -133,6 +142,7 @@ def may_be_settings(text: str, name: str) -> bool:
 
 
 def _first_objects(text: str) -> Iterator[dict[str, Any]]:
+    """Yield the JSON objects on the first `_SAMPLE_LINES` lines, and stop at a line that holds anything else."""
     for line in filter(str.strip, re.split(r"[\r\n]+", text.lstrip(), maxsplit=_SAMPLE_LINES)[:_SAMPLE_LINES]):
         try:
             row = json.loads(line)
@@ -177,12 +187,16 @@ def warn_of_base64(text: str) -> str | None:
 
 
 def _format_of_start(text: str) -> Format:
+    """Guess the format from the first line that is neither empty nor a comment. Raises BadFile."""
     first = next((line.strip() for line in text.splitlines() if line.strip()[:1] not in ("", "#")), "")
     if not first:
         return Format.env  # only comments, which every format reads alike
     for pattern, found in _FIRST_LINES:
         if re.match(pattern, first):
-            return Format.toml if found is Format.env and re.search(r"(?m)^\[[\w.-]+\]\s*$", text) else found
+            if found is Format.env and re.search(r"(?m)^\[[\w.-]+\]\s*$", text):  # a later line is a TOML table
+                return Format.toml
+            return found
+
     raise BadFile(
         f"cannot detect the file's format from its name or first line, {first[:40]!r}; pass --format with one of "
         f"{', '.join(each.value for each in Format)}. From etcd, use `etcdctl get -w json`"

@@ -58,10 +58,15 @@ def _line(row: Row) -> str:
         raise Unfit(row.key, f"{name!r} is not a valid environment variable name")
     if "\0" in value:
         raise Unfit(row.key, "the key's value has a zero byte, which a .env file cannot hold")
-    if re.fullmatch(r"[\w./:@,+%=-]*", value):
+
+    is_plain = re.fullmatch(r"[\w./:@,+%=-]*", value)
+    if is_plain:
         return f"{name}={value}\n"
-    if not re.search(r"['\r]|\\(\\|\Z)", value):
+
+    breaks_single_quotes = re.search(r"['\r]|\\(\\|\Z)", value)
+    if not breaks_single_quotes:
         return f"{name}='{value}'\n"
+
     if re.search(r"[$`]", value):
         raise Unfit(row.key, "the value cannot be quoted safely in a .env file: a shell would expand its $ or `")
     return f'{name}="{value.translate(_ESCAPES)}"\n'

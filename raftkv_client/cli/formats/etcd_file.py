@@ -27,11 +27,12 @@ def read_parts(parts: Iterable[bytes], take: Callable[[Row], None]) -> int:
 
     The input must match `START`. `read` validates the JSON envelope that remains without the rows. Raises BadFile.
     """
-    frame = bytearray()
+    envelope = bytearray()
     rest = b""
     has_values = False
 
     def cut(found: re.Match[bytes]) -> bytes:
+        """Pass a matched row to `take`, and replace it with nothing."""
         nonlocal has_values
         [(_line, fields)] = json_values(found[1].decode(errors="replace"))
         has_values = has_values or "value" in fields
@@ -39,11 +40,12 @@ def read_parts(parts: Iterable[bytes], take: Callable[[Row], None]) -> int:
         return b""
 
     for part in parts:
+        # The text from the last opening brace on may be an incomplete row, so it waits for the next chunk.
         whole, brace, rest = (rest + part).rpartition(b"{")
-        frame += _ROW.sub(cut, whole)
+        envelope += _ROW.sub(cut, whole)
         rest = brace + rest
 
-    contents = read((frame + _ROW.sub(cut, rest)).decode(errors="replace"))
+    contents = read((envelope + _ROW.sub(cut, rest)).decode(errors="replace"))
     for row in contents.rows:
         take(row)
 
@@ -62,6 +64,7 @@ def _row(fields: dict[str, Any], line: int) -> Row:
 
 
 def read(text: str) -> Contents:
+    """Parse a sequence of JSON values, each a whole response of etcd, a list of rows or a row. Raises BadFile."""
     contents = Contents(Format.etcd, [])
     found: list[tuple[int, Any]] = []
     for line, value in json_values(text):

@@ -21,11 +21,11 @@ def json_values(text: str, number: Callable[[str], Any] | None = None) -> Iterat
     """Yield each top-level value with its first line. `number` converts the text of numbers. Raises BadFile."""
     decoder = json.JSONDecoder(object_pairs_hook=_object, parse_int=number, parse_float=number, parse_constant=number)
     line = 1
-    counted = 0
+    lines_counted_to = 0
     end = 0
     while (space := _SPACE.match(text, end)) and (start := space.end()) < len(text):
-        line += text.count("\n", counted, start)
-        counted = start
+        line += text.count("\n", lines_counted_to, start)
+        lines_counted_to = start
         try:
             value, end = decoder.raw_decode(text, start)
         except json.JSONDecodeError as error:
@@ -44,6 +44,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _cause(error: json.JSONDecodeError) -> str:
+    """Explain a JSON syntax error, naming the usual mistakes: truncation, comments and trailing commas."""
     before = error.doc[: error.pos].rstrip()
     after = error.doc[error.pos :].strip()
     if not after or error.msg.startswith("Unterminated"):

@@ -19,25 +19,26 @@ _BY_HAND: Final = 'Export again; or, if you selected the lines yourself, make {"
 
 
 def read(text: str) -> Contents:
+    """Parse one or several joined exports, each with an end line that counts its rows. Raises BadFile."""
     contents = Contents(Format.ndjson, [])
-    ended_rows = 0
-    last = dict[str, Any]()
+    rows_of_earlier_exports = 0
+    last_object = dict[str, Any]()
     for line, value in json_values(text):
         if isinstance(value, dict) and "error" in value:
             raise BadFile("the export is truncated at this line; export again", line)
         if isinstance(value, dict) and "end" in value:
-            found = len(contents.rows) - ended_rows
-            ended_rows = len(contents.rows)
-            last = value
-            if value.get("rows", found) != found:
-                contents.maybe_cut = f"line {line} counts {value['rows']} keys, but it has {found}. {_BY_HAND}"
+            row_count = len(contents.rows) - rows_of_earlier_exports
+            rows_of_earlier_exports = len(contents.rows)
+            last_object = value
+            if value.get("rows", row_count) != row_count:
+                contents.maybe_cut = f"line {line} counts {value['rows']} keys, but it has {row_count}. {_BY_HAND}"
         else:
-            last = row_object(value, line)
-            contents.rows.append(_row(last, line))
+            last_object = row_object(value, line)
+            contents.rows.append(_row(last_object, line))
 
-    if "mod_revision" in last:
+    if "mod_revision" in last_object:  # a node wrote this row, and would have written an end line after it
         raise BadFile(f"the export file is truncated: its end line is missing. {_BY_HAND}")
-    if "end" not in last:
+    if "end" not in last_object:
         contents.maybe_cut = f"it has no end line. {_BY_HAND}"
     return contents
 
@@ -53,6 +54,7 @@ def _row(fields: dict[str, Any], line: int) -> Row:
 
 
 def _octets(fields: dict[str, Any], name: str, line: int) -> bytes:
+    """Return the bytes of a field that is given either as text in `name`, or in `name_base64`. Raises BadFile."""
     text = fields.get(name)
     encoded = fields.get(f"{name}_base64")
     if isinstance(text, str) and encoded is None:

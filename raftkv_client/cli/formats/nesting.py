@@ -48,13 +48,15 @@ def flatten(tree: Any, *, typed: bool) -> list[Row]:
 
 
 def _rows(tree: dict[str, Any], path: str, *, typed: bool) -> Iterator[Row]:
+    """Yield a row for each leaf of `tree`, whose keys begin with `path`. An empty mapping counts as a leaf."""
     for name, value in tree.items():
+        key = f"{path}{name}"
         if isinstance(value, dict) and value:
-            yield from _rows(value, f"{path}{name}/", typed=typed)
+            yield from _rows(value, f"{key}/", typed=typed)
         elif typed:
-            yield Row(f"{path}{name}".encode(), _json(_strict(value, f"{path}{name}")).encode(), options=_JSON_TYPE)
+            yield Row(key.encode(), _json(_strict(value, key)).encode(), options=_JSON_TYPE)
         else:
-            yield Row(f"{path}{name}".encode(), (value if isinstance(value, str) else _json(value)).encode())
+            yield Row(key.encode(), (value if isinstance(value, str) else _json(value)).encode())
 
 
 def _strict(value: Any, name: str) -> Any:
@@ -78,10 +80,12 @@ def _strict_word(value: Bare, name: str) -> Any:
         return None
     if _JSON_LITERAL.fullmatch(word):
         return Bare(word)
-    if re.fullmatch(r"-?0(x[0-9a-f]+|o[0-7]+|b[01]+)", word):
+    if re.fullmatch(r"-?0(x[0-9a-f]+|o[0-7]+|b[01]+)", word):  # hexadecimal, octal or binary
         return int(word, 0)
     if re.fullmatch(r"-?([0-9]+\.[0-9]*|\.[0-9]+)(e[-+]?[0-9]{1,4})?", word):
-        return Bare(Decimal(word.replace(".", ".0") if re.search(r"\.(e|$)", word) else word))
+        # A decimal such as `.5` or `5.`: JSON needs a digit on each side of the point.
+        lacks_fraction = re.search(r"\.(e|$)", word)
+        return Bare(Decimal(word.replace(".", ".0") if lacks_fraction else word))
     if re.match(r"[0-9]+[-:][0-9]", word):  # a date or a time
         return str(value)
 
@@ -100,6 +104,7 @@ def indented(value: Any, indent: str = "") -> str:
 
 
 def _json(value: Any) -> str:
+    """Serialize a value as one line of JSON, preserving the source text of `Bare` literals."""
     if isinstance(value, list):
         return f"[{', '.join(map(_json, value))}]"
     if isinstance(value, dict):

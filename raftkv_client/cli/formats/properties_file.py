@@ -66,6 +66,8 @@ def _join_lines(lines: list[str]) -> Iterator[tuple[int, str]]:
 
 
 def _unescape(text: str, line: int) -> bytes:
+    """Resolve Java's backslash escapes, and return the text as UTF-8. Raises BadFile."""
+
     def replace(escape: re.Match[str]) -> str:
         code = escape[1]
         if code == "u":

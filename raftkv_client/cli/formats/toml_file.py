@@ -28,6 +28,7 @@ def read(text: str, *, typed: bool) -> Contents:
 
 
 def _tree(item: Any) -> Any:
+    """Convert a tomlkit item to plain dicts, lists and scalars. Numbers and dates keep their text, as `Bare`."""
     if isinstance(item, dict):
         return {str(name): _tree(each) for name, each in item.items()}
     if isinstance(item, list):

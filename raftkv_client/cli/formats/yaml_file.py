@@ -30,7 +30,8 @@ _TYPED_ELSEWHERE: Final = re.compile(
 
 
 def read(text: str, *, typed: bool) -> Contents:
-    text = re.sub(r"(?<=[\r\n])\ufeff", "", text)  # of joined files
+    """Parse a file with at most one YAML document into rows. Raises BadFile with the line of the mistake."""
+    text = re.sub(r"(?<=[\r\n])\ufeff", "", text)  # drop the byte order marks of joined files
     try:
         documents = [node for node in yaml.compose_all(text, yaml.SafeLoader) if node.value != ""]
     except yaml.MarkedYAMLError as error:
@@ -46,8 +47,11 @@ def read(text: str, *, typed: bool) -> Contents:
 
     if len(documents) > 1:
         raise BadFile("the file has several YAML documents; import each from a file of its own", _line(documents[1]))
-    converter = _Converter(_GROWTH_MAX * max(len(text), 5_000))
-    contents = Contents(Format.yaml, flatten(converter.convert(documents[0]), typed=typed) if documents else [])
+
+    converter = _Converter(size_max=_GROWTH_MAX * max(len(text), 5_000))  # small files may grow by more
+    rows = flatten(converter.convert(documents[0]), typed=typed) if documents else []
+    contents = Contents(Format.yaml, rows)
+
     found = re.search(r"(?m)^ *[\w.-]+:\xa0", text)
     if found:
         line = text.count("\n", 0, found.start()) + 1
@@ -66,6 +70,7 @@ class _Converter:
         self._size_left = size_max
 
     def convert(self, node: yaml.Node, *, in_list: bool = False) -> Any:
+        """Convert a node and its children. Each counts against the size limit, as often as aliases repeat it."""
         self._size_left -= 1 + len(node.value)
         if self._size_left < 0:
             raise BadFile(f"aliases make the file over {_GROWTH_MAX} times as large; use fewer", _line(node))

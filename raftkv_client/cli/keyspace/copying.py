@@ -84,11 +84,12 @@ def _names(source: str, destination: str, *, prefix: bool) -> _Names:
     if not (old and new):
         raise InvalidRequest("neither the source nor the destination may be empty")
 
-    is_prefix = prefix or old.endswith(b"/")
-    if not prefix and is_prefix and not new.endswith(b"/"):
+    is_folder = old.endswith(b"/")
+    is_prefix = prefix or is_folder
+    if is_folder and not prefix and not new.endswith(b"/"):
         raise InvalidRequest(f"{key_name(old)} is a prefix, so the destination must be too: {key_name(new + b'/')}")
     if not is_prefix and new.endswith(b"/"):
-        new += old.rpartition(b"/")[2]
+        new += old.rpartition(b"/")[2]  # the key keeps its last segment in the destination folder
 
     is_nested = old.startswith(new) or new.startswith(old)
     if old == new or (is_prefix and is_nested):
@@ -133,45 +134,45 @@ def _execute(db: CliClient, names: _Names, *, moves: bool, overwrite: bool, dry_
 
 def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> syncing.Plan:
     """Read the source and destination keys, validate them all, and return the writes to make. Raises ClientError."""
-    sources = {
+    sources_by_new_key = {
         names.destination + octets(entry.key)[len(names.source) :]: entry for entry in _read_sources(db, names)
     }
-    longest = max(sources, key=len)
+    longest = max(sources_by_new_key, key=len)
     if len(longest) > syncing.LONG_KEY_BYTES_MAX:
         raise InvalidRequest(
             f"the key {key_name(longest)} would have more than {syncing.LONG_KEY_BYTES_MAX} bytes; choose a shorter "
             "destination"
         )
 
-    stored, revision = syncing.read_keys(db, sources)
-    leased = [entry for entry in (*sources.values(), *stored.values()) if entry.lease]
+    stored, revision = syncing.read_keys(db, sources_by_new_key)
+    leased = [entry for entry in (*sources_by_new_key.values(), *stored.values()) if entry.lease]
     if leased:
         raise ClientError(
             f"{_format_subject(leased)} a lease or a time to live, so nothing was changed. Wait until it expires, "
             "or put the key again without one"
         )
 
-    same = {
+    identical = {
         key
         for key, entry in stored.items()
-        if (entry.value, entry.content_type) == (sources[key].value, sources[key].content_type)
+        if (entry.value, entry.content_type) == (sources_by_new_key[key].value, sources_by_new_key[key].content_type)
     }
-    others = [entry for key, entry in stored.items() if key not in same]
-    if others and not overwrite:
+    conflicting = [entry for key, entry in stored.items() if key not in identical]
+    if conflicting and not overwrite:
         raise ClientError(
-            f"{_format_subject(others)} another value, so nothing was changed. Pass --overwrite to replace it"
+            f"{_format_subject(conflicting)} another value, so nothing was changed. Pass --overwrite to replace it"
         )
 
     writes = []
-    for key, entry in sources.items():
-        if moves or key not in same:
-            before, changed = (stored[key].value, stored[key].revision) if key in stored else (None, 0)
+    for key, entry in sources_by_new_key.items():
+        if moves or key not in identical:
+            before, mod_revision = (stored[key].value, stored[key].revision) if key in stored else (None, 0)
             options = {"content_type": entry.content_type}
             writes.append(
-                syncing.Write(Difference(key, before, entry.value), changed, options, entry if moves else None)
+                syncing.Write(Difference(key, before, entry.value), mod_revision, options, entry if moves else None)
             )
 
-    return syncing.Plan(writes, len(sources) - len(writes), 0, revision)
+    return syncing.Plan(writes, len(sources_by_new_key) - len(writes), 0, revision)
 
 
 def _read_sources(db: CliClient, names: _Names) -> list[Entry]:

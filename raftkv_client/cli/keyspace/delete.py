@@ -89,9 +89,9 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
         done = db.txn(then=[transactions.get(os.fsencode(key))])
         [entries] = done.results
         revision = done.revision
-        changed = next((entry.revision for entry in entries), 0)
-        if if_revision not in (None, changed):
-            raise PreconditionFailed(f"the key is at revision {changed}, not at the requested one")
+        mod_revision = next((entry.revision for entry in entries), 0)
+        if if_revision not in (None, mod_revision):
+            raise PreconditionFailed(f"the key is at revision {mod_revision}, not at the requested one")
     else:
         keys = db.range(os.fsencode(prefix), keys_only=True)
         entries = _iterate_across_compaction(db, os.fsencode(prefix), keys)
@@ -106,16 +106,13 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
         else:
             typer.secho(f"- {printable(octets(entry.key).decode(errors='backslashreplace'))}", fg="red")
 
-    names = (
-        [os.fsencode(key)]
-        if key
-        else (
-            each.key
-            for each in _iterate_across_compaction(
-                db, os.fsencode(prefix), db.range(os.fsencode(prefix), keys_only=True)
-            )
-        )
-    )
+    # Have the server's write checks validate the deletions. The keys are listed again, as they may not fit in memory.
+    names: Iterable[str | bytes]
+    if key:
+        names = [os.fsencode(key)]
+    else:
+        keys = db.range(os.fsencode(prefix), keys_only=True)
+        names = (each.key for each in _iterate_across_compaction(db, os.fsencode(prefix), keys))
     ask_checks(db, map(transactions.delete, names))
 
     noun = "key" if count == 1 else "keys"
@@ -182,7 +179,7 @@ def _iterate_across_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]
     revision = keys.revision
     last = None
     stem = prefix.rstrip(b"\xff")
-    end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+    end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None  # the first key after all those with the prefix
     while True:
         try:
             for entry in keys:
@@ -199,17 +196,19 @@ def _undo_advice(db: CliClient, prefix: str, before: int, count: int, *, leased:
     """Return a hint on how to restore the `count` keys deleted after revision `before`, or why that is impossible."""
     command = _undo_command(db, prefix, before)
     try:
-        first = db.ask("GET", f"/v1/revert{query(prefix=os.fsencode(prefix), to=before)}", read=document)
+        first_page = db.ask("GET", f"/v1/revert{query(prefix=os.fsencode(prefix), to=before)}", read=document)
     except Compacted:
         return "The history is too short to undo this; the keys are only in backups."
     except RequestError as error:  # the keys are removed all the same
         return f"To undo, if the history is long enough (the node did not say: {error.code}): {command}"
 
-    room = first["history_room"]
-    further_parts = (count - 1) // (len(first["changes"]) or count)
-    if "next" in first and (undo_bytes > room["bytes"] or further_parts > room["revisions"]):
+    room = first_page["history_room"]
+    further_parts = (count - 1) // (len(first_page["changes"]) or count)
+    if "next" in first_page and (undo_bytes > room["bytes"] or further_parts > room["revisions"]):
         command += "\nThe history may be too short for that. Run it now: it then says which setting to raise."
-    return f"To undo{f' (except for {leased:,} with a lease)' if leased else ''}: {command}"
+
+    exception = f" (except for {leased:,} with a lease)" if leased else ""
+    return f"To undo{exception}: {command}"
 
 
 def _undo_command(db: CliClient, prefix: str, revision: int) -> str:

@@ -35,17 +35,20 @@ def ask_checks(db: CliClient, operations: Iterable[Operation]) -> None:
     for part in _in_parts(operations):
         body = f'{{"then": [{",".join(part)}]}}'.encode()
         try:
-            if not db.write(
+            result = db.write(
                 "POST", "/v1/check", body, {"content-type": "application/json"}, read=document, only_reads=True
-            )["checks"]:
-                return
+            )
         except RequestError as error:
             if error.code != "not_found":  # a node before 0.1.5 cannot tell
                 raise
             return
 
+        if not result["checks"]:  # the node has no write checks, so the other parts would pass too
+            return
+
 
 def _in_parts(operations: Iterable[Operation]) -> Iterator[Sequence[str]]:
+    """Yield the operations as JSON texts, in groups that are small enough for one request."""
     part: list[str] = []
     size_bytes = 0
     for text in map(json.dumps, operations):

@@ -33,9 +33,7 @@ def du(
     start = os.fsencode(prefix)
     with connect(if_missing=IfMissing.READ_EMPTY) as db, progress("counting", is_shown=not as_json):
         folders = sorted(db.usage(start), key=lambda each: -each.bytes)
-        quotas = [
-            each for each in db.quotas() if octets(each.prefix)[: len(start)] == start[: len(octets(each.prefix))]
-        ]
+        quotas = [each for each in db.quotas() if _overlap(octets(each.prefix), start)]
 
     keys = sum(each.keys for each in folders)
     used = sum(each.bytes for each in folders)
@@ -50,3 +48,7 @@ def du(
     if quotas:
         typer.echo()
         print_quotas(quotas)
+
+
+def _overlap(prefix: bytes, other: bytes) -> bool:
+    return prefix.startswith(other) or other.startswith(prefix)

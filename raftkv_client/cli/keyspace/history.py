@@ -86,7 +86,7 @@ def _folder_changes(db: CliClient, prefix: bytes, limit: int | None) -> list[Cha
     while after < newest:
         try:
             page = ask_changes(after)
-        except Compacted:  # a busy store compacts at each write, so get ahead of it
+        except Compacted:  # a busy store compacts at each write, so skip twice as far as compaction has advanced
             changes.clear()
             after += 2 * max(1, ask_compacted() - after)
         else:

@@ -84,17 +84,17 @@ def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: For
 
     Returns the number of keys with the prefix.
     """
-    left_out = prefix if chosen.is_relative else b""
-    check_prefix(left_out)
+    omitted_prefix = prefix if chosen.is_relative else b""
+    check_prefix(omitted_prefix)
     with progress("exporting"):
         entries = list(db.range(prefix, revision=revision))
-        rows = [Row(octets(entry.key)[len(left_out) :], entry.value) for entry in entries if not entry.lease]
+        rows = [Row(octets(entry.key)[len(omitted_prefix) :], entry.value) for entry in entries if not entry.lease]
         try:
             data = formats.write(rows, chosen, typed=typed)
         except Unfit as error:
             raise InvalidRequest(
-                f"the key {key_name(left_out + error.key)} cannot be written as {chosen.value}: {error}. Export "
-                "another prefix, or use --format ndjson, which holds everything"
+                f"the key {key_name(omitted_prefix + error.key)} cannot be written as {chosen.value}: {error}. "
+                "Export another prefix, or use --format ndjson, which holds everything"
             ) from error
 
     if sys.stdout.isatty():
@@ -164,24 +164,24 @@ def import_keys(
         db = stack.enter_context(connect(if_missing=IfMissing.READ_EMPTY if dry_run else IfMissing.CREATE))
         parts = _read_chunks(source)
         head = _first_line(parts)
-        start = head.decode("utf-8-sig", "replace")
+        head_text = head.decode("utf-8-sig", "replace")
         may_stream = prefix is None and not (dry_run or typed)
         may_stream_ndjson = may_stream and given in (None, Format.ndjson) and not continue_revisions
-        if may_stream_ndjson and _is_streamable(start, "" if given else file):
-            warning = None if given else warn_of_base64(start)
+        if may_stream_ndjson and _is_streamable(head_text, "" if given else file):
+            warning = None if given else warn_of_base64(head_text)
             if warning:
                 _note(warning)
             stream_import(db, chain([head], parts), size, as_json=as_json)
             return
 
-        under = os.fsencode(prefix or "")
+        key_prefix = os.fsencode(prefix or "")
         try:
             if may_stream and given in (None, Format.etcd) and etcd_file.START.match(head):
                 import_etcd(db, chain([head], parts), continue_revisions=continue_revisions, as_json=as_json)
                 return
             refuse_other_files(head)  # they may be larger than the memory
             contents = formats.read(b"".join([head, *parts]), file, given, typed=typed)
-            rows = syncing.place(contents, under, prune=prune, allow_empty=allow_empty)
+            rows = syncing.place(contents, key_prefix, prune=prune, allow_empty=allow_empty)
         except BadFile as error:
             raise InvalidRequest(f"{'standard input' if file == '-' else file}: {error}") from error
 
@@ -191,7 +191,7 @@ def import_keys(
             skip_revisions(db, contents.revision)
 
         with progress("comparing"):
-            plan = syncing.compare(db, rows, prune_prefix=under if prune else None)
+            plan = syncing.compare(db, rows, prune_prefix=key_prefix if prune else None)
         broken = next(filter(_breaks_json, plan.writes), None) if contents.format.is_relative else None
         if broken:
             _note(
@@ -203,6 +203,7 @@ def import_keys(
 
 
 def _breaks_json(write: syncing.Write) -> bool:
+    """Return whether a write stores a value that is not JSON under the JSON content type."""
     _key, _before, value = write.difference
     if value is None or write.options.get("content_type") != "application/json":
         return False
@@ -249,6 +250,7 @@ def _note(text: str) -> None:
 
 
 def _read_chunks(file: BufferedReader) -> Iterator[bytes]:
+    """Yield the file's chunks as they arrive. Raises ClientError, with the line number, if reading fails."""
     lines = 0
     while True:
         try:

@@ -75,12 +75,14 @@ def print_keys(
     while True:
         page = db.ask("GET", target, read=document)
         rows = sorted((*page["rows"], *page.get("folders", ())), key=lambda row: field_of(row, "key"))
-        rows = rows[: None if limit is None else limit - count]
-        write(
-            b"".join(
-                (field_of(row, "key") + b"\0" if null else _line(row, values=values, as_json=as_json)) for row in rows
-            )
-        )
+        if limit is not None:
+            rows = rows[: limit - count]
+
+        if null:
+            write(b"".join(field_of(row, "key") + b"\0" for row in rows))
+        else:
+            write(b"".join(_line(row, values=values, as_json=as_json) for row in rows))
+
         count += len(rows)
         if not page["more"] or count == limit:
             return count
@@ -88,6 +90,7 @@ def print_keys(
 
 
 def _line(row: dict[str, Any], *, values: bool, as_json: bool) -> bytes:
+    """Format a row as one line of output. On a terminal, binary data is replaced by readable text."""
     if as_json:
         return json.dumps(row).encode() + b"\n"
     key = field_of(row, "key")

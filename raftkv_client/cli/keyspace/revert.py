@@ -129,6 +129,7 @@ def revert(
 
 
 def _plan_on_node(db: CliClient, prefix: bytes, to: int, *, err: bool) -> _Preview:
+    """Have the node plan the revert of a prefix, print the differences, and check that the plan can be applied."""
     with progress("comparing"):
         plan = db.plan_revert(prefix, to)
     differences = [Difference(octets(key), current, old) for key, current, old in plan.changes]
@@ -155,9 +156,9 @@ def _compare(
     for key, old, now in _pairs(selected, current):
         if old and now and (old.value, old.content_type) == (now.value, now.content_type):
             continue
-        held = next((each for each in (old, now) if each and each.lease), None)
-        if held:
-            _note_leased(held.key)
+        leased_entry = next((each for each in (old, now) if each and each.lease), None)
+        if leased_entry:
+            _note_leased(leased_entry.key)
             leased += 1
             continue
         difference = Difference(key, now.value if now else None, old.value if old else None)

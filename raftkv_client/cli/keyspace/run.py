@@ -87,6 +87,7 @@ def _to_variables(
 
 
 def _to_text(entry: Entry) -> str:
+    """Return a value as the text of an environment variable. A JSON string loses its quotes, and null is empty."""
     value = entry.value
     is_json = entry.content_type.partition(";")[0] == "application/json"
     if is_json and value.strip() == b"null":
@@ -100,6 +101,7 @@ def _to_text(entry: Entry) -> str:
 
 
 def _execute(command: list[str], environ: dict[str, str]) -> None:
+    """Replace this process with the command; on Windows, run it as a child and exit with its status."""
     if sys.platform == "win32":  # its `exec` would return to the shell while the command runs
         raise typer.Exit(child_process.run(command, environ))
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and the command would inherit that

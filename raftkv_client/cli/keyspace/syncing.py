@@ -88,13 +88,16 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
     """
     if prune and contents.maybe_cut:
         raise BadFile(f"--prune needs a whole file, and this one may be truncated: {contents.maybe_cut}")
-    if not (contents.rows or allow_empty) and (prune or contents.format is not Format.ndjson):
+
+    may_be_empty = allow_empty or (contents.format is Format.ndjson and not prune)
+    if not contents.rows and not may_be_empty:
         effect = ", which lets --prune remove all keys" if prune else ""
         raise BadFile(
             "the file is empty: it has no keys. If an export wrote it, that export may have failed; otherwise pass "
             f"--allow-empty{effect}"
         )
 
+    # An export holds full keys, which may begin with the prefix already.
     if prefix and contents.rows and not contents.format.is_relative:
         outside = [row for row in contents.rows if not row.key.startswith(prefix)]
         if not outside:
@@ -154,10 +157,10 @@ def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | N
         elif entry and not expires and (entry.value, entry.content_type, entry.lease) == wanted:
             unchanged += 1
         else:
-            before, changed = (entry.value, entry.revision) if entry else (None, 0)
-            writes.append(Write(Difference(key, before, row.value), changed, options))
+            before, mod_revision = (entry.value, entry.revision) if entry else (None, 0)
+            writes.append(Write(Difference(key, before, row.value), mod_revision, options))
 
-    for key, entry in stored.items():
+    for key, entry in stored.items():  # the keys that are left are not in `rows`
         if entry.lease:
             leased += 1
         else:
@@ -192,14 +195,14 @@ def prepare(db: CliClient, plan: Plan) -> Plan:
     try:
         require_room(quotas, parts_of(plan))
     except QuotaExceeded:
-        plan = plan._replace(
-            writes=sorted(plan.writes, key=lambda each: (each.difference[2] is not None, each.growth_bytes))
-        )
+        freeing_first = sorted(plan.writes, key=lambda each: (each.difference.after is not None, each.growth_bytes))
+        plan = plan._replace(writes=freeing_first)
         require_room(quotas, parts_of(plan))
     return plan
 
 
 def parts_of(plan: Plan) -> Iterator[list[Difference]]:
+    """Yield the differences that each of the plan's transactions would write."""
     done = 0
     maximum = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
     while count := _fitting(plan.writes, done, maximum):
@@ -218,19 +221,19 @@ def apply(
     if not (plan.fits_one_transaction or before):
         plan = prepare(db, plan)
     revision = plan.revision
-    count = 0
+    transaction_count = 0
     done = 0
-    maximum = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
+    operations_max = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
     while done < len(plan.writes):
-        part = plan.writes[done : done + _fitting(plan.writes, done, maximum)]
+        part = plan.writes[done : done + _fitting(plan.writes, done, operations_max)]
         guards = [guard for each in part for guard in each.guards()] if is_guarded else []
         try:
             result = db.txn(guards, [operation for each in part for operation in each.operations()])
         except RequestError as error:
             if isinstance(error, InvalidRequest) and error.code in TOO_LARGE and len(part) > 1:
-                maximum = sum(len(each.differences) for each in part) // 2
+                operations_max = sum(len(each.differences) for each in part) // 2  # retry with half as many
                 continue
-            if not before + done:
+            if before + done == 0:
                 raise
             # other error classes imply that nothing changed
             kind = OutcomeUnknown if error.outcome == "unknown" else ClientError
@@ -239,11 +242,11 @@ def apply(
         if not result.succeeded:
             raise ClientError(f"another client changed a key after it was compared; {_stopped(before, done, plan)}")
         revision = result.revision
-        count = count + 1
+        transaction_count = transaction_count + 1
         done = done + len(part)
         report(f"{_written(before, done, plan)} changes written")
 
-    return revision, count
+    return revision, transaction_count
 
 
 def _written(before: int, done: int, plan: Plan) -> str:

@@ -84,11 +84,11 @@ def _follow_state(db: CliClient, prefix: bytes, command: list[str] | None, limit
             snapshot = view.snapshot()
             document = json.dumps(dict(snapshot), sort_keys=True).encode() + b"\n"
             if document != delivered:
-                status = _deliver_state(command, document, snapshot.revision)
-                if status:
-                    delivered = b""
-                    backoff_s = min(2 * backoff_s or _STATE_INTERVAL_S, _BACKOFF_MAX_S)
-                    typer.echo(f"raftkv watch: the command failed with {status}; retrying", err=True)
+                exit_status = _deliver_state(command, document, snapshot.revision)
+                if exit_status:
+                    delivered = b""  # so that the next round delivers any state
+                    backoff_s = min(2 * backoff_s, _BACKOFF_MAX_S) if backoff_s else _STATE_INTERVAL_S
+                    typer.echo(f"raftkv watch: the command failed with {exit_status}; retrying", err=True)
                 else:
                     delivered = document
                     count += 1
@@ -96,6 +96,8 @@ def _follow_state(db: CliClient, prefix: bytes, command: list[str] | None, limit
 
             if count == limit:
                 return
+
+            # Wait for the next change; after a failure, only until the backoff is over.
             time.sleep(_STATE_INTERVAL_S)
             has_changed.wait(backoff_s - _STATE_INTERVAL_S if backoff_s else None)
 

@@ -76,7 +76,7 @@ def run(
     with ours, closing(hangup), _signals(ours, note_stop, hangup):
         with theirs:
             options = [str(theirs.fileno()), str(_GRACE_S), str(notice_s), str(has_terminal)]
-            blocked = signal.pthread_sigmask(signal.SIG_BLOCK, reaper.PASSED_ON)
+            previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, reaper.PASSED_ON)
             try:
                 process = _start(
                     command[0],
@@ -87,7 +87,7 @@ def run(
                     start_new_session=not has_terminal,  # so that signals reach all of it; not possible at a terminal
                 )
             finally:
-                signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+                signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
         try:
             terminate = partial(ours.send, bytes([reaper.END_ALL]))
@@ -98,9 +98,9 @@ def run(
             ours.close()  # makes the reaper end all processes, if there was an error
             status = process.wait()
 
-    complaint = report.removesuffix(reaper.SURVIVED)
-    if complaint:
-        raise InvalidRequest(f"{command[0]} cannot be run: {complaint.decode()}")
+    start_error = report.removesuffix(reaper.SURVIVED)
+    if start_error:
+        raise InvalidRequest(f"{command[0]} cannot be run: {start_error.decode()}")
     if on_stop and hangup.asks_to_exit(has_survived=report == reaper.SURVIVED):
         on_stop(signal.SIGHUP)
     return _exit_status(status, was_lost=was_lost)
@@ -145,6 +145,7 @@ def _run_without_reaper(
 def _start(
     name: str, words: Sequence[str], environ: Mapping[str, str], stdin_data: bytes | None, **options: Any
 ) -> subprocess.Popen[bytes]:
+    """Start a process, and write `stdin_data` to it on a thread. Raises InvalidRequest if it cannot be run."""
     stdin = None if stdin_data is None else subprocess.PIPE
     try:
         process = subprocess.Popen(words, env={**os.environ, **environ}, stdin=stdin, **options)  # noqa: S603 - the user's own
@@ -219,16 +220,19 @@ class _Hangup:
         self._thread.start()
 
     def _follow_terminal(self) -> None:
+        """Wait for the terminal to close. If a SIGHUP comes at about that time, notify the reaper of the hangup."""
         if _find_foreground_group() is None:
             return
         while _find_foreground_group() is not None:
             if self._is_over.wait(_POLL_INTERVAL_S):
+                # The command has ended. After a recent SIGHUP, the terminal may still be about to close.
                 time.sleep(max(0.0, self.received_at + _HANG_UP_EARLY_S - system.clock()))
                 if _find_foreground_group() is not None:
                     return
 
         closed_at = system.clock()
-        while self.received_at < closed_at - _HANG_UP_EARLY_S - _POLL_INTERVAL_S:
+        earliest_signal_at = closed_at - _HANG_UP_EARLY_S - _POLL_INTERVAL_S
+        while self.received_at < earliest_signal_at:
             if self._is_over.is_set() or system.clock() > closed_at + _HANG_UP_LATE_S:
                 return
             self._is_over.wait(_POLL_INTERVAL_S)
@@ -261,15 +265,15 @@ def _signals(reaping: socket.socket, on_stop: Callable[[int], None], hangup: _Ha
             hangup.received_at = system.clock()
 
     reaping.setblocking(False)
-    woken = signal.set_wakeup_fd(reaping.fileno(), warn_on_full_buffer=False)
-    heard = [number for number in reaper.PASSED_ON if signal.getsignal(number) not in (signal.SIG_IGN, None)]
-    before = {number: signal.signal(number, note_signal) for number in heard}
+    previous_wakeup_fd = signal.set_wakeup_fd(reaping.fileno(), warn_on_full_buffer=False)
+    handled = [number for number in reaper.PASSED_ON if signal.getsignal(number) not in (signal.SIG_IGN, None)]
+    previous_handlers = {number: signal.signal(number, note_signal) for number in handled}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
-        signal.set_wakeup_fd(woken)
+        signal.set_wakeup_fd(previous_wakeup_fd)
 
 
 def _find_foreground_group() -> int | None:

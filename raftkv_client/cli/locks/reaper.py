@@ -57,28 +57,31 @@ def main(channel: int, grace_s: float, notice_s: float, has_terminal: bool, comm
     """
     os.set_inheritable(channel, False)
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
+
+    # Make the exit of a child wake `select`.
+    wakeup_reader, wakeup_writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    signal.set_wakeup_fd(wakeup_writer, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
-    sources = [channel, woken]
-    early = os.read(channel, _READ_BYTES) if select.select([channel], [], [], 0)[0] else b""
+    sources = [channel, wakeup_reader]
+
+    early_signals = os.read(channel, _READ_BYTES) if select.select([channel], [], [], 0)[0] else b""
     pid = os.fork()
     if pid == 0:
         _exec(command, channel)
 
     tree = _ProcessTree(pid, grace_s, notice_s, has_terminal)
-    for number in early:  # signals from before the fork did not reach the command
+    for number in early_signals:  # signals from before the fork did not reach the command
         tree.handle(number, is_typed=False)
 
     while not tree.has_ended():
         readable, _, _ = select.select(sources, [], [], tree.end_what_is_due())
-        if woken in readable:
-            os.read(woken, _READ_BYTES)
+        if wakeup_reader in readable:
+            os.read(wakeup_reader, _READ_BYTES)
         if channel in readable:
             orders = os.read(channel, _READ_BYTES)
             if not orders:
                 sources.remove(channel)
-            for number in orders or [signal.SIGKILL]:
+            for number in orders or [signal.SIGKILL]:  # a closed socket counts as SIGKILL
                 tree.handle(number, is_typed=has_terminal and number in TYPED)
 
     if tree.has_survived_sighup:
@@ -89,7 +92,8 @@ def main(channel: int, grace_s: float, notice_s: float, has_terminal: bool, comm
 def _exec(command: list[str], channel: int) -> None:
     """Replace the forked child by the command. If that fails, send the reason to `raftkv`."""
     for number in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):  # Python has changed their handlers
-        if number != signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:
+        is_ignored_by_parent = number == signal.SIGINT and signal.getsignal(number) == signal.SIG_IGN
+        if not is_ignored_by_parent:
             signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON)
     try:
@@ -123,7 +127,7 @@ class _ProcessTree:
         """For each signal that only the command got: when it was sent, and who else was in its process group."""
 
     def has_ended(self) -> bool:
-        """Whether no process is left to wait for."""
+        """Reap the children that have exited, and return whether no process is left to wait for."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -131,11 +135,13 @@ class _ProcessTree:
                 return True
             if pid == self._pid:
                 self._note_exit(os.waitstatus_to_exitcode(status))
-            elif pid == 0:
+            elif pid == 0:  # the remaining children still run
                 break
 
         if self._runs or self._is_stopping:
             return False
+
+        # The command has exited by itself. Wait for its background jobs, but not for daemons in other sessions.
         jobs = [pid for pid, fields in _descendants().items() if fields[_SESSION] == os.getsid(0)]
         if jobs and time.monotonic() >= self._notice_at:
             self._notice_at = math.inf
@@ -238,6 +244,7 @@ class _ProcessTree:
                 self._signalled.add(pid)
 
     def _end_all(self) -> None:
+        """Send SIGTERM to all processes but those that were signalled before, and their descendants."""
         running = _descendants()
         spared = set(self._signalled)
         for pid, fields in running.items():  # parents come first

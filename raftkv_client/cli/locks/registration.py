@@ -74,6 +74,7 @@ class Registration:
         self._thread.join()
 
     def _keep_registered(self) -> None:
+        """Run the thread: write the key, maintain it until `end` is called, and then remove it."""
         try:
             self._register()
         except ClientError as error:
@@ -89,6 +90,7 @@ class Registration:
             self._unregister()
 
     def _maintain(self) -> None:
+        """Register again if the last write failed or the lease is lost; otherwise check the key when that is due."""
         if self._state is _KeyState.DELETED:
             return
         if self._state is _KeyState.UNWRITTEN or self._leases[-1].lost:
@@ -99,7 +101,7 @@ class Registration:
         if clock() - self._checked_at >= min(self._ttl / checks, _CHECK_INTERVAL_MAX_S):
             found = self._check_key()
             self._state = found or self._state
-            if found is _KeyState.EXPIRED:
+            if found is _KeyState.EXPIRED:  # with the lease of another instance that had taken it over
                 self._db.put(self._key, self._value, lease=self._leases[-1], if_revision=0, timeout=_CHECK_TIMEOUT_S)
 
     def _register(self) -> None:
@@ -153,6 +155,7 @@ class Registration:
         return None
 
     def _lease_exists(self, lease: str) -> bool:
+        """Query the store for whether a lease is still alive. Raises RequestError."""
         request = Request("GET", f"/v1/leases/{lease}")
         call = Call(request, lambda _answer: True, timeout=_CHECK_TIMEOUT_S, absent={"lease_not_found": False})
         try:
