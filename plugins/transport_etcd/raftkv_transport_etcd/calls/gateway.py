@@ -63,6 +63,7 @@ class Gateway:
     counters: CallCounters | None = None
 
     def request(self, exchange: Exchange, kind: type[RequestT]) -> RequestT:
+        """Decode the body as one JSON request. Its values are counted roughly first, to bound the cost of parsing."""
         body = exchange.body or b"{}"
         if len(body) > VALUES_MAX and body.count(b",") + body.count(b"{") > VALUES_MAX:
             raise InvalidRequest(f"the request has more than {VALUES_MAX} values; split it", code="command_too_large")
@@ -73,6 +74,7 @@ class Gateway:
         return message_of(kind, document)
 
     def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
+        """Decode and consume up to `count_max` complete JSON documents from the start of the body."""
         found: list[RequestT] = []
         while len(found) < count_max and exchange.body:
             text = exchange.body[:STREAMED_BYTES_MAX].decode("latin-1")  # one character per byte; no field holds text
@@ -84,7 +86,8 @@ class Gateway:
             try:
                 document, length = _decode_first(text)
             except (ValueError, RecursionError):
-                if found or not (exchange.is_complete or len(text) == STREAMED_BYTES_MAX):
+                may_be_incomplete = not exchange.is_complete and len(text) < STREAMED_BYTES_MAX
+                if found or may_be_incomplete:  # the next call sees this document again
                     break
                 raise InvalidRequest(
                     f"each request in a stream must be JSON of at most {STREAMED_BYTES_MAX} bytes", code="malformed"
@@ -102,8 +105,9 @@ class Gateway:
             exchange.defer(_gather(parts_of(response), partial(exchange.answer, _OK)))
 
     async def answer_long(self, exchange: Exchange, response: LongRange) -> None:
+        """Send a large range as one JSON object, in chunks, yielding to other clients in between."""
         exchange.begin(_OK)
-        gathered = bytearray(_encode(document_of(response.summary))[:-1])
+        gathered = bytearray(_encode(document_of(response.summary))[:-1])  # without its closing brace
         separator = b',"kvs":['
         async for part in response.parts:
             until = monotonic() + TIME_SLICE_S
@@ -121,6 +125,7 @@ class Gateway:
         exchange.end()
 
     def send(self, exchange: Exchange, response: bytes, kind: type[Message]) -> None:
+        """Send one response of a stream as a line of JSON. A large one, and any after it, is converted in steps."""
         if not exchange.has_begun:
             exchange.begin(_OK)
         message = kind.FromString(response)
@@ -136,6 +141,7 @@ class Gateway:
             exchange.answer(_OK, b"")
 
     def refuse(self, exchange: Exchange, failure: Failure) -> None:
+        """Send an error: as the last line of a stream that has begun, or else as the whole response."""
         status = _HTTP_STATUS[failure.status]
         code = int(failure.status)
         text = failure.text

@@ -41,6 +41,7 @@ class Grpc:
         return _message(kind, body[5:], body[0])
 
     def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
+        """Decode and consume up to `count_max` complete messages, each after its 5-byte `_PREFIX`."""
         found: list[RequestT] = []
         body = exchange.body
         at = 0
@@ -67,6 +68,7 @@ class Grpc:
         exchange.answer(_BEGIN, _PREFIX.pack(0, len(serialized)) + serialized, _OK)
 
     async def answer_long(self, exchange: Exchange, response: LongRange) -> None:
+        """Send a large range as one gRPC message: its rows part by part, and then the other fields."""
         summary = response.summary.SerializeToString()
         exchange.begin(_BEGIN)
         exchange.send(_PREFIX.pack(0, response.size_bytes + len(summary)))
@@ -91,7 +93,10 @@ class Grpc:
             exchange.answer(_NOTHING, b"")
 
     def refuse(self, exchange: Exchange, failure: Failure) -> None:
-        exchange.worker.grpc_counts[self._handled[failure.status]] += not exchange.is_answered
+        """Count the call as failed, and end it with the error's status in the trailers."""
+        if not exchange.is_answered:
+            exchange.worker.grpc_counts[self._handled[failure.status]] += 1
+
         status = (
             (b"grpc-status", b"%d" % failure.status),
             (b"grpc-message", printable(failure.text)),

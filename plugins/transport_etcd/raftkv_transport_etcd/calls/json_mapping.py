@@ -69,6 +69,7 @@ def parts_of(message: Message) -> Iterator[bytes]:
 
 @cache
 def _writer(field: Any) -> tuple[str, Callable[[Any], Any]]:
+    """Return a protobuf field's name, and the function that converts its value for JSON."""
     writers: dict[int, Callable[[Any], Any]] = {
         FieldDescriptor.TYPE_MESSAGE: document_of,
         FieldDescriptor.TYPE_BYTES: lambda value: binascii.b2a_base64(value, newline=False).decode(),
@@ -77,7 +78,9 @@ def _writer(field: Any) -> tuple[str, Callable[[Any], Any]]:
         FieldDescriptor.TYPE_ENUM: lambda value: field.enum_type.values_by_number[value].name,
     }
     write = writers.get(field.type, lambda value: value)
-    return field.name, (lambda values: [*map(write, values)]) if field.is_repeated else write
+    if field.is_repeated:
+        return field.name, lambda values: [*map(write, values)]
+    return field.name, write
 
 
 def parse_float(text: str) -> int | float:

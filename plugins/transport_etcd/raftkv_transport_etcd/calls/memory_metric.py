@@ -13,7 +13,7 @@ def resident_bytes(node_pid: int) -> int:
     """Return the memory of the node's supervisor and all its descendants. They map the same files, the store above
     all, so only the largest amount of file pages counts. Raises OSError if the node process has exited."""
     stat = Path(f"/proc/{node_pid}/stat").read_bytes().rpartition(b")")[2].split()
-    pending = [int(supervisor) for supervisor in stat[1:2]]
+    pending = [int(supervisor) for supervisor in stat[1:2]]  # the parent's process id, if the field is there
     private_pages = file_pages = 0
     while pending:
         process = Path(f"/proc/{pending.pop()}")

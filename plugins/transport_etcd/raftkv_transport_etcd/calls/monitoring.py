@@ -78,6 +78,7 @@ async def _health(health: Health, exchange: Exchange) -> None:
 
 
 async def _probe(failure_of: Callable[[str], Awaitable[str]], checks: Sequence[str], exchange: Exchange) -> None:
+    """Serve `/livez` or `/readyz`: run the checks that the query does not exclude, and report them as etcd does."""
     query = _query_of(exchange)
     failures = {check: await failure_of(check) for check in checks if check not in query.get("exclude", ())}
     lines = "".join(f"[-]{check} failed: {why}\n" if why else f"[+]{check} ok\n" for check, why in failures.items())
@@ -89,6 +90,7 @@ async def _probe(failure_of: Callable[[str], Awaitable[str]], checks: Sequence[s
 
 class _Metrics(BaseRoute):
     async def run(self, exchange: Exchange) -> None:
+        """Serve `/metrics`: RaftKV's metrics, and those that etcd's dashboards expect."""
         try:
             store = await self.enter(exchange)
             store.require("metrics")

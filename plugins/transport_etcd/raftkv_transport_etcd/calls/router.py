@@ -29,6 +29,7 @@ _ONLY_POST: Final = (
 
 class Router:
     def __init__(self, methods: Iterable[Method], node: Node, authenticator: Authenticator) -> None:
+        """Build the routing table, whose keys are the first fields of `Head`: method, path and `is_grpc`."""
         grpc = Grpc(CALL_COUNTERS["unary", ""])
         gateway = Gateway()
 
@@ -66,6 +67,7 @@ class _Unknown(BaseRoute):
     is_stream = True
 
     def admit(self, exchange: Exchange) -> NoReturn:
+        """Reject the request, with the most specific advice that its path and method allow."""
         head = exchange.head
         remedy = remedy_for(head.path.decode("latin-1")) if head.method == b"POST" else ""
         if remedy:

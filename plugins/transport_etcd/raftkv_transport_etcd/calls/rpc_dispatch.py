@@ -125,6 +125,10 @@ class UnaryRoute(BaseRoute):
             self.small_bytes = HEAD_BYTES_MAX
 
     async def run(self, exchange: Exchange) -> None:  # noqa: PLR0912 - hot path; function calls are costly
+        """Authenticate the client, decode its request, call the method, and send the response or the error.
+
+        A pending sign-in or a rate limit sets `exchange.pause` instead, so that the exchange runs this route again.
+        """
         method = self._method
         codec = self.codec
         store = None
@@ -212,6 +216,7 @@ class ServerStreamRoute(BaseRoute):
         self._leader = leader
 
     async def run(self, exchange: Exchange) -> None:
+        """Decode the one request, and send the method's responses as fast as the client reads them."""
         method = self._method
         codec = self.codec
         try:
@@ -249,6 +254,7 @@ class StreamRoute(BaseRoute):
         super().refuse(exchange, error)
 
     async def run(self, exchange: Exchange) -> None:
+        """Serve a bidirectional stream. If the client requires a leader, the stream fails when there is none."""
         try:
             needs_leader = exchange.head.needs_leader
             if needs_leader:
@@ -277,7 +283,7 @@ class _Call(Generic[RequestT]):
 
     async def receive(self) -> list[RequestT]:
         exchange = self._exchange
-        if exchange.body:
+        if exchange.body:  # requests are waiting already, so let other clients run first
             await asyncio.sleep(0)
 
         while True:

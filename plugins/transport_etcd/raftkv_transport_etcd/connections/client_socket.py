@@ -228,7 +228,8 @@ class ClientSocket(asyncio.Protocol):
             version.expire(now)
         else:
             self.idle_since = self.idle_since or now
-            if now - self.idle_since >= (settings.request_timeout_s if version is None else settings.keepalive_s):
+            idle_s_max = settings.request_timeout_s if version is None else settings.keepalive_s
+            if now - self.idle_since >= idle_s_max:
                 self.shut_down()
 
     def shut_down(self) -> None:

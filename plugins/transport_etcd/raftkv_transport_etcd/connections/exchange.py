@@ -163,6 +163,7 @@ class Exchange(ABC):
     # ---------------------------------------------------------------- for connections
 
     def open(self) -> None:
+        """Count the request and check the worker's stream limits. A streaming route starts at once."""
         worker = self.worker
         worker.requests_total[0] += 1
         counters = self.route.counters
@@ -192,6 +193,7 @@ class Exchange(ABC):
             self.fail(error)
 
     def feed(self, data: bytes) -> None:
+        """Add received bytes to the body. A small first chunk is kept as it is, without checking any limit."""
         if self.is_answered:
             return
         if not self.body and len(data) <= SMALL_BYTES:
@@ -237,8 +239,10 @@ class Exchange(ABC):
 
         The timer starts at the first call, and runs only while the server waits for the client.
         """
-        if self.is_complete or (self.route.is_stream and not (self.body and self._arrival)):
+        awaits_rest_of_message = self.body and self._arrival
+        if self.is_complete or (self.route.is_stream and not awaits_rest_of_message):
             return
+
         timeout_s = self.worker.settings.request_timeout_s
         if self._waiting_since is None:
             self._waiting_since = now
@@ -282,11 +286,11 @@ class Exchange(ABC):
             if not self._buffered_bytes:
                 self._admit()
             used = self.worker.bodies_bytes + len(data)
-            most = self.worker.settings.bodies_bytes_max
+            limit = self.worker.settings.bodies_bytes_max
             self.worker.shares.require_room(
-                self.connection, "bodies_bytes_max", used, most, attrgetter("bodies_bytes")
+                self.connection, "bodies_bytes_max", used, limit, attrgetter("bodies_bytes")
             )
-            if used > most:
+            if used > limit:
                 raise Overloaded("this worker is receiving too many large requests; retry later")
             self._set_buffered_bytes(length)
 
@@ -337,6 +341,7 @@ class Exchange(ABC):
             self.fail(error)
 
     def _step(self, deferred: deque[Iterator[None]]) -> None:
+        """Run the deferred work up to its next `yield`, and schedule the rest for the next loop iteration."""
         while deferred and not self.is_answered:
             for _ in deferred[0]:
                 self.worker.loop.call_soon(self._step, deferred)

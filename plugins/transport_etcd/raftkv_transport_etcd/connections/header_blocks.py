@@ -40,11 +40,12 @@ class HeaderBlocks:
 
     def decode(self, block: bytes) -> Head | None:
         """Decode request headers; None if method or path is missing, as in trailers. Raises ProtocolViolation."""
-        around = None
+        around_timeout = None
         timeout = _TIMEOUT.search(block)
         if timeout is not None:
-            around = block[: timeout.start(1)], block[timeout.end() + (timeout[1][0] & 127) :]
-            head = self._cache_timed.get(around)
+            # The low 7 bits of the matched byte are the length of the value, which is left out of the cache key.
+            around_timeout = block[: timeout.start(1)], block[timeout.end() + (timeout[1][0] & 127) :]
+            head = self._cache_timed.get(around_timeout)
             if head is not None:
                 return head
 
@@ -56,11 +57,12 @@ class HeaderBlocks:
             return None
 
         head = head_of(headers[b":method"], headers[b":path"], headers.items())
+        # Without a dynamic table, the same bytes always mean the same headers, so they can be cached.
         if not had_table and not self._decoder.header_table_size and len(block) <= CACHED_BYTES_MAX:
             if len(self.cache) + len(self._cache_timed) >= CACHED_MAX:
                 self._clear_cache()
-            if around is not None and b"grpc-timeout" in headers:
-                self._cache_timed[around] = head
+            if around_timeout is not None and b"grpc-timeout" in headers:
+                self._cache_timed[around_timeout] = head
             else:
                 self.cache[block] = head
 

@@ -59,6 +59,7 @@ class Fields:
         block = b"\x20"
         lines = b""
         if status is not None:
+            # HPACK's static table has `:status: 200` at index 8. Other codes reuse that name, with a 3-byte value.
             block += b"\x88" if status == 200 else b"\x08\x03%d" % status
             lines = b"HTTP/1.1 %d %b\r\n" % (status, HTTPStatus(status).phrase.encode())
         self.block = block + b"".join(b"\0" + _literal(name) + _literal(value) for name, value in fields)

@@ -41,7 +41,8 @@ class Request(Exchange):
         if not self.is_answered:
             self.has_begun = True
             self.keeps_alive &= self._has_chunks
-            self.connection.write(self._response_head(fields, b"transfer-encoding: chunked\r\n" * self._has_chunks))
+            framing = b"transfer-encoding: chunked\r\n" if self._has_chunks else b""
+            self.connection.write(self._response_head(fields, framing))
 
     def send(self, data: bytes) -> None:
         """Send `data` as exactly one HTTP chunk, because some clients parse each chunk separately."""
@@ -50,7 +51,7 @@ class Request(Exchange):
 
     def end(self, _trailers: Fields | None = None) -> None:
         if not self.is_answered:
-            self._finish(b"0\r\n\r\n" * self._has_chunks)
+            self._finish(b"0\r\n\r\n" if self._has_chunks else b"")
 
     @property
     def unread_bytes(self) -> int:
@@ -107,6 +108,7 @@ class Http1:
         return self._request is None and not self._is_receiving
 
     def feed(self, data: bytes) -> None:
+        """Parse received bytes in small steps, and close the connection as soon as it exceeds a size limit."""
         for at in range(0, len(data), STEP_BYTES):
             step = data[at : at + STEP_BYTES]
             self._unparsed_bytes += len(step)
@@ -138,8 +140,9 @@ class Http1:
 
     def advance(self) -> None:
         """Start the next pipelined request once the current one is fully received and answered."""
-        if self._is_advancing:
+        if self._is_advancing:  # a step in the loop below has called this method again
             return
+
         self._is_advancing = True
         while not self.connection.is_closing:
             request = self._request
@@ -155,6 +158,7 @@ class Http1:
         self._is_advancing = False
 
     def expire(self, now: float) -> None:
+        """Reject a request that is still arriving after `request_timeout_s`. An open stream has its own timer."""
         request = self._request
         if not self._is_receiving or self._pipelined:
             return
@@ -195,15 +199,17 @@ class Http1:
         self._headers.append((name.lower(), value))
 
     def on_headers_complete(self) -> None:
+        """Create the request from its headers, and open it once the earlier requests are done."""
         self._unparsed_bytes = 0
         parser = self._parser
-        if parser.should_upgrade():
+        if parser.should_upgrade():  # `_parse` feeds the request again, without the offer to upgrade
             return
+
         head = head_of(parser.get_method(), self._target, self._headers)._replace(is_grpc=False)
         has_chunks = parser.get_http_version() == "1.1"
         request = Request(self, head, keeps_alive=parser.should_keep_alive(), has_chunks=has_chunks)
-        expects = has_chunks and (b"expect", b"100-continue") in self._headers
-        self._step(partial(self._open, request, expects=expects))
+        expects_continue = has_chunks and (b"expect", b"100-continue") in self._headers
+        self._step(partial(self._open, request, expects=expects_continue))
 
     def on_body(self, part: bytes) -> None:
         self._unparsed_bytes = 0
@@ -256,7 +262,8 @@ class Http1:
 
     def _feed_body(self, part: bytes) -> None:
         assert self._request is not None
-        self._discarded_bytes += len(part) * self._request.is_answered
+        if self._request.is_answered:
+            self._discarded_bytes += len(part)
         self._request.feed(part)
 
     def _complete(self) -> None:

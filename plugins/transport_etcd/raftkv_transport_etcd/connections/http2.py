@@ -92,6 +92,10 @@ class Http2(Sender):
         return not self._streams
 
     def feed(self, data: bytes) -> None:
+        """Parse and handle each complete frame in the received bytes, and keep the rest for the next call.
+
+        A frame begins with the 9 bytes of `FRAME_HEAD`. A protocol violation closes the connection.
+        """
         if self._partial_frame:
             data = self._partial_frame + data
         at = 0
@@ -99,18 +103,18 @@ class Http2(Sender):
         self.credit = min(self.credit, CREDIT_MAX + 4 * len(self._streams))
         try:
             while end - at >= 9 and not self.connection.is_closing:
-                both, flags, stream_id = _unpack(data, at)
-                kind = both & 255
-                after = at + 9 + (both >> 8)
-                if both >> 8 > FRAME_BYTES_MAX:
+                length_and_type, flags, stream_id = _unpack(data, at)
+                kind = length_and_type & 255
+                frame_end = at + 9 + (length_and_type >> 8)
+                if length_and_type >> 8 > FRAME_BYTES_MAX:
                     raise ProtocolViolation(
                         Code.FRAME_SIZE_ERROR, f"an HTTP/2 frame has more than {FRAME_BYTES_MAX} bytes"
                     )
-                if after > end:
+                if frame_end > end:
                     break
 
-                payload = data[at + 9 : after]
-                at = after
+                payload = data[at + 9 : frame_end]
+                at = frame_end
                 if self._partial_headers is not None:
                     self._continue(kind, flags, stream_id & NUMBER_MAX, payload)
                 elif kind == DATA:
@@ -154,7 +158,7 @@ class Http2(Sender):
     def _headers(self, flags: int, stream_id: int, block: bytes) -> None:
         """Handle a HEADERS frame, which opens a stream or carries its trailers."""
         if flags & (PADDED | PRIORITIZED):
-            block = unpadded(flags, block, 5 if flags & PRIORITIZED else 0)
+            block = unpadded(flags, block, 5 if flags & PRIORITIZED else 0)  # skips the priority fields
         if not flags & END_HEADERS:
             self._partial_headers = stream_id, flags & END_STREAM, block
             return
@@ -163,7 +167,7 @@ class Http2(Sender):
         if not stream_id & 1:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "client stream ids must be odd")
 
-        if stream_id <= self._last_id:
+        if stream_id <= self._last_id:  # not a new stream
             self._trailers(flags, stream_id)
             return
 
@@ -181,6 +185,7 @@ class Http2(Sender):
             stream.complete()
 
     def _continue(self, kind: int, flags: int, stream_id: int, more: bytes) -> None:
+        """Append a CONTINUATION frame to the unfinished header block. No other frame is allowed at this point."""
         assert self._partial_headers is not None
         expected_id, first_flags, block = self._partial_headers
         self._partial_headers = None
@@ -192,6 +197,7 @@ class Http2(Sender):
         self._headers(first_flags | flags & END_HEADERS, stream_id, block + more)
 
     def _trailers(self, flags: int, stream_id: int) -> None:
+        """Handle HEADERS on an earlier stream. They are valid only as trailers that end its request."""
         self._spend_credit(1)
         stream = self._streams.get(stream_id)
         if stream is None:
@@ -266,6 +272,7 @@ class Http2(Sender):
             self.connection.write(bytes(replies))
 
     def _update_window(self, stream_id: int, more: int) -> None:
+        """Handle WINDOW_UPDATE: enlarge the send window of a stream, or for id 0 of the connection, and send more."""
         if not more:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "a WINDOW_UPDATE increment must not be 0")
         if not stream_id:
@@ -285,18 +292,18 @@ class Http2(Sender):
         if len(payload) % SETTING.size:
             raise ProtocolViolation(Code.FRAME_SIZE_ERROR, "SETTINGS has the wrong length")
 
-        theirs = dict(SETTING.iter_unpack(payload))
-        frame_bytes = theirs.get(frames.MAX_FRAME_SIZE, FRAME_BYTES_MAX)
-        if theirs.get(frames.ENABLE_PUSH, 0) > 1 or not FRAME_BYTES_MAX <= frame_bytes < 1 << 24:
+        settings = dict(SETTING.iter_unpack(payload))
+        frame_bytes = settings.get(frames.MAX_FRAME_SIZE, FRAME_BYTES_MAX)
+        if settings.get(frames.ENABLE_PUSH, 0) > 1 or not FRAME_BYTES_MAX <= frame_bytes < 1 << 24:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "an HTTP/2 SETTINGS value is out of range")
 
-        more = _checked(theirs.get(frames.INITIAL_WINDOW, self.first_window)) - self.first_window
-        self.first_window += more
+        window_change = _checked(settings.get(frames.INITIAL_WINDOW, self.first_window)) - self.first_window
+        self.first_window += window_change
         self.connection.flush()  # the buffered data was framed under the old settings
         self.connection.write(frame(frames.SETTINGS, ACK, 0))
-        if more:
+        if window_change:
             for stream in [*self._streams.values()]:
-                stream.window = _checked(stream.window + more)
+                stream.window = _checked(stream.window + window_change)
                 stream.flush()
 
     def _stream(self, stream_id: int) -> Stream | None:
@@ -306,6 +313,7 @@ class Http2(Sender):
         return self._streams.get(stream_id)
 
     def _spend_credit(self, cost: int) -> None:
+        """Charge flood-control credit. Raises ProtocolViolation if none is left even after a refill."""
         self.credit -= cost
         if self.credit >= 0:
             return

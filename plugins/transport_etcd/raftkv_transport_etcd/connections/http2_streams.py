@@ -104,6 +104,7 @@ class Stream(Exchange):
         self.window = sender.first_window
 
     def answer(self, fields: Fields, body: bytes, trailers: Fields | None = None) -> None:
+        """Send a complete response: in one write if flow control allows, or else through the stream's backlog."""
         if self.is_answered:
             return
 
@@ -141,6 +142,7 @@ class Stream(Exchange):
             self.connection.write(frame(HEADERS, END_HEADERS, self.id, fields.block))
 
     def send(self, data: bytes) -> None:
+        """Add data to the stream's backlog, which is flushed in the next loop iteration."""
         if self.is_answered:
             return
         self._sender.credit += REWARD
@@ -203,6 +205,7 @@ class Stream(Exchange):
                 self._finish(frame(HEADERS, END_HEADERS | END_STREAM, self.id, self._trailers.block))
 
     def expire(self, now: float) -> None:
+        """Reset the stream if its request arrives too slowly, or its client reads nothing for `write_timeout_s`."""
         super().expire(now)
         if not self.unread_bytes or (self.window > 0 and self._sender.has_moved):  # it may wait behind other streams
             self._stalled_since = None

@@ -47,6 +47,7 @@ def unpacked(path: Path) -> Iterator[Path]:
 
 
 def _unpack(path: Path, to: Path) -> None:
+    """Unpack an archive to the file `to`, within a size limit. Raises StreamInvalid unless it holds a snapshot."""
     bytes_max = min(UNPACKED_BYTES_MAX, shutil.disk_usage(to.parent).free // 2)
     with _open_content(path) as content, to.open("wb") as file:
         while chunk := content.read(_CHUNK_BYTES):
@@ -63,6 +64,7 @@ def _unpack(path: Path, to: Path) -> None:
 
 @contextmanager
 def _open_content(path: Path) -> Iterator[IO[bytes] | gzip.GzipFile]:
+    """Open the one file in a gzip or zip archive for reading. Raises StreamInvalid."""
     if _read_magic(path).startswith(_GZIP):
         with gzip.open(path) as stream:
             yield stream

@@ -46,8 +46,9 @@ def copy_commands(
             replaced = 0
 
         part.append(key)
-        size_bytes = size_bytes + own_bytes
-        replaced = replaced + replaces
+        size_bytes += own_bytes
+        if replaces:
+            replaced += 1
 
     yield commands.move_copy(source, revision, part, is_last=False)
 

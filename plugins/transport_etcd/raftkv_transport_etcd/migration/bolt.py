@@ -19,7 +19,7 @@ __all__ = ["Bolt", "Row", "find_database", "is_bolt"]
 
 _PAGE: Final = Struct("<QHHI")
 _META: Final = Struct("<IIIIQQQQQQ")
-"""The meta page: magic, version, page size, flags, root page, sequence, freelist, page count, txid, checksum."""
+"""The layout of `_Meta`."""
 _BRANCH: Final = Struct("<IIQ")
 _LEAF: Final = Struct("<IIII")
 _MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")
@@ -31,6 +31,21 @@ _USUAL_PAGE_BYTES: Final = 4096
 _PAGE_BYTES_MAX: Final = 256 << 20
 _DEPTH_MAX: Final = 64
 _CHECKSUM_BYTES: Final = 32
+
+
+class _Meta(NamedTuple):
+    """The content of a meta page."""
+
+    magic: int
+    version: int
+    page_bytes: int
+    flags: int
+    root_page: int
+    sequence: int
+    freelist_page: int
+    page_count: int
+    txid: int
+    checksum: int
 
 
 class Row(NamedTuple):
@@ -55,6 +70,7 @@ class Bolt:
     """A read-only bbolt database. Methods raise StreamInvalid or OSError. The caller closes the file."""
 
     def __init__(self, file: BinaryIO, name: str) -> None:
+        """Validate the file, and read its list of buckets from the newer of its two meta pages."""
         self._file = file
         self._name = name
         size = file.seek(0, os.SEEK_END) if file.seekable() else 0
@@ -63,20 +79,20 @@ class Bolt:
                 f"{name} is not an etcd snapshot; pass the plain file that `etcdctl snapshot save` writes"
             )
 
-        self.has_checksum = size % 512 == _CHECKSUM_BYTES
+        self.has_checksum = size % 512 == _CHECKSUM_BYTES  # pages are multiples of 512 bytes
         first = self._read_meta(0)
-        second = self._read_meta(first[2] if first else _USUAL_PAGE_BYTES)
+        second = self._read_meta(first.page_bytes if first else _USUAL_PAGE_BYTES)
         if not (first and second):  # the other meta page could be outdated or point to reused pages
             raise self.damaged("one of the bbolt file's two meta pages is invalid")
 
-        _magic, _version, self._page_bytes, _flags, root, *_, self._pages, _txn, _sum = max(
-            first, second, key=lambda meta: meta[8]
-        )
+        meta = max(first, second, key=lambda each: each.txid)
+        self._page_bytes = meta.page_bytes
+        self._pages = meta.page_count
         if size < self._pages * self._page_bytes or (size % 512 and not self.has_checksum):
             raise StreamInvalid(f"{name} is truncated; copy or save it again")
         if self.has_checksum:
             self._check_sum(size - _CHECKSUM_BYTES)
-        self._buckets = {row.key: row for row in self._walk(*self._read_page(root))}
+        self._buckets = {row.key: row for row in self._walk(*self._read_page(meta.root_page))}
 
     def rows(self, bucket: bytes) -> Iterator[Row]:
         """Yield the rows of a top-level bucket in order; none if it does not exist."""
@@ -84,7 +100,7 @@ class Bolt:
         if found is None:
             return iter(())
         root = int.from_bytes(found.value[:8], "little")
-        if root:
+        if root:  # 0 marks an inline bucket
             return self._walk(*self._read_page(root))
         return self._walk(found.value[_BUCKET_BYTES:], found.offset + _BUCKET_BYTES)
 
@@ -98,13 +114,16 @@ class Bolt:
     def damaged(self, why: str) -> StreamInvalid:
         return StreamInvalid(f"{self._name} is damaged: {why}. Copy or save it again, or take another member's")
 
-    def _read_meta(self, offset: int) -> tuple[int, ...] | None:
+    def _read_meta(self, offset: int) -> _Meta | None:
+        """Read the meta page at `offset`. Returns None if its version, checksum or page size is invalid."""
         data = self.read(offset + _PAGE.size, _META.size)
         checksum = 0xCBF29CE484222325
         for byte in data[:-8]:  # FNV-1a
             checksum = (checksum ^ byte) * 0x100000001B3 % (1 << 64)
-        meta = _META.unpack(data)
-        return meta if (meta[1], meta[-1]) == (_VERSION, checksum) and meta[2] >= 512 else None
+
+        meta = _Meta(*_META.unpack(data))
+        is_valid = meta.version == _VERSION and meta.checksum == checksum and meta.page_bytes >= 512
+        return meta if is_valid else None
 
     def _check_sum(self, size: int) -> None:
         digest = hashlib.sha256()
@@ -115,12 +134,12 @@ class Bolt:
 
     def _read_page(self, number: int) -> tuple[bytes, int]:
         """Return a page and its offset."""
-        if not 2 <= number < self._pages:
+        if not 2 <= number < self._pages:  # the first two are the meta pages
             raise self.damaged(f"the file refers to page {number}, which does not exist")
         offset = number * self._page_bytes
-        own_number, _kind, _count, further = _PAGE.unpack(self.read(offset, _PAGE.size))
-        length = (1 + further) * self._page_bytes
-        if own_number != number or number + further >= self._pages or length > _PAGE_BYTES_MAX:
+        own_number, _kind, _count, overflow_pages = _PAGE.unpack(self.read(offset, _PAGE.size))
+        length = (1 + overflow_pages) * self._page_bytes
+        if own_number != number or number + overflow_pages >= self._pages or length > _PAGE_BYTES_MAX:
             raise self.damaged(f"page {number} has an invalid header")
         return self.read(offset, length), offset
 
@@ -136,21 +155,21 @@ class Bolt:
     def _descend(self, page: bytes, offset: int, depth: int) -> Iterator[Row]:
         """Yield the rows of the B-tree below `page` in key order, validating each page."""
         _number, kind, count, _further = _PAGE.unpack_from(page.ljust(_PAGE.size, b"\0"))
-        end = _PAGE.size + count * _LEAF.size
-        is_tree_page = kind in (_IS_BRANCH, _IS_LEAF) and end <= len(page)
+        used_until = _PAGE.size + count * _LEAF.size
+        is_tree_page = kind in (_IS_BRANCH, _IS_LEAF) and used_until <= len(page)
         is_empty_child = depth > 0 and count == 0
         if not is_tree_page or is_empty_child or depth > _DEPTH_MAX:
             raise self.damaged(f"the page at byte {offset} is not a B-tree page")
 
-        for at in range(_PAGE.size, end, _LEAF.size):
+        for at in range(_PAGE.size, used_until, _LEAF.size):
             if kind == _IS_BRANCH:
                 yield from self._descend(*self._read_page(_BRANCH.unpack_from(page, at)[2]), depth + 1)
                 continue
             _flags, distance, key_bytes, value_bytes = _LEAF.unpack_from(page, at)
-            start = at + distance
-            middle = at + distance + key_bytes
-            overlaps_previous = start < end
-            end = middle + value_bytes
-            if overlaps_previous or end > len(page):
+            key_start = at + distance
+            value_start = at + distance + key_bytes
+            overlaps_previous = key_start < used_until
+            used_until = value_start + value_bytes
+            if overlaps_previous or used_until > len(page):
                 raise self.damaged(f"a row of the page at byte {offset} is out of bounds")
-            yield Row(page[start:middle], page[middle:end], offset + middle)
+            yield Row(page[key_start:value_start], page[value_start:used_until], offset + value_start)

@@ -56,6 +56,7 @@ def convert(path: Path, to: Path, *, remedy: str, accept: bool = False, with_sub
 
 
 def _fill(snapshot: Snapshot, users: MovedUsers) -> Iterator[bytes]:
+    """Yield the migration commands that fill an empty store with the snapshot's keys, leases and users."""
     keys = ((key, False) for key in snapshot.keys() if not find_obstacle(key))  # noqa: SIM118 - not a dict
     revision = snapshot.revision + 1  # etcd's newest revision may have too many keys for the final batch
     yield from copy_commands(_SOURCE, revision, keys, [])

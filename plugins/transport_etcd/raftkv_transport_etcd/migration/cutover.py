@@ -41,26 +41,27 @@ def compare(etcd: Server, raftkv: Server, follower: Follower) -> None:
         follower.step(0)
         page = {"key": start, "range_end": b"\0", "limit": limit, "revision": follower.revision}
         try:
-            there = etcd.range(**page)
-            here = raftkv.range(**page)
+            etcd_page = etcd.range(**page)
+            raftkv_page = raftkv.range(**page)
         except CallFailed as error:
             if not error.is_compacted:
                 raise
             follower.step(0.1)
             continue
 
-        for ours, theirs in zip_longest(map(moved_key, here.kvs), map(moved_key, there.kvs)):
+        for ours, theirs in zip_longest(map(moved_key, raftkv_page.kvs), map(moved_key, etcd_page.kvs)):
             if ours != theirs:
                 key = min(each.key for each in (ours, theirs) if each)
                 raise RaftkvError(f"etcd and RaftKV differ at {quoted(key)}, revision {page['revision']}. {_REMEDY}")
 
-        count += len(there.kvs)
-        if not there.more:
+        count += len(etcd_page.kvs)
+        if not etcd_page.more:
             say(f"compared {count:,} keys: both stores agree")
             return
 
-        start = there.kvs[-1].key + b"\0"
-        limit = max(1, min(2 * limit, _PAGE_KEYS_MAX, limit * _PAGE_BYTES // there.ByteSize()))
+        start = etcd_page.kvs[-1].key + b"\0"
+        # Double the page size, but aim for at most `_PAGE_BYTES` at the row size of this page.
+        limit = max(1, min(2 * limit, _PAGE_KEYS_MAX, limit * _PAGE_BYTES // etcd_page.ByteSize()))
 
 
 def cut_over(
@@ -79,11 +80,13 @@ def cut_over(
     _drain(etcd, follower, quiet_s, ignores_streams=ignores_streams)
     follower.sync_leases(only_adds=True)
     sync_users()
-    at = {**ALL_KEYS, "count_only": True, "revision": follower.revision}
-    there = etcd.range(**at).count
-    here = raftkv.range(**at).count
-    if there != here:
-        raise RaftkvError(f"etcd has {there:,} keys at revision {follower.revision}, and RaftKV {here:,}. {_REMEDY}")
+    count_request = {**ALL_KEYS, "count_only": True, "revision": follower.revision}
+    etcd_count = etcd.range(**count_request).count
+    raftkv_count = raftkv.range(**count_request).count
+    if etcd_count != raftkv_count:
+        raise RaftkvError(
+            f"etcd has {etcd_count:,} keys at revision {follower.revision}, and RaftKV {raftkv_count:,}. {_REMEDY}"
+        )
     follower.propose([commands.move_end(follower.source, follower.revision)])
 
 
@@ -99,13 +102,14 @@ def find_renewals(etcd: Server, wait_s: float) -> str:
     term = etcd.header().raft_term
     before = etcd.read_leases(etcd.lease_ids())
     time.sleep(wait_s)
+    # Without a renewal, a TTL has fallen by `wait_s`, less up to a second of rounding.
     renewed = [
         f"{lease:x}"
         for lease, now in etcd.read_leases(etcd.lease_ids()).items()
         if lease not in before or max(1, before[lease].TTL + 1 - wait_s) <= now.TTL
     ]
     is_same_leader = etcd.header().raft_term == term  # a new leader renews all leases
-    return ", ".join(renewed[:_WRITES_SHOWN]) * is_same_leader
+    return ", ".join(renewed[:_WRITES_SHOWN]) if is_same_leader else ""
 
 
 def report_later_writes(etcd: Server, revision: int) -> None:
@@ -126,6 +130,10 @@ def report_later_writes(etcd: Server, revision: int) -> None:
 
 
 def _later_writes(etcd: Server, revision: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the revision and a key of each client write after `revision`.
+
+    After a compaction, only the writes of existing keys are found.
+    """
     try:
         yield from _client_writes(etcd, revision, etcd.header().revision)
     except CallFailed as error:
@@ -141,21 +149,21 @@ def _drain(etcd: Server, follower: Follower, quiet_s: float, *, ignores_streams:
 
     Later revisions are skipped: they only expire leases that disconnected clients could not renew.
     """
-    cut = etcd.header().revision
+    copy_until = etcd.header().revision
     deadline = time.monotonic() + SETTLE_S
     streams = None if ignores_streams else Streams(etcd.members(), etcd.urls, etcd.credentials)
     while True:
         has_settled = time.monotonic() > deadline
-        follower.catch_up(cut)
+        follower.catch_up(copy_until)
         follower.close()  # its watch would count as a client's
-        follower.sync_leases(only_adds=not cut)
+        follower.sync_leases(only_adds=not copy_until)
         activity = _observe(etcd, follower.revision, streams, quiet_s)
         verdict = decide_cut(activity, has_settled=has_settled)
         if verdict is Verdict.QUIET:
             break
         if verdict is not Verdict.SETTLING:
             raise _refuse_cut(verdict, activity)
-        cut = activity.last_write
+        copy_until = activity.last_write
 
     for line in streams.warnings() if streams else ():
         say(line)
@@ -173,17 +181,17 @@ def _refuse_cut(verdict: Verdict, activity: Activity) -> RaftkvError:
     """Return the error for a cutover that cannot finish, because clients still use etcd."""
     override = ""
     if verdict is Verdict.STILL_WRITTEN:
-        sign = "write to"
+        activities = "write to"
     elif verdict is Verdict.STILL_RENEWED:
-        sign = f"renew the leases {activity.renewed_leases} in"
+        activities = f"renew the leases {activity.renewed_leases} in"
     else:
-        sign = f"have watches or keep-alives ({activity.open_streams}) in"
+        activities = f"have watches or keep-alives ({activity.open_streams}) in"
         override = ". If they are dead, as behind a firewall, or may stay at etcd, pass --ignore-streams"
 
     return RaftkvError(
-        f"clients still {sign} etcd, so RaftKV stays read-only. To reopen etcd, undo your cut now: point the proxy "
-        "at etcd again, which has all data. Then find the clients that keep their connections or go around the "
-        f"proxy, like Patroni without use_proxies, and repeat this command{override}"
+        f"clients still {activities} etcd, so RaftKV stays read-only. To reopen etcd, undo your cut now: point the "
+        "proxy at etcd again, which has all data. Then find the clients that keep their connections or go around "
+        f"the proxy, like Patroni without use_proxies, and repeat this command{override}"
     )
 
 
@@ -202,5 +210,6 @@ def _client_writes(etcd: Server, after: int, until: int) -> Iterator[tuple[int, 
 
 
 def _ends_lease(etcd: Server, events: list[pb.Event]) -> bool:
+    """Return whether a revision's events only delete the keys of one lease that no longer exists."""
     lease, *others = {each.prev_kv.lease if each.type == pb.Event.DELETE else 0 for each in events}
     return bool(lease) and not others and etcd.read_leases([lease])[lease].TTL <= 0

@@ -27,6 +27,8 @@ ANSWER_S: Final = 30.0
 PATIENCE_S: Final = 120.0
 """How long a call is retried, provided that the cluster has responded at least once."""
 _RETRY_INTERVAL_S: Final = 0.1
+_LOGINS_MAX: Final = 3
+"""How often one call may log in again because its token is outdated."""
 _TRANSIENT_CODES: Final = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -143,14 +145,17 @@ class Server:
                     self.credentials = replace(self.credentials, login=None)  # as etcdctl does
                     continue
 
-                if self.credentials.login and logins < 3 and any(each in str(error.details()) for each in _OLD_TOKEN):
+                is_token_outdated = any(each in str(error.details()) for each in _OLD_TOKEN)
+                if self.credentials.login and is_token_outdated and logins < _LOGINS_MAX:
                     self._token = ""
                     logins += 1
                     continue
 
                 failures += 1
-                is_over = time.monotonic() - began > PATIENCE_S if self._has_answered else failures >= len(self.urls)
-                if is_over or not _is_transient(error):
+                is_exhausted = (
+                    time.monotonic() - began > PATIENCE_S if self._has_answered else failures >= len(self.urls)
+                )
+                if is_exhausted or not _is_transient(error):
                     raise self._failure(error) from None
 
                 self.turn()
@@ -164,12 +169,13 @@ class Server:
         self._current = (self._current + 1) % len(self._channels)
 
     def _parse(self, url: str) -> SplitResult:
-        parts = urlsplit(url if "://" in url else f"{'https' if self.credentials.ca_file else 'http'}://{url}")
-        if (
-            parts.scheme not in ("http", "https")
-            or "@" in parts.netloc
-            or not parts.netloc.rpartition(":")[2].isdigit()
-        ):
+        """Parse an address, whose scheme defaults to https if there is a CA file. Raises ConfigError."""
+        default_scheme = "https" if self.credentials.ca_file else "http"
+        parts = urlsplit(url if "://" in url else f"{default_scheme}://{url}")
+
+        has_user = "@" in parts.netloc
+        has_port = parts.netloc.rpartition(":")[2].isdigit()
+        if parts.scheme not in ("http", "https") or has_user or not has_port:
             raise ConfigError(f"an address of {self._name} must read like https://HOST:2379, without a user")
         return parts
 
@@ -182,6 +188,7 @@ class Server:
         return self._channels[self._current].unary_unary(_full_method_path(path), _serialize, kind.FromString)
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
+        """Return the gRPC metadata for a call, logging in first if there is a login but no token yet."""
         login = self.credentials.login
         if login and not self._token:
             request = pb.AuthenticateRequest(name=login[0], password=login[1])

@@ -45,7 +45,7 @@ class Revisions:
         taken: list[Revision] = []
         with suppress(queue.Empty):
             for count in range(_WAITING_MAX):
-                response = self._responses.get(not count, wait_s)
+                response = self._responses.get(block=count == 0, timeout=wait_s)  # wait only for the first
                 if response is None or response.canceled or response.compact_revision:
                     self.is_open = False
                     break
@@ -63,6 +63,7 @@ class Revisions:
         self._closed.wait()
 
     def _read(self) -> None:
+        """Queue the watch's responses, then None when it ends. After a large response, wait until it is consumed."""
         with suppress(grpc.RpcError):  # the next watch reports a persistent failure
             for response in self._call:
                 self._put(response)

@@ -79,6 +79,7 @@ class Follower:
             self._watch.close()
 
     def propose(self, sent: Iterable[bytes]) -> None:
+        """Send commands to RaftKV in order, in batches that each fit one request."""
         batch: list[bytes] = []
         size_bytes = 0
         for command in sent:
@@ -148,13 +149,13 @@ class Follower:
 
     def sync_leases(self, *, only_adds: bool = False) -> None:
         """Copy etcd's current leases to RaftKV. They must be polled, because they produce no watch events."""
-        there = self._etcd.lease_ids()
-        here = self._raftkv.lease_ids()
-        ttls_s = dict.fromkeys(() if only_adds else here - there, 0)
-        new = self._etcd.read_leases(there - (here & self._known_leases))
+        etcd_ids = self._etcd.lease_ids()
+        raftkv_ids = self._raftkv.lease_ids()
+        ttls_s = dict.fromkeys(() if only_adds else raftkv_ids - etcd_ids, 0)  # a TTL of 0 removes the lease
+        new = self._etcd.read_leases(etcd_ids - (raftkv_ids & self._known_leases))
         ttls_s |= {lease: answer.grantedTTL for lease, answer in new.items()}
         self.propose(lease_commands(self.source, ttls_s.items()))
-        self._known_leases = there
+        self._known_leases = etcd_ids
 
     def _send(self, batch: list[bytes]) -> None:
         self._raftkv.call(MOVE, pb.MoveRequest(commands=batch), pb.MoveResponse)
@@ -215,15 +216,15 @@ class Follower:
         )
         for count, (name, found) in enumerate(groupby(both, lambda each: each[0].key)):
             sides = {is_here: key for key, is_here in found}
-            there = sides.get(False, MovedKey(name))
-            here = sides.get(True)
-            why = find_obstacle(there)
-            if why:
+            wanted = sides.get(False, MovedKey(name))
+            current = sides.get(True)
+            obstacle = find_obstacle(wanted)
+            if obstacle:
                 raise RaftkvError(
-                    f"the key {quoted(name)} cannot be migrated: {why}. Delete it in etcd, and repeat this"
+                    f"the key {quoted(name)} cannot be migrated: {obstacle}. Delete it in etcd, and repeat this"
                 )
-            if here is None or here[2:] != there[2:]:
-                yield there, here is not None
+            if current is None or current[2:] != wanted[2:]:  # lease, revisions and version; values were not read
+                yield wanted, current is not None
             if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
                 self._report(f"copying: {count:,} keys so far")
 
@@ -255,7 +256,7 @@ class Follower:
             time.sleep(wait_s)
         elif time.monotonic() - self._heard_at > self._silence_s:
             self._heard_at = time.monotonic()
-            if self._etcd.header().revision > self.revision:
+            if self._etcd.header().revision > self.revision:  # the watch should have delivered something
                 revisions = self._watch.take(SILENCE_S)
                 if not revisions:
                     self._silence_s *= 2

@@ -77,7 +77,8 @@ class Move:
             self._linger(state.revision)
             return
 
-        if state.header.revision > self.etcd.header().revision or (not state.source and self._has_keys(state)):
+        is_ahead_of_etcd = state.header.revision > self.etcd.header().revision
+        if is_ahead_of_etcd or (not state.source and self._has_keys(state)):
             raise ConfigError("RaftKV already has keys, or a higher revision than etcd; migrate to a new cluster")
 
         revision = state.header.revision if state.phase == "following" else 0
@@ -114,6 +115,7 @@ class Move:
         self._linger(follower.revision)
 
     def _linger(self, revision: int) -> None:
+        """Watch etcd for `linger_s` after the cutover. Raises RaftkvError if clients still write or renew leases."""
         renewed = find_renewals(self.etcd, self.linger_s)
         report_later_writes(self.etcd, revision)
         if renewed:
@@ -259,6 +261,8 @@ def _run(option: str, command: str) -> None:
 
 
 def _in_background(action: Callable[[], None], done: Future[None]) -> None:
+    """Run `action` on a daemon thread, and pass its completion or exception to `done`."""
+
     def run() -> None:
         try:
             action()

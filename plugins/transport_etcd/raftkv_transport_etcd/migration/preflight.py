@@ -133,9 +133,9 @@ def check_quotas(snapshot: Snapshot, quotas: Sequence[pb.MoveResponse.Quota]) ->
     for quota in quotas:
         for unit, amount in used[quota.prefix].items():
             field = f"{unit}_max"
-            most = getattr(quota, field)
-            if quota.HasField(field) and amount > most:
-                yield f"{amount:,} {unit} below {quoted(quota.prefix)}: their quota is {most:,} (raftkv quota set)"
+            limit = getattr(quota, field)
+            if quota.HasField(field) and amount > limit:
+                yield f"{amount:,} {unit} below {quoted(quota.prefix)}: their quota is {limit:,} (raftkv quota set)"
 
 
 def ask_write_checks(snapshot: Snapshot, raftkv: Server) -> Iterator[str]:
@@ -192,14 +192,19 @@ def check_tls(etcd: Server, raftkv: Server, *, has_auth: bool, with_subjects: bo
             except OSError as error:
                 say(f"warning: cannot check the certificate of {url.geturl()}: {error}")
 
-    theirs = [*read_ports(etcd)]
-    ours = [*read_ports(raftkv)]
-    if not (theirs and ours):
+    etcd_ports = [*read_ports(etcd)]
+    raftkv_ports = [*read_ports(raftkv)]
+    if not (etcd_ports and raftkv_ports):
         return ["the certificates cannot be compared; try one of etcd's clients on RaftKV before the cutover"]
 
     hosts = own_hosts(etcd.members(), etcd.urls)
-    lines = [line for there in theirs for here in ours for line in compare_ports(there, here, hosts)]
+    lines = [
+        line
+        for etcd_port in etcd_ports
+        for raftkv_port in raftkv_ports
+        for line in compare_ports(etcd_port, raftkv_port, hosts)
+    ]
     if has_auth:
-        are_users = takes_subjects(etcd) if any(there.needs_certificate for there in theirs) else False
+        are_users = takes_subjects(etcd) if any(etcd_port.needs_certificate for etcd_port in etcd_ports) else False
         lines += check_subjects(are_users=are_users, with_subjects=with_subjects)
     return [*dict.fromkeys(lines)]

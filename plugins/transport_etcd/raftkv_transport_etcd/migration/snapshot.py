@@ -53,6 +53,7 @@ def open_snapshot(path: Path) -> Iterator[Snapshot]:
 
 class Snapshot:
     def __init__(self, bolt: Bolt, index: sqlite3.Connection) -> None:
+        """Read the snapshot's authentication state and compacted revision. `index` is an empty scratch database."""
         self._bolt = bolt
         self._index = index
         self.has_checksum = bolt.has_checksum
@@ -87,6 +88,7 @@ class Snapshot:
         revision = self.compacted
 
         def places() -> Iterator[tuple[bytes, int, int]]:
+            """Yield each version's key, file offset and length. A length of 0 marks a deletion."""
             nonlocal revision
             for row in self._bolt.rows(b"key"):
                 record = self._parse(pb.KeyValue, row.value)

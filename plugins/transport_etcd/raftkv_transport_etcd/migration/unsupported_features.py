@@ -49,18 +49,18 @@ def check_transactions(snapshot: Snapshot, operations_max: int) -> Iterator[str]
 
     Only puts are counted, because one range delete may have caused all the deletes.
     """
-    longest = largest = (0, 0, b"")
+    most_keys = most_bytes = (0, 0, b"")
     for revision, keys in snapshot.changes(0):
         puts = [each for each in keys if each.value is not None]
         if puts:
             size_bytes = sum(len(each.key) + len(each.value or b"") for each in puts)
-            longest = max(longest, (len(puts), revision, puts[0].key))
-            largest = max(largest, (size_bytes, revision, puts[0].key))
+            most_keys = max(most_keys, (len(puts), revision, puts[0].key))
+            most_bytes = max(most_bytes, (size_bytes, revision, puts[0].key))
 
     setting = f", or raise transport.etcd.txn_operations_max (up to {TXN_OPERATIONS_MAX:,})"
     for (amount, revision, key), limit, unit, remedy in (
-        (longest, operations_max, "keys", setting),
-        (largest, COMMAND_BYTES_MAX, "bytes", ""),
+        (most_keys, operations_max, "keys", setting),
+        (most_bytes, COMMAND_BYTES_MAX, "bytes", ""),
     ):
         if amount > limit:
             yield (

@@ -53,14 +53,14 @@ def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_
     """
     if not snapshot.has_auth:
         return MovedUsers()
-    stored = {role.name: role.keyPermission for role in snapshot.roles()}
+    permissions_by_role = {role.name: role.keyPermission for role in snapshot.roles()}
     roles = _plan_roles(snapshot, accept) if with_roles else {}
     holders: dict[bytes, list[str]] = {role: [] for role in roles}
     names = []
     for user in snapshot.users():
         moved = _as_moved(user, with_subjects=with_subjects)
         if not (with_roles or moved.admin):
-            permissions = [each for role in user.roles for each in stored.get(role, ())]
+            permissions = [each for role in user.roles for each in permissions_by_role.get(role, ())]
             read, write = _plan_rules(quoted(user.name), permissions, accept)
             moved = moved._replace(read=read, write=write)
 
@@ -101,6 +101,7 @@ def _find_obstacle(user: MovedName, roles: list[MovedRole]) -> str:
 
 
 def _plan_roles(snapshot: Snapshot, accept: Accept) -> dict[bytes, MovedRole]:
+    """Convert etcd's roles, keyed by their etcd names. One that RaftKV would refuse is reported and left out."""
     roles = {}
     for role in snapshot.roles():
         permissions = [] if role.name == _ROOT else _plan_permissions(role, accept)
@@ -133,19 +134,21 @@ def _plan_rules(user: str, permissions: list[pb.Permission], accept: Accept) -> 
     """Convert permissions to read and write patterns. Each is a key or a prefix; write access implies read."""
     read: set[str] = set()
     write: set[str] = set()
+    # Write-only permissions come last, so that it is known by then which keys the user may read anyway.
     for each in sorted(filter(_allows_something, permissions), key=lambda each: each.permType == pb.Permission.WRITE):
         start, end = _permission(each).bounds()
         rules = _cover(start, end)
         shown = " and ".join(map(repr, rules))
         verb = "read" if each.permType == pb.Permission.READ else "write"
-        if Rules(rules).bounds != ([start] if end is None else [start, end]):
+        is_exact = Rules(rules).bounds == ([start] if end is None else [start, end])
+        if not is_exact:
             keys = f"from {quoted(start)} {'on' if end is None else f'to {quoted(end)}'}"
             keys = quoted(start) if end == start + b"\0" else f"the keys {keys}"
             if not accept(f"the user {user} may {verb} {keys}, but in RaftKV all of {shown}"):
                 continue
 
-        is_blind = each.permType == pb.Permission.WRITE and not Rules(read | write).cover(start, end)
-        if not is_blind or accept(f"the user {user} may only write {shown}, but could also read it here"):
+        is_write_only = each.permType == pb.Permission.WRITE and not Rules(read | write).cover(start, end)
+        if not is_write_only or accept(f"the user {user} may only write {shown}, but could also read it here"):
             (read if verb == "read" else write).update(rules)
 
     return sorted(read - write), sorted(write)
@@ -153,6 +156,7 @@ def _plan_rules(user: str, permissions: list[pb.Permission], accept: Accept) -> 
 
 def _cover(start: bytes, end: bytes | None) -> list[str]:
     """Return key patterns that cover a range: `a*` and `b*` for `a` to `c`, but usually a wider prefix."""
+    # Bounds that differ only in their last byte can be covered exactly, with one prefix for each value of that byte.
     if end is not None and start and start[:-1] == end[:-1] and len(start) == len(end):
         steps = [start[:-1] + bytes([last]) for last in range(start[-1], end[-1] + 1)]
         rules = [rule_for(*each) for each in pairwise(steps)]

@@ -84,11 +84,8 @@ class Cluster:
 
         status = await store.status()
         response = pb.AlarmResponse(header=self._node.header(status["revision"]))
-        if (
-            request.action == pb.AlarmRequest.GET
-            and status["space"]["low"]
-            and request.alarm in (pb.NONE, pb.NOSPACE)
-        ):
+        asks_about_space = request.action == pb.AlarmRequest.GET and request.alarm in (pb.NONE, pb.NOSPACE)
+        if asks_about_space and status["space"]["low"]:
             response.alarms.add(memberID=self._node.member_id, alarm=pb.NOSPACE)
 
         return response

@@ -61,6 +61,7 @@ class Events:
         for change in _with_etcds_previous(changes) if options.wants_previous else changes:
             if pacer.is_due(EVENT_COST):
                 await asyncio.sleep(0)
+            # Skip the kinds of change that the watch filters out, and the internal key.
             if (
                 not (options.wants_deletes if change.record is None else options.wants_puts)
                 or change.key == FIRST_KEY
@@ -68,9 +69,9 @@ class Events:
                 continue
 
             event = self._event(change, wants_previous=options.wants_previous)
-            splits = change.revision == revision
-            if run and len(run) + len(event) > RUN_BYTES and (options.takes_fragments or not splits):
-                runs.append(bytes(run) + _FRAGMENT * splits)
+            is_same_revision = change.revision == revision
+            if run and len(run) + len(event) > RUN_BYTES and (options.takes_fragments or not is_same_revision):
+                runs.append(bytes(run) + (_FRAGMENT if is_same_revision else b""))
                 run.clear()
 
             run += event
@@ -81,8 +82,8 @@ class Events:
     def _event(self, change: Change, *, wants_previous: bool) -> bytes:
         """Return a change as an encoded event. The result is cached, as many watches may need it."""
         revision, sub, key, record, previous = change
-        name = revision, sub, key, wants_previous and previous is not None
-        encoded = self._cache.get(name)
+        cache_key = revision, sub, key, wants_previous and previous is not None
+        encoded = self._cache.get(cache_key)
         if encoded is not None:
             return encoded
 
@@ -95,7 +96,7 @@ class Events:
             self._cache = {}
             self._cache_bytes = 0
 
-        encoded = self._cache[name] = _EVENT_TAG + varint(len(serialized)) + serialized
+        encoded = self._cache[cache_key] = _EVENT_TAG + varint(len(serialized)) + serialized
         self._cache_bytes += len(encoded) + CACHE_OVERHEAD_BYTES
         return encoded
 

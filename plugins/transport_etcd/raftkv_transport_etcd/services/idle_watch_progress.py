@@ -47,6 +47,7 @@ class IdleWatches:
         self._compacted_polls = 0
 
     def add(self, watch: Watch, store: LimitedStore) -> None:
+        """Start tracking a watch, unless its client cannot handle notifications. The first one starts polling."""
         if watch.call.user_agent.startswith(_EXEMPT_AGENT) and not watch.wants_progress:
             return
         if not self._stores:
@@ -68,6 +69,7 @@ class IdleWatches:
                 await self._poll()
 
     async def _poll(self) -> None:
+        """Check whether compaction threatens the oldest resume revision, and if so notify the watches at risk."""
         store = self._node.store
         newest = await self._node.local_revision()
         is_compacted = self._oldest < store.standing().compacted
@@ -79,10 +81,11 @@ class IdleWatches:
         oldest = self._oldest
         if min(limits) < _UNLIMITED and await self._is_at_risk(oldest, limits):
             await self._notify_before(await self._first_safe(newest, limits))
-        elif oldest == self._oldest:
+        elif oldest == self._oldest:  # no older watch was added meanwhile
             self._safe_at = newest
 
     async def _is_at_risk(self, revision: int, limits: tuple[int, int]) -> bool:
+        """Return whether `revision` has used up half of the history's `limits`, in revisions or in bytes."""
         store = self._node.store
         compacted = store.standing().compacted
         if revision < compacted and self._compacted_polls >= COMPACTED_POLLS:
@@ -107,6 +110,7 @@ class IdleWatches:
         return safe
 
     async def _notify_before(self, safe: int) -> None:
+        """Send progress to each watch that would resume before the revision `safe`, and update `_oldest`."""
         await self._node.store.progress()
         pacer = Pacer()
         for watch, store in [*self._stores.items()]:

@@ -31,6 +31,7 @@ class Keys:
         self._operations_max = operations_max
 
     async def put(self, store: Store, request: pb.PutRequest) -> pb.PutResponse:
+        """Serve Put. The options that a plain put lacks, and an invalid lease, take the path of a transaction."""
         if request.ignore_value or request.ignore_lease or request.lease < 0:
             outcome = raise_for_status(await store.propose(commands.txn([], [transactions.put(request)])))
             _succeeded, (previous,) = outcome.payload
@@ -45,6 +46,7 @@ class Keys:
         return pb.PutResponse(header=header, prev_kv=key_value(request.key, decode_record(previous)))
 
     async def delete_range(self, store: Store, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
+        """Serve DeleteRange. Anything but a single key is deleted through a transaction."""
         if is_long(request):
             as_txn = pb.TxnRequest(success=[pb.RequestOp(request_delete_range=request)])
             answer = await self._with_short_bounds(store, as_txn)
@@ -68,6 +70,7 @@ class Keys:
         return response
 
     async def txn(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
+        """Serve Txn. A transaction that only reads needs no log entry."""
         if self._node.has_sent_revision:
             gets = transactions.plain_gets(request)
             if gets:
@@ -107,6 +110,7 @@ class Keys:
         return await build_from(payload, partial(transactions.response_to, request, payload, header))
 
     async def _get_all(self, store: Store, gets: list[pb.RangeRequest]) -> pb.TxnResponse:
+        """Serve a transaction that only gets single keys, with one read of the store."""
         records, info = await store.get_many([each.key for each in gets])
         response = pb.TxnResponse(header=self._node.header(info.revision), succeeded=True)
         for request, record in zip(gets, records, strict=True):
@@ -117,6 +121,7 @@ class Keys:
         return response
 
     async def compact(self, store: LimitedStore, request: pb.CompactionRequest) -> pb.CompactionResponse:
+        """Serve Compact. As in etcd, a revision that is already compacted is an error."""
         store.require("admin")
         await self._node.store.get(FIRST_KEY)  # a read barrier: the status is local, and may lack a compaction
         compacted = (await store.status())["compacted_revision"]

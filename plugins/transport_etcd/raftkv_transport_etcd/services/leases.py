@@ -56,7 +56,7 @@ class Leases:
         error would close the stream before those are read.
         """
         requests: list[pb.LeaseKeepAliveRequest] = []
-        while requests := requests or await call.receive():
+        while requests := requests or await call.receive():  # rate-limited requests stay for the next round
             ttls_ms: dict[int, int] = {}
             leases = [*{request.ID for request in requests if request.ID > 0}]
             if leases:
@@ -82,6 +82,7 @@ class Leases:
             await call.drained()
 
     async def time_to_live(self, store: Store, request: pb.LeaseTimeToLiveRequest) -> pb.LeaseTimeToLiveResponse:
+        """Serve LeaseTimeToLive. As in etcd, an unknown lease is no error, but has the TTL -1."""
         if request.ID > 0:
             lease, info = await store.lease(request.ID)
             revision = info.revision

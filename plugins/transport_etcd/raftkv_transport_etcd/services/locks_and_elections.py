@@ -130,16 +130,17 @@ class Locks:
             while True:
                 if key not in claims or claims[key].create_revision != token:
                     raise Refused("the waiter's key or lease was removed while it waited", code="claim_lost")
-                older = [
+                older_claims = [
                     (each.create_revision, other) for other, each in claims.items() if each.create_revision < token
                 ]
-                if not older:
+                if not older_claims:
                     await store.raise_floor(revision)
                     store.require_range("write", name + b"/", name + b"0")
                     return pb.LeaderKey(name=name, key=key, rev=token, lease=lease), revision
 
                 has_waited = True
-                await _until_deleted(store, max(older)[1], revision)
+                _created, predecessor = max(older_claims)
+                await _until_deleted(store, predecessor, revision)
                 claims, revision = await _read_claims(store, name)
         except (RequestError, asyncio.CancelledError):
             with suppress(RequestError):  # the key then expires with its lease

@@ -45,7 +45,7 @@ def _shorten(place: _Ranged) -> list[bytes]:
     end = place.range_end
     start = _above(key)
     if start is None or not end:
-        place.key = place.range_end = key[:KEY_BYTES_MAX]
+        place.key = place.range_end = key[:KEY_BYTES_MAX]  # an empty range, as no short key can match
     else:
         place.key = start
         place.range_end = _above(end) or b"\0"

@@ -36,7 +36,8 @@ async def move(node: Node, txn_operations_max: int, store: LimitedStore, request
         await asyncio.gather(*(store.preview(each, timeout_s=TIMEOUT_S) for each in commands))
         return pb.MoveResponse()
 
-    if len(commands) == 1 and commands[0][1] in (Op.MOVE_NAMES, Op.MOVE_ROLES):
+    changes_users = len(commands) == 1 and commands[0][1] in (Op.MOVE_NAMES, Op.MOVE_ROLES)  # byte 1 is the operation
+    if changes_users:
         _record, info = await store.get(FIRST_KEY)
         await Administration(store).change(commands[0])  # clients log in at all members right afterwards
         return pb.MoveResponse(header=node.header(info.revision))

@@ -44,6 +44,7 @@ class Ranges:
         """The worker's remaining memory budget for buffered range responses."""
 
     async def range(self, store: Store, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
+        """Serve Range. A result of several pages may be returned as a `LongRange`, which is sent in parts."""
         check_range(request)
         if not self._node.has_sent_revision:
             await self._make_first_revision(request)
@@ -101,9 +102,9 @@ class Ranges:
 
     async def _read_all(self, selection: Selection, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
         """Read a range that needs several pages. If it does not fit the buffer, it is read again while it is sent."""
-        kept: deque[bytes] = deque()
+        buffered: deque[bytes] = deque()
         size = 0
-        is_kept = True
+        is_buffered = True
         try:
             async for rows in selection:
                 part = encode_rows(rows, keys_only=request.keys_only)
@@ -114,24 +115,24 @@ class Ranges:
                         code="too_large",
                     )
 
-                is_kept = is_kept and (size <= SHORT_BYTES or len(part) <= self._free_buffer_bytes)
-                if is_kept:
+                is_buffered = is_buffered and (size <= SHORT_BYTES or len(part) <= self._free_buffer_bytes)
+                if is_buffered:
                     self._free_buffer_bytes -= len(part)
-                    kept.append(part)
+                    buffered.append(part)
                 else:
-                    self._release(kept)
+                    self._release(buffered)
         except BaseException:
-            self._release(kept)
+            self._release(buffered)
             raise
 
         summary = self._summary(selection)
-        if size <= MERGED_BYTES and is_kept:
-            while kept:
-                summary.MergeFromString(self._take(kept))
+        if size <= MERGED_BYTES and is_buffered:
+            while buffered:
+                summary.MergeFromString(self._take(buffered))
             return summary
 
-        parts = self._replay(kept) if is_kept else _read_again(selection, request, size)
-        return LongRange(summary, size, parts, partial(self._release, kept))
+        parts = self._replay(buffered) if is_buffered else _read_again(selection, request, size)
+        return LongRange(summary, size, parts, partial(self._release, buffered))
 
     async def _replay(self, kept: deque[bytes]) -> AsyncIterator[bytes]:
         while kept:
@@ -148,6 +149,7 @@ class Ranges:
 
 
 async def _read_again(selection: Selection, request: pb.RangeRequest, size: int) -> AsyncIterator[bytes]:
+    """Read and yield the encoded pages a second time. They must add up to `size`, which was already announced."""
     async for rows in selection:
         part = encode_rows(rows, keys_only=request.keys_only)
         size -= len(part)

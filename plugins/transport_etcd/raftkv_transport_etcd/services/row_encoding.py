@@ -29,6 +29,9 @@ def encode_rows(rows: Sequence[Row], *, keys_only: bool = False) -> bytes:
     page = Columns.from_rows(rows)
     encoder = _Encoder(len(rows))
     created, modified, versions, leases = map(_as_integer, page.numbers)
+
+    # A row consists of: its tag and size, the key's tag and length, the key, the numbers with the value's tag and
+    # length (`middle`), and then the value and the lease (`last`).
     key = encoder.add_lengths(_KEY, page.keys)
     middle = encoder.add(_CREATED, created) + encoder.add(_MODIFIED, modified) + encoder.add(_VERSION, versions)
     last = []
@@ -39,6 +42,8 @@ def encode_rows(rows: Sequence[Row], *, keys_only: bool = False) -> bytes:
     if leases:
         last.append(encoder.split(encoder.add(_LEASE, leases)))
     columns = [encoder.split(encoder.add(_ROW, encoder.sizes) + key), page.keys, encoder.split(middle), *last]
+
+    # Interleave the columns, row by row.
     parts = [b""] * (len(columns) * len(rows))
     for at, column in enumerate(columns):
         parts[at :: len(columns)] = column
@@ -66,7 +71,7 @@ class _Encoder:
         present = self._mark_nonzero(numbers)
         planes = [tag * present]
         self.sizes += present
-        while numbers:
+        while numbers:  # each pass takes the next 7 bits, and sets the high bit in the rows that have more
             self.sizes += present
             low = numbers & self._low_7
             numbers = (numbers ^ low) >> 7

@@ -70,6 +70,7 @@ class Selection:
         """Whether the limit left rows out. Known after the last page."""
 
     async def __aiter__(self) -> AsyncIterator[list[Row]]:
+        """Yield the selected rows page by page, up to the request's limit, and set `more`."""
         request = self._request
         left = request.limit if request.limit > 0 else sys.maxsize
         is_sorted = request.sort_target != RangeRequest.KEY and not request.count_only
@@ -115,6 +116,7 @@ class Selection:
             rows = []
 
     def _begin_scan(self) -> paging.Pages:
+        """Return a pager over the request's key range. Scans after the first use the first one's revision."""
         request = self._request
         limit = request.limit if request.limit > 0 and self._is_in_key_order else None
         return paging.Pages(
@@ -130,6 +132,7 @@ class Selection:
         )
 
     async def _read(self, pages: paging.Pages) -> list[Row]:
+        """Read the next page, and record the revision and the count of the scan."""
         try:
             rows = await pages.read()
         except Compacted:
@@ -151,10 +154,10 @@ class Selection:
         last = None
         total = 0
         while total <= limit:
-            rows, is_rest = await self._next_run(last)
+            rows, is_final = await self._next_run(last)
             async for page in self._pages_of(rows[: limit + 1 - total]):
                 yield page
-            if is_rest:
+            if is_final:
                 return
             last = rows[-1]
             total = total + len(rows)
@@ -184,23 +187,24 @@ class Selection:
         """Scan for the next sorted batch after `last`. Return it, and whether it is the final batch."""
         run: list[Row] = []
         size = 0
-        edge = None
+        last_kept = None
         async for rows in self._scan():
-            if last or edge:
-                rows = [row for row in rows if self._is_between(last, row, edge)]  # noqa: PLW2901
+            if last or last_kept:
+                rows = [row for row in rows if self._is_between(last, row, last_kept)]  # noqa: PLW2901
             run += rows
             size += sum(map(_size_of, rows))
             sort_bytes = self._memory.bytes_for(self, size)
             if size > 2 * sort_bytes:
+                # Too much for memory. Start over without values if possible; otherwise keep only the first rows.
                 if self._needs_values and not self._defers_values and self._request.sort_target != RangeRequest.VALUE:
                     self._defers_values = True
                     run.clear()
                     return await self._next_run(last)
                 size = await build_from(run, partial(self._shorten, run, sort_bytes))
-                edge = run[-1]
+                last_kept = run[-1]
 
         await build_from(run, partial(self._sort, run))
-        return run, edge is None
+        return run, last_kept is None
 
     def _sort(self, rows: list[Row]) -> None:
         """Sort by the request's target. Ties stay in ascending key order, even in a descending sort."""

@@ -142,6 +142,7 @@ def _operation(each: pb.RequestOp) -> Operation:
 
 
 def put(request: pb.PutRequest) -> Operation:
+    """Validate a PutRequest as etcd does, and convert it to an operation. Raises RequestError."""
     key = _key(request.key)
     value = request.value
     lease = request.lease
@@ -170,6 +171,7 @@ def delete(request: pb.DeleteRangeRequest) -> Operation:
 
 
 def _range(request: pb.RangeRequest) -> Operation:
+    """Convert a RangeRequest to an operation. The store applies the limit only if it needs no sorting or filters."""
     check_range(request)
     if _is_one_key(request):
         return commands.op_get(request.key)
@@ -227,16 +229,17 @@ def _check_writes(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], list[tupl
     claimed: set[bytes] = set()
 
     def claim(keys: Collection[bytes]) -> None:
+        """Record keys that are put. Raises InvalidRequest if one is put twice, or also deleted."""
         expected = len(claimed) + len(keys)
         claimed.update(keys)
         if len(claimed) < expected or any(start <= key < end for start, end in deletes for key in keys):
             raise InvalidRequest("a transaction must not write a key twice", code="duplicate_key")
 
     for inner in nested:
-        then = _check_writes(inner.success)
-        otherwise = _check_writes(inner.failure)
-        claim(then[0] | otherwise[0])  # only one of them runs, so both may put the same key
-        deletes += then[1] + otherwise[1]
+        success_puts, success_deletes = _check_writes(inner.success)
+        failure_puts, failure_deletes = _check_writes(inner.failure)
+        claim(success_puts | failure_puts)  # only one of them runs, so both may put the same key
+        deletes += success_deletes + failure_deletes
 
     if puts:
         claim(puts)

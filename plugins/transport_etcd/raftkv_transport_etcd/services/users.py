@@ -89,6 +89,7 @@ class Users:
         return await self._change(store, commands.role_grant(request.role, request.user))
 
     async def revoke_role(self, store: LimitedStore, request: pb.AuthUserRevokeRoleRequest) -> pb.AuthChangeResponse:
+        """Serve UserRevokeRole. A virtual role cannot be revoked, and neither can the role root of the user root."""
         store.require("admin")
         if request.role == ROOT_ROLE:
             self._protect_root(request.name)
@@ -110,6 +111,7 @@ class Users:
         return await self._change(store, commands.role_create(request.name))
 
     async def get_role(self, store: LimitedStore, request: pb.AuthRoleRequest) -> pb.AuthRoleGetResponse:
+        """Serve RoleGet, for a stored or a virtual role. Only an admin learns that a role does not exist."""
         visible = await store.roles()
         permissions = visible.permissions.get(request.role)
         user = request.role.removeprefix(_VIRTUAL_PREFIX).partition(":")[0]
@@ -171,6 +173,7 @@ def _virtual_roles(visible: VisibleRoles, name: str) -> dict[str, list[Permissio
 
 
 def _decode_hash(encoded: str) -> str:
+    """Decode and validate a client's `hashedPassword`: a bcrypt hash in base64. Raises InvalidRequest."""
     try:
         password_hash = base64.b64decode(encoded, validate=True).decode()
     except ValueError:

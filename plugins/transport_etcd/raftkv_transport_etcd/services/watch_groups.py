@@ -143,8 +143,8 @@ class WatchGroups:
         `revision` is a recent revision of this node. A watch that starts after `revision` gets its own group, which
         skips the changes before its start.
         """
-        name = store, watch.span
-        group = self._groups.get(name)
+        group_key = store, watch.span
+        group = self._groups.get(group_key)
         is_ahead = watch.after > revision and watch.after == watch.skips
         # Under steady writes, a watch reading from storage never catches up with a group that gets its pages before
         # the storage commit, so it starts a new group.
@@ -152,7 +152,7 @@ class WatchGroups:
             group = _Group(watch.after)
             group.task = asyncio.ensure_future(self._run_group(store, watch.span, group, is_ahead=is_ahead))
             if not is_ahead:
-                self._groups[name] = group
+                self._groups[group_key] = group
 
         watch.left = asyncio.get_running_loop().create_future()
         watch.is_in_group = True
@@ -177,16 +177,19 @@ class WatchGroups:
         changes = page.changes
         now = monotonic()
         first, last = (changes[0].revision, changes[-1].revision) if changes else (0, 0)
-        shared: dict[tuple[EventOptions, int], list[bytes]] = {}
+        # Watches with the same options, and the same changes already sent, share the encoded events.
+        encoded: dict[tuple[EventOptions, int], list[bytes]] = {}
         for watch in watches:
             while True:  # the watch may advance while its events are encoded
-                known = 0
+                sent_changes = 0
                 if watch.after >= first:
-                    known = bisect_right(changes, watch.after, key=_revision_of)
-                runs = shared.get((watch.options, known))
+                    sent_changes = bisect_right(changes, watch.after, key=_revision_of)
+                runs = encoded.get((watch.options, sent_changes))
                 if runs is not None:
                     break
-                shared[watch.options, known] = await self._events.runs(changes[known:], watch.options, pacer)
+                encoded[watch.options, sent_changes] = await self._events.runs(
+                    changes[sent_changes:], watch.options, pacer
+                )
 
             if watch.is_ended:
                 continue
@@ -229,13 +232,15 @@ class WatchGroups:
         """Follow the changes of one key range, and deliver each page to all watches of the group."""
         start, end = span
         pacer = Pacer()
-        future = group.revision if is_ahead else -1
+        unreached_revision = group.revision if is_ahead else -1
         try:
             pages = store.follow(group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s)
             async for page in pages:
                 if not group.watches:  # before Python 3.12, a store that waits with a timeout may miss a cancellation
                     return
-                if page.revision == future:  # a heartbeat; no response may name a revision that the node lacks
+                if (
+                    page.revision == unreached_revision
+                ):  # a heartbeat; no response may name a revision that the node lacks
                     continue
                 group.revision = page.revision
                 await self.deliver(page, _synced_watches(group, page), pacer)

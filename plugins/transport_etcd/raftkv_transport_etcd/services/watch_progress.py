@@ -56,6 +56,7 @@ class Progress:
             self.task = asyncio.ensure_future(self._serve())
 
     async def _serve(self) -> None:
+        """Respond to progress requests until none is pending. An error fails the whole stream."""
         try:
             while self._is_requested:
                 await self._call.drained()
@@ -84,7 +85,8 @@ class Progress:
         for watch in held:
             await self._advance(watch, revision)
 
-        if not all(watch.after >= revision >= watch.sent for watch in self._watches):
+        are_all_at_revision = all(watch.after >= revision >= watch.sent for watch in self._watches)
+        if not are_all_at_revision:
             self._is_requested = True
         elif all(watch.skips <= revision for watch in self._watches):  # like etcd: none for a start in the future
             self._answer(revision)

@@ -63,6 +63,7 @@ class _Stream:
         """Lets one watch at a time read the history, so that the stream buffers only one page."""
 
     async def serve(self) -> None:
+        """Handle the stream's create, cancel and progress requests in order, and end all its watches at the end."""
         try:
             while requests := await self._call.receive():
                 for request in requests:
@@ -86,6 +87,7 @@ class _Stream:
             await self._end_all()
 
     async def _end_all(self) -> None:
+        """Cancel all watches, yielding to other clients in between. If interrupted, cancel the rest at once."""
         try:
             while self._watches:
                 self._forget(next(reversed(self._watches))).cancel()
@@ -99,9 +101,9 @@ class _Stream:
 
     async def _create(self, request: pb.WatchCreateRequest) -> None:
         """Start a watch, or send the reason why it is refused."""
-        first = request.start_revision
+        start_revision = request.start_revision
         await self._store.wait_for_rate("reads")
-        revision = await (self._node.local_revision() if first > 0 else self._node.revision())
+        revision = await (self._node.local_revision() if start_revision > 0 else self._node.revision())
         span = span_of(request.key or b"\0", request.range_end)
         try:
             close = await self._store.open_watch()
@@ -126,6 +128,7 @@ class _Stream:
         self._send(revision, pb.WatchResponse(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=reason))
 
     def _begin(self, request: pb.WatchCreateRequest, span: KeyRange, revision: int) -> int:
+        """Register a watch, confirm it to the client and start its task. Returns its id."""
         watch_id = request.watch_id or self._free_id()
         watch = Watch(self._call, watch_id, request, span, revision=revision, moved=self._progress.moved)
         self._send(revision, pb.WatchResponse(watch_id=watch_id, created=True))
@@ -146,9 +149,9 @@ class _Stream:
             return "mvcc: duplicate watch ID provided on the WatchStream"
 
         used = self._shared.metrics["watches"]
-        most = self._shared.watches_max
-        is_crowded = self._store.share and used > CROWDED * most
-        if used >= most or (is_crowded and self._store.count_watches() > most - used):
+        limit = self._shared.watches_max
+        is_crowded = self._store.share and used > CROWDED * limit
+        if used >= limit or (is_crowded and self._store.count_watches() > limit - used):
             return f"raftkv: this worker has {used:.0f} watches; retry later, or raise watches_max"
 
         try:
@@ -211,6 +214,7 @@ class _Stream:
             return page.revision > after
 
     def _forget(self, watch_id: int) -> asyncio.Task[None]:
+        """Remove a watch and free its slot in the limits. Returns its task, which the caller may cancel."""
         self._shared.metrics["watches"] -= 1
         self._closers.pop(watch_id)()
         watch = self._watches.pop(watch_id)

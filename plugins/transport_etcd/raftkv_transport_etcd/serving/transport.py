@@ -47,6 +47,7 @@ class EtcdTransport(InProcessTransport):
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
+        """Build the routes, start accepting connections, and start the tasks for timeouts and metrics."""
         settings = self._settings
         node = Node(self._store, self.node_id or resolved_config().node.id, self.figures)
         authenticator = self._access.door(token_file=settings.token_file, names=settings.access == "names")
@@ -75,6 +76,7 @@ class EtcdTransport(InProcessTransport):
         self._tasks = [*map(asyncio.ensure_future, (self._check_deadlines(), self._report_metrics()))]
 
     async def stop(self, deadline_s: float) -> None:
+        """Stop accepting requests, give the running ones `deadline_s` to finish, and then abort what is left."""
         worker = self._worker
         clock = asyncio.get_running_loop().time
         until = clock() + deadline_s
@@ -107,6 +109,7 @@ class EtcdTransport(InProcessTransport):
                 connection.expire(now)
 
     async def _report_metrics(self) -> None:
+        """Send the workers' metrics and client URL to the node: periodically in one worker, once in the others."""
         urls = [self._settings.client_url]
         while True:
             with suppress(RequestError):  # the node is down
