@@ -63,7 +63,8 @@ class BackupSource:
         from raftkv_transport_etcd.migration.bolt import find_database  # noqa: PLC0415
 
         file = find_database(Path(text)) if text else Path()
-        if "://" not in text and not (text and file.is_dir()):
+        is_backup_target = "://" in text or (text and file.is_dir())
+        if not is_backup_target:
             if file.is_file() and (at, epoch) != (None, None):
                 raise ConfigError(f"--at and --epoch need a backup target; the file {text!r} holds a single backup")
             return cls(file)

@@ -41,7 +41,7 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
 
     wait_until(lambda: on_all(ChartPod.ask, pods), lambda: has_cluster() or all(pod.status for pod in pods))
     found = namespace.get(f"configmap/{name}")
-    recorded = found.get("data", {}) if found else None
+    record_data = found.get("data", {}) if found else None
     if not has_cluster():
         for pod in pods:
             if not pod.status:
@@ -49,14 +49,14 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
                 raise RaftkvError(f"bootstrap waits until every pod responds. {pod.place}: {pod.describe_trouble()}")
 
         first = pods[0]
-        if recorded is None:
+        if record_data is None:
             objection = find_objection()
             if objection:
                 record()  # the admin may bootstrap or restore a cluster now, without a Job
                 raise RaftkvError(f"{objection}, so the pods wait. {_remedy(workload)}")
-            recorded = record(**{_FIRST: first.id})
+            record_data = record(**{_FIRST: first.id})
 
-        if recorded.get(_FIRST) != first.id:
+        if record_data.get(_FIRST) != first.id:
             raise RaftkvError(
                 f"all volumes are empty, but the ConfigMap {name} records an earlier cluster, so the pods wait. "
                 f"{_remedy(workload)}"
@@ -68,9 +68,9 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
             first.give_up()
             raise RaftkvError(f"{first.id} has not bootstrapped the cluster: {first.describe_trouble()}")
 
-    if recorded is None:
+    if record_data is None:
         record()
-    elif _FIRST in recorded:
+    elif _FIRST in record_data:  # the cluster exists now, so withdraw the permission to bootstrap
         namespace.patch(f"configmap/{name}", {"data": {_FIRST: None}})
 
 

@@ -87,8 +87,8 @@ class OwnNamespace(Namespace):
             if status == HTTPStatus.NOT_FOUND and document is None:
                 return b""
 
-            may_pass = status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
-            if not may_pass or time.monotonic() > deadline:
+            is_transient = status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
+            if not is_transient or time.monotonic() > deadline:
                 raise CommandFailed(f"Kubernetes refuses {method} {path}: {body.decode(errors='replace')}")
             time.sleep(POLL_INTERVAL_S)
 

@@ -114,6 +114,7 @@ class ChartPod(Pod):
         return is_ready(self.found) or bool(self.status.get("history_id") or self.status.get("members"))
 
     def read_status(self) -> bytes:
+        """Fetch the node's status and learn its id. Raises CommandFailed, also if another node responds."""
         token_file, ca_file = (Path(os.environ[name]) for name in ("RAFTKV_TOKEN_FILE", "RAFTKV_CA_FILE"))
         try:
             with CliClient(
@@ -124,12 +125,14 @@ class ChartPod(Pod):
             self._error = str(error)
             raise CommandFailed(self._error) from error
 
-        said = json.loads(status)
-        if any(each["node_id"] == said["node_id"] and each["address"] != self.address for each in said["members"]):
-            self._error = f"{said['node_id']} answers there"  # DNS still has an address that another pod got
+        parsed = json.loads(status)
+        if any(
+            each["node_id"] == parsed["node_id"] and each["address"] != self.address for each in parsed["members"]
+        ):
+            self._error = f"{parsed['node_id']} answers there"  # DNS still has an address that another pod got
             raise CommandFailed(self._error)
 
-        self.id = said["node_id"]
+        self.id = parsed["node_id"]
         self._error = ""
         return status
 

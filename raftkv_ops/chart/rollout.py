@@ -86,6 +86,7 @@ class _ChartRollout(Rollout):
         super().finish()
 
     def _remove_leaving(self) -> None:
+        """Remove the members of the surplus pods one at a time, scaling down past the pods that are no members."""
         if not self._surplus:
             return
         self._await_all("no pod was removed")
@@ -94,7 +95,8 @@ class _ChartRollout(Rollout):
         while True:
             if not (self._await_leader() and wait_until(self._list_members, self._lists_leader)):
                 raise RaftkvError("no pod was removed, as the cluster has no leader; see `raftkv doctor`")
-            self._workload.shrink(max(self._surplus_members().values(), default=len(self._staying) - 1) + 1)
+            highest_needed = max(self._surplus_members().values(), default=len(self._staying) - 1)
+            self._workload.shrink(highest_needed + 1)
             leaving = self.leaving
             if not leaving:
                 return
@@ -123,15 +125,16 @@ class _ChartRollout(Rollout):
         super()._await_majority(node, needs_rest=needs_rest)
 
     def _await_all(self, consequence: str) -> None:
+        """Wait until all staying pods are ready. Otherwise raise a RaftkvError that begins with `consequence`."""
         pods = self._staying
         on_all(ChartPod.wait_started, pods)
         if not wait_until(lambda: on_all(Node.ask, pods), lambda: all(pod.status.get("ready") for pod in pods)):
-            unwell = next(pod for pod in pods if not pod.status.get("ready"))
-            say(f"the log of {unwell.place}:")
-            unwell.give_up()
+            unready = next(pod for pod in pods if not pod.status.get("ready"))
+            say(f"the log of {unready.place}:")
+            unready.give_up()
             has_leader = any(pod.status.get("leader") for pod in pods)
             remedy = "" if has_leader else f". {_SHUT_OUT if self._is_shut_out() else _NO_LEADER}"
-            raise RaftkvError(f"{consequence}. {unwell.place}: {unwell.describe_trouble()}{remedy}")
+            raise RaftkvError(f"{consequence}. {unready.place}: {unready.describe_trouble()}{remedy}")
 
     def _is_shut_out(self) -> bool:
         """Return whether some pods are ready, but this Job cannot query any of them."""

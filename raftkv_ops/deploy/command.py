@@ -80,7 +80,7 @@ def deploy(
                 if dry_run:
                     return
                 cluster = Cluster.read(folder)
-                yes = True
+                yes = True  # the operator has just confirmed the take-over, which this deployment completes
             deploy_machines(cluster, wheels, user, start or [], reinstate or [], dry_run=dry_run, yes=yes)
     except (KeyboardInterrupt, typer.Abort) as error:
         state = "No node was changed." if zone is None else "Run the same command again to finish."

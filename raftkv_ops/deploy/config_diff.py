@@ -50,12 +50,15 @@ def check_peers(node_id: str, new: Files, peer: Files) -> None:
     """
     one = _PeerCredentials(new)
     other = _PeerCredentials(peer)
+    has_one_sided_tls = bool(one.chain) != bool(other.chain)
+    side_with_tls = one if one.chain else other
+
     if one.secrets.isdisjoint(other.secrets):
         recipe = (
             "another secret. Put the new secret into a second file, and deploy twice: with cluster.secret_file for "
             "the new file and cluster.previous_secret_file for the old one, and then without the latter"
         )
-    elif bool(one.chain) != bool(other.chain) and not (one if one.chain else other).accepts_clear_text:
+    elif has_one_sided_tls and not side_with_tls.accepts_clear_text:
         recipe = (
             "TLS between members on one side only. First deploy TLS with the engine's tls_accept_clear_text = true"
         )
@@ -78,6 +81,7 @@ class _PeerCredentials:
         engine = ("consensus", str(options.get(("consensus", "use"))))
 
         def read(*key: str) -> bytes:
+            """Return the content of the file that an option names, or its path if it is not among `files`."""
             name = str(options.get(key, "")).removeprefix("./")
             return files.get(name, name.encode()).strip()
 
@@ -87,6 +91,7 @@ class _PeerCredentials:
         self.accepts_clear_text = options.get((*engine, "tls_accept_clear_text"), False)
 
     def trusts(self, other: _PeerCredentials) -> bool:
+        """Return whether one of this node's root CAs has issued a certificate in the other node's chain."""
         try:
             chain, roots = map(x509.load_pem_x509_certificates, (other.chain, self.roots))
         except ValueError:  # without TLS, or left to the check on the host

@@ -26,23 +26,26 @@ def check_options(texts: Mapping[str, bytes], *, has_plugins: bool) -> None:
         options = parse(text, node_id)
         options.pop(PLUGIN_FILES, None)
         for kind in PLUGIN_SECTIONS if has_plugins else ():
+            # Drop the plugins that this machine lacks, both from `use` and with their tables.
             used = options.get((kind, "use"), [])
             names = used if isinstance(used, list) else [used]
             tables = [key[1] for key in options if key[0] == kind and len(key) > 2]
-            foreign = {(kind, str(name)) for name in (*names, *tables) if registry.find(kind, str(name)) is None}
-            if foreign:
-                skipped |= foreign
-                options = {key: value for key, value in options.items() if key[:2] not in {*foreign, (kind, "use")}}
-                own = [name for name in names if (kind, str(name)) not in foreign]
-                if own:
-                    options[kind, "use"] = own if isinstance(used, list) else used
+            missing = {(kind, str(name)) for name in (*names, *tables) if registry.find(kind, str(name)) is None}
+            if not missing:
+                continue
+
+            skipped |= missing
+            options = {key: value for key, value in options.items() if key[:2] not in {*missing, (kind, "use")}}
+            installed = [name for name in names if (kind, str(name)) not in missing]
+            if installed:
+                options[kind, "use"] = installed if isinstance(used, list) else used
 
         with NamedTemporaryFile(suffix=".toml") as file:
             Path(file.name).write_bytes(dump(options))
             try:
                 load_config(Path(file.name), environ={}, registry=registry)
             except ConfigError as error:
-                reason = str(error).removeprefix(file.name).lstrip("0123456789: ")
+                reason = str(error).removeprefix(file.name).lstrip("0123456789: ")  # drops the line number too
                 raise ConfigError(f"{node_id} would refuse its options: {reason}") from None
 
     if skipped:

@@ -76,10 +76,13 @@ class Host(Node):
         found = self.ssh.download([*places.values()])
         self.files = {name: found[path] for name, path in places.items() if path in found}
 
-        own = f"/var/lib/raftkv/{self.id}"
+        # Undo the two paths that `install.sh` rewrites, so that the files can be compared with the folder's.
+        installed_data_dir = f"/var/lib/raftkv/{self.id}"
         for files in (self.files, self.recorded):
             if CONFIGURATION in files:
-                text = files[CONFIGURATION].replace(f'\ndata_dir = "{own}"'.encode(), b'\ndata_dir = "data"')
+                text = files[CONFIGURATION].replace(
+                    f'\ndata_dir = "{installed_data_dir}"'.encode(), b'\ndata_dir = "data"'
+                )
                 files[CONFIGURATION] = text.replace(
                     b'\naudit_file = "/var/log/raftkv/audit.jsonl"', b'\naudit_file = "audit.jsonl"'
                 )
@@ -88,7 +91,7 @@ class Host(Node):
         if self.installed == self.id:
             data_dir = options.get(("node", "data_dir"), data_dir)
 
-        facts = self.ssh.run(_FACTS.format(data=shlex.quote(own if data_dir == "data" else data_dir)))
+        facts = self.ssh.run(_FACTS.format(data=shlex.quote(installed_data_dir if data_dir == "data" else data_dir)))
         self.processor, state, is_switching, has_data, python, *wheels = facts.decode().splitlines()
         self.is_switching = is_switching == "yes"
         self.has_data = has_data == "yes"
@@ -144,10 +147,10 @@ class Host(Node):
         return True
 
     def apply(self) -> None:
-        said = self._install("--apply", *self._new_wheels) if self.needs_start else self._install()
+        output = self._install("--apply", *self._new_wheels) if self.needs_start else self._install()
         self.has_data = True
         self.is_broken = False
-        say("\n".join(said.splitlines()[:-1]), "  ")
+        say("\n".join(output.splitlines()[:-1]), "  ")
 
     def give_up(self) -> None:
         say(self.ssh.run("journalctl --quiet --unit raftkv --lines 40 --output cat").decode(errors="replace"), "  ")

@@ -71,6 +71,7 @@ def deploy_machines(
         if reached:
             draft.changes[_USER] = login.encode() or None
 
+        # Read each host's state, and copy the edits made there into the folder.
         on_all(lambda host: _inspect_or_skip(draft, host), reached)
         reached = [host for host in reached if not host.obstacle]
         for host in reached:
@@ -185,6 +186,7 @@ def _is_needed(host: Host) -> bool:
 
 
 def _inspect_or_skip(draft: Draft, host: Host) -> None:
+    """Read a host's state. If that fails and the deployment does not need the host, record an obstacle instead."""
     try:
         with host.ssh.limiting_time(is_needed=_is_needed(host)):
             inspect_host(draft, host)
@@ -224,7 +226,9 @@ def _obstacle(  # noqa: PLR0911 - one for each reason
             f"--restore`. If it has never run, {consent}"
         )
 
-    if not (host.has_data or host.may_join or all(each.processor for each in hosts)):
+    would_bootstrap = not (host.has_data or host.may_join)
+    are_all_inspected = all(each.processor for each in hosts)
+    if would_bootstrap and not are_all_inspected:
         return "a cluster is bootstrapped only when all its hosts are reachable"
     if host.may_join and not any(each.has_data and not each.may_join for each in hosts):
         return f"there is no member to add it to the cluster; after a total loss, use `{init} --restore`"
@@ -268,7 +272,7 @@ def _compare(draft: Draft, host: Host, hosts: Sequence[Host], files: Files) -> N
     if peers:
         check_peers(host.id, files, peers[0].files)
 
-    host.needs_start = not {*host.changes} <= {*CERTIFICATES}
+    host.needs_start = any(change not in CERTIFICATES for change in host.changes)  # a node reloads its certificates
     host.store_format = max(each.status.get("format", 0) for each in hosts)
     files = (
         _read(draft, host, [BEGUN, "restore", *CERTIFICATES])
@@ -284,12 +288,14 @@ def _compare_release(draft: Draft, host: Host, wheels: Sequence[Path]) -> None:
     """Record on `host` which wheels it must install or remove, and the files to upload for that."""
     endings = (f"_{host.processor}.whl", "-any.whl")
     fitting = [path for path in wheels if path.name.endswith(endings)]
-    own = {path.name: path.read_bytes() for path in fitting if path.name.startswith("raftkv-")}
-    if len(own) != 1 and (wheels or not (host.installed or host.wheels)):
+    raftkv_wheels = {path.name: path.read_bytes() for path in fitting if path.name.startswith("raftkv-")}
+    has_release = host.installed or host.wheels
+    needs_wheel = wheels or not has_release
+    if needs_wheel and len(raftkv_wheels) != 1:
         raise ConfigError(f"{host.place} needs --wheel with exactly one wheel for {host.processor}; see `make dist`")
 
     plugins = _read(draft, host, [name for name in draft.plugins(f"{host.id}/") if name.endswith(endings)])
-    wanted = {Path(name).name: sha256(content).hexdigest() for name, content in (own | plugins).items()}
+    wanted = {Path(name).name: sha256(content).hexdigest() for name, content in (raftkv_wheels | plugins).items()}
     changes = [name for name, checksum in wanted.items() if host.wheels.get(name) != checksum]
     changes += [f"no {name}" for name in host.wheels if name not in wanted and not name.startswith("raftkv-")]
     if host.is_broken:
@@ -299,8 +305,8 @@ def _compare_release(draft: Draft, host: Host, wheels: Sequence[Path]) -> None:
     host.needs_release = bool(changes)
     if host.needs_release:
         host.needs_start = True
-        host.uploads |= {f"dependencies/{path.name}": path for path in fitting if path.name not in own}
-    host.uploads |= own | {f"{host.id}/{name}": content for name, content in plugins.items()}
+        host.uploads |= {f"dependencies/{path.name}": path for path in fitting if path.name not in raftkv_wheels}
+    host.uploads |= raftkv_wheels | {f"{host.id}/{name}": content for name, content in plugins.items()}
 
 
 def _read(draft: Draft, host: Host, names: Sequence[str]) -> Files:
@@ -317,7 +323,8 @@ def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str,
         host.uploads[f"{host.id}/deployment"] = deployment
 
     failed = [host for host, is_good in zip(changing, on_all(Host.check, changing), strict=True) if not is_good]
-    if failed and (failed == changing or any(host.id not in rollout.observers for host in failed)):
+    have_only_observers_failed = all(host.id in rollout.observers for host in failed)
+    if failed and (failed == changing or not have_only_observers_failed):
         raise ConfigError("the pre-deployment check failed, so no node was stopped or changed")
 
     for host in failed:  # the other hosts succeeded, so the cause is probably local, such as a full disk
@@ -344,14 +351,14 @@ def _record_members(draft: Draft, rollout: Rollout, hosts: Sequence[Host]) -> No
 
 def retire(cluster: Cluster, node_id: str, ssh: Ssh) -> None:
     """Stop and disable a former member's service, unless its host now runs another node."""
-    is_there = " && ".join(
+    runs_this_node = " && ".join(
         f"grep -qsx 'id = \"{each}\"' {ETC}{CONFIGURATION}" for each in (cluster.choices.id, node_id)
     )
     try:
         with closing(ssh):
             with ssh.limiting_time():  # it may have been removed because it hangs
                 ssh.lock()
-            ssh.run(f"if {is_there}; then systemctl disable --now raftkv; fi")
+            ssh.run(f"if {runs_this_node}; then systemctl disable --now raftkv; fi")
         say(f"{node_id}: stopped; its data stays")
     except CommandFailed as error:
         say(f"{node_id}: not stopped ({error}); if its host returns, run there: systemctl disable --now raftkv")

@@ -27,17 +27,17 @@ def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
     for name, content in host.files.items():
         path = f"{host.id}/{name}"
         recorded = host.recorded.get(name)
-        ours = draft.get(path)
-        if name == CONFIGURATION or content in (recorded, ours) or is_released(content):
+        in_folder = draft.get(path)
+        if name == CONFIGURATION or content in (recorded, in_folder) or is_released(content):
             continue
         is_unrecorded_certificate = recorded is None and name in (CHAIN, ROOT)
-        if is_unrecorded_certificate and ours and _is_renewal(content, ours):
+        if is_unrecorded_certificate and in_folder and _is_renewal(content, in_folder):
             continue
-        if name == KEY and ours is None:
+        if name == KEY and in_folder is None:  # the host keeps its key; see `choose_key`
             continue
 
         where = f"{host.place}:{PLACES.get(name, ETC + name)}"
-        if ours != recorded:
+        if in_folder != recorded:  # both copies have changed since the last deployment
             raise ConfigError(
                 f"{where} differs from {draft.cluster.folder / path}, and may have been edited; nothing was changed. "
                 "Copy the right one over the other"
@@ -52,36 +52,37 @@ def choose_key(draft: Draft, host: Host) -> bytes:
 
     Git tracks only the certificate, so the host may have the only copy. Raises ConfigError if neither has the key.
     """
-    chain, ours = (draft.get(f"{host.id}/{name}") or b"" for name in (CHAIN, KEY))
+    chain, folder_key = (draft.get(f"{host.id}/{name}") or b"" for name in (CHAIN, KEY))
     with suppress(ValueError, TypeError):  # the check on the host names what is wrong
-        its = host.files.get(KEY, b"")
-        if load_pem_private_key(its, None).public_key() == x509.load_pem_x509_certificate(chain).public_key():
-            return its
+        host_key = host.files.get(KEY, b"")
+        if load_pem_private_key(host_key, None).public_key() == x509.load_pem_x509_certificate(chain).public_key():
+            return host_key
 
-    if not ours:
+    if not folder_key:
         raise ConfigError(
             f"neither the cluster directory nor {host.place} has the private key of {host.id}/{CHAIN}; nothing was "
             "changed. Let the admin who made it deploy, or make new keys with `raftkv init "
             f"{draft.cluster.argument('')} --renew`"
         )
 
-    return ours
+    return folder_key
 
 
 def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:
     """Copy the options and comments that were edited on `host` into its raftkv.toml in `draft`."""
     path = f"{host.id}/{CONFIGURATION}"
     recorded = host.recorded.get(CONFIGURATION, b"")
-    ours = draft.options(path)
+    in_folder = draft.options(path)
     text = draft.get(path) or b""
-    founding = {key: value for key, value in ours.items() if is_founding(key)}
+    founding = {key: value for key, value in in_folder.items() if is_founding(key)}
+    # A host of an earlier release has no record, so reconstruct what was deployed there.
     deployed = parse(recorded, host.place) or first_options(generated, host.options) | founding
-    edits = {key: value for key, value in differing(deployed, host.options).items() if value != ours.get(key)}
+    edits = {key: value for key, value in differing(deployed, host.options).items() if value != in_folder.get(key)}
     for key, value in edits.items():
-        if ours.get(key) != deployed.get(key):
+        if in_folder.get(key) != deployed.get(key):
             raise ConfigError(
                 f"{host.place} has {describe(key, value)} from a manual edit, but the cluster directory has "
-                f"{describe(key, ours.get(key))}; nothing was changed. Make them equal"
+                f"{describe(key, in_folder.get(key))}; nothing was changed. Make them equal"
             )
         draft.notes.append(f"{host.place} has {describe(key, value)} from an edit there, so it is copied to {path}")
 

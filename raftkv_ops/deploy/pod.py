@@ -51,6 +51,7 @@ class Namespace(ABC):
         """Return the end of a node's log."""
 
     def wait(self, name: str, is_done: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        """Poll an object until `is_done`, and return it. Gives up after `_WAIT_S` or a failed image pull."""
         deadline = time.monotonic() + _WAIT_S
         while True:
             found = self.get(name)
@@ -77,6 +78,7 @@ class Pod(Node):
         self.found = namespace.get(self._name)
 
     def apply(self) -> None:
+        """Replace the pod if it needs a restart: a ready one by eviction, any other by deletion."""
         if not self.needs_start:
             return  # the kubelet renews mounted files
         if self.found and is_ready(self._namespace.get(self._name)):

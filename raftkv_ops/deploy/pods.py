@@ -85,51 +85,58 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
     name = f"statefulset/{cluster.choices.name}"
     template = workload["spec"]["template"]
     certificates = _files([kubectl.get(f"secret/{cluster.choices.name}-tls")])  # a second admin may lack them
-    new = certificates | _files(objects)
-    restarting = sorted((file, _BOOTSTRAP.sub(b"", each)) for file, each in new.items() if file not in CERTIFICATES)
-    stamp = sha256(repr((template, restarting)).encode()).hexdigest()[:16]
+    new_files = certificates | _files(objects)
+    restart_files = sorted(
+        (file, _BOOTSTRAP.sub(b"", each)) for file, each in new_files.items() if file not in CERTIFICATES
+    )
+    # The stamp changes, and so makes the pods outdated, whenever the template or a file that needs a restart does.
+    stamp = sha256(repr((template, restart_files)).encode()).hexdigest()[:16]
     template["metadata"].setdefault("annotations", {})[_STAMP] = stamp
 
     live = kubectl.get(name)
     _refuse_chart(live)
-    old = certificates | _live_files(kubectl, objects)
-    _refuse_stale_folder(cluster, old)
+    old_files = certificates | _live_files(kubectl, objects)
+    _refuse_stale_folder(cluster, old_files)
 
-    record = f"{cluster.choices.name}-fingerprints"
-    recorded = _files([kubectl.get(f"secret/{record}")])
+    history_name = f"{cluster.choices.name}-fingerprints"
+    recorded = _files([kubectl.get(f"secret/{history_name}")])
     retired = _merge_retired_keys(draft, recorded.get(_RETIRED, b""))
     history = SecretHistory(draft, [recorded.get(cluster.choices.id, b"")])
-    history.admit({"pods": _secrets(old)}, {"pods": _secrets(new)}, reinstated)
-    kept = _secret(record, {cluster.choices.id: history.save()} | ({_RETIRED: retired} if retired else {}))
+    history.admit({"pods": _secrets(old_files)}, {"pods": _secrets(new_files)}, reinstated)
+    history_secret = _secret(
+        history_name, {cluster.choices.id: history.save()} | ({_RETIRED: retired} if retired else {})
+    )
 
     pods = [FolderPod(each, pod, target.raft_address(each), kubectl) for each, pod in cluster.current.items()]
     on_all(Node.ask, pods)
     for pod in pods:
-        _compare(pod, old, new, (stamp, live.get("status", {}).get("updateRevision")))
+        _compare(pod, old_files, new_files, (stamp, live.get("status", {}).get("updateRevision")))
 
     rollout = Rollout(cluster.choices.name, pods, cluster.former)
     draft.print_notes()
     with rollout.reporting_interruption():
         if rollout.confirm(dry_run=dry_run, yes=yes):
-            _check(kubectl, workload, new, pods)
+            _check(kubectl, workload, new_files, pods)
             draft.save()
             present = live.get("spec", {}).get("replicas", 0)
             # keep surplus pods until their members are removed
             workload["spec"]["replicas"] = max(len(pods), present)
-            kubectl("apply", document=_list([kept, *objects]))
+            kubectl("apply", document=_list([history_secret, *objects]))
             kubectl.wait_observed(name)
             rollout.carry_out()
 
         if dry_run:
-            check_options({pod.id: new[f"{pod.place}.toml"] for pod in pods if pod.changes}, has_plugins=True)
+            check_options({pod.id: new_files[f"{pod.place}.toml"] for pod in pods if pod.changes}, has_plugins=True)
             return
 
         rollout.finish()
+
+        # Apply the manifests once more: now without the bootstrap option, and without the surplus pods.
         draft.changes[NODES] = _BOOTSTRAP.sub(b"", draft.get(NODES) or b"")
         objects, workload = _read_manifests(draft)
         workload["spec"]["template"] = template
         draft.save()
-        kubectl("apply", document=_list([kept, *objects]))
+        kubectl("apply", document=_list([history_secret, *objects]))
 
 
 def _refuse_chart(live: dict[str, Any]) -> None:
@@ -272,30 +279,37 @@ def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -
     """Validate the image with the new files, in a pod without data. Raises ConfigError."""
     say("checking")
     name = f"raftkv-check-{secrets.token_hex(4)}"
+
+    # Make a pod like the nodes' that only runs `raftkv config check`, without probes or anti-affinity.
     spec = deepcopy(workload["spec"]["template"]["spec"])
-    (own,) = (each for each in spec["containers"] if each["name"] == "raftkv")
-    container = {key: value for key, value in own.items() if not key.endswith(("Probe", "lifecycle"))}
+    (node_container,) = (each for each in spec["containers"] if each["name"] == "raftkv")
+    container = {key: value for key, value in node_container.items() if not key.endswith(("Probe", "lifecycle"))}
     script = "\n".join(f"raftkv config check {ETC}{pod.place}.toml" for pod in pods)
     spec |= {"restartPolicy": "Never", "containers": [container | {"command": ["sh", "-ec"], "args": [script]}]}
     spec.get("affinity", {}).pop("podAntiAffinity", None)
 
+    # It mounts the new files from a temporary Secret, and empty volumes in place of the data.
     (volume,) = (each["projected"] for each in spec["volumes"] if each["name"] == "files")
-    ours = [f"{workload['metadata']['name']}-{suffix}" for suffix in ("nodes", "credentials", "tls")]
-    others = [each for each in volume["sources"] if all(source.get("name") not in ours for source in each.values())]
+    deployed_sources = [f"{workload['metadata']['name']}-{suffix}" for suffix in ("nodes", "credentials", "tls")]
+    others = [
+        each
+        for each in volume["sources"]
+        if all(source.get("name") not in deployed_sources for source in each.values())
+    ]
     volume["sources"] = [*others, {"secret": {"name": name}}]
     spec["volumes"] += [{"name": each["metadata"]["name"]} for each in workload["spec"]["volumeClaimTemplates"]]
 
     secret = _secret(name, files)
-    trial = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
+    check_pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
     try:
         kubectl("create", document=_list([secret]))
-        _create_small_pod(kubectl, trial)
+        _create_small_pod(kubectl, check_pod)
         ended = kubectl.wait(f"pod/{name}", lambda pod: pod["status"]["phase"] in ("Succeeded", "Failed"))
         if ended["status"]["phase"] == "Failed":
             say(kubectl("logs", name).decode(errors="replace"), "  ")
             raise ConfigError("the pre-deployment check failed, so no pod was stopped or changed")
     finally:
-        kubectl("delete", "--ignore-not-found", "--wait=false", document=_list([secret, trial]))
+        kubectl("delete", "--ignore-not-found", "--wait=false", document=_list([secret, check_pod]))
 
 
 def _create_small_pod(kubectl: Kubectl, pod: dict[str, Any]) -> None:

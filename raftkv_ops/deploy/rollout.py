@@ -171,11 +171,8 @@ class Rollout:
     @property
     def _role_changes(self) -> list[tuple[str, str]]:
         """The pending `raftkv members` promotions and demotions. Promotions come first, and the leader last."""
-        due = [
-            node
-            for node in self._nodes
-            if node.id in self.admitted and node.observes not in (None, node.id in self.observers)
-        ]
+        members = [node for node in self._nodes if node.id in self.admitted and node.observes is not None]
+        due = [node for node in members if node.observes != (node.id in self.observers)]
         due.sort(key=lambda node: (node.observes, self.members[node.id]["role"] == "leader"))
         return [("demote" if node.observes else "promote", node.id) for node in due]
 
@@ -243,13 +240,13 @@ class Rollout:
                 node.running = node.id
 
         # These nodes do not contribute to quorum now, and may need each other to become healthy.
-        dead = [node for node in self.changing if not node.running or not self._is_member(node)]
-        if not dead and all(node.status for node in self._nodes) and not self._await_leader():
-            dead = self.changing  # all nodes run, but cannot connect with their current files
+        outside_quorum = [node for node in self.changing if not node.running or not self._is_member(node)]
+        if not outside_quorum and all(node.status for node in self._nodes) and not self._await_leader():
+            outside_quorum = self.changing  # all nodes run, but cannot connect with their current files
 
-        for node in dead:
+        for node in outside_quorum:
             self._apply(node)
-        for node in dead:
+        for node in outside_quorum:
             if not (node.may_join or node.id in self.observers):
                 self._verify_started(node)
 
@@ -260,15 +257,17 @@ class Rollout:
             self._await_leader()
 
         self._remove_leaving()
+
+        # Restart the remaining nodes one at a time: those that are not ready first, and the leader last.
         while left := self.changing:
             on_all(Node.ask, self._nodes)
             node = min(left, key=lambda each: (bool(each.status.get("ready")), each.status.get("role") == "leader"))
-            known = {each["check"] for each in node.status.get("findings", ())}
+            earlier_findings = {each["check"] for each in node.status.get("findings", ())}
             is_cut_off = node.id in self.observers and not node.status.get("ready")
             self._await_majority(node)
             self._apply(node)
             if not is_cut_off:
-                self._verify_started(node, [check for check in _FAILURES if check not in known])
+                self._verify_started(node, [check for check in _FAILURES if check not in earlier_findings])
 
     def _describe_interruption(self) -> str:
         """Describe the state in which an interruption leaves each node."""
@@ -325,10 +324,12 @@ class Rollout:
             self._apply(node)
 
         wait_until(lambda: [node.ask()], lambda: bool(node.status))
-        old = [each for each in self.leaving if self.members[each]["address"] == node.address]
-        old += [each for each in self.leaving if (each in self.observers) == bool(node.observes)]
-        if old:
-            self._remove_member("replace", old[0], node.id, node.address)
+
+        # Prefer to replace the leaving member at the same address, and then one with the same role.
+        replaceable = [each for each in self.leaving if self.members[each]["address"] == node.address]
+        replaceable += [each for each in self.leaving if (each in self.observers) == bool(node.observes)]
+        if replaceable:
+            self._remove_member("replace", replaceable[0], node.id, node.address)
         elif node.observes:
             self._members("add", "--observer", node.id, node.address)
         else:
@@ -371,7 +372,8 @@ class Rollout:
     def _await_majority(self, node: Node, *, needs_rest: bool = False) -> None:
         """Before stopping `node`, wait until the other voters form a healthy quorum. Raises RaftkvError if not.
 
-        With one or two members, the plan has already warned of an outage.
+        With one or two members, the plan has already warned of an outage, so it is enough that all others are ready,
+        unless `needs_rest` demands a majority all the same.
         """
         if node.running in self.observers:
             return
@@ -384,14 +386,14 @@ class Rollout:
 
         is_possible = sum(bool(each.status) or not each.obstacle for each in others) >= needed
         if not (is_possible and wait_until(lambda: on_all(Node.ask, others), is_healthy)):
-            unwell = [
+            reasons = [
                 f"; {each.id}: {each.obstacle or each.describe_trouble()}"
                 for each in others
                 if not each.status.get("ready")
             ]
-            unwell += [f"; {each} does not count, as it is leaving" for each in self.leaving if each in voters]
+            reasons += [f"; {each} does not count, as it is leaving" for each in self.leaving if each in voters]
             raise RaftkvError(
-                f"{node.running} was not stopped, as the other members are not a healthy majority{''.join(unwell)}"
+                f"{node.running} was not stopped, as the other members are not a healthy majority{''.join(reasons)}"
             )
 
     def _await_leader(self) -> bool:
@@ -432,6 +434,8 @@ def wait_until(ask: Callable[[], list[dict[str, Any]]], is_done: Callable[[], bo
         waiting = [status for status in ask() if status and not status["ready"]]
         if is_done():
             return True
+
+        # A new applied index or more copied bytes count as progress, which restarts the timeout.
         states = {
             repr((each["applied_index"], [copy["done_bytes"] for copy in each.get("copies", ())])) for each in waiting
         }

@@ -57,8 +57,8 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
     draft = Draft(cluster)
     Machines(cluster).update(draft)
     hosts, login = make_hosts(draft, user)
-    inside = [host for host in hosts if zone_of(draft, host.id) == zone]
-    if not (zone and inside):
+    zone_hosts = [host for host in hosts if zone_of(draft, host.id) == zone]
+    if not (zone and zone_hosts):
         zones = sorted({zone_of(draft, host.id) for host in hosts} - {""})
         raise ConfigError(f"no node has node.zone = {zone!r}; the zones are: {', '.join(zones) or 'none'}")
 
@@ -67,16 +67,16 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
             stack.enter_context(closing(host.ssh))
         asked_s = time.time()  # dead hosts keep the next line waiting long after live hosts have responded
         on_all(lambda host: _lock_and_inspect(draft, host), hosts)
-        reached = [host for host in inside if not host.obstacle]
-        if 2 * len(reached) <= len(inside):
-            lost = "; ".join(f"{host.id}: {host.obstacle}" for host in inside if host.obstacle)
+        reached = [host for host in zone_hosts if not host.obstacle]
+        if 2 * len(reached) <= len(zone_hosts):
+            lost = "; ".join(f"{host.id}: {host.obstacle}" for host in zone_hosts if host.obstacle)
             raise ConfigError(
                 f"nothing was changed: --take-over must reach most hosts of zone {zone}. Forget those that are lost "
                 f"for good with `raftkv init {cluster.argument('')} --remove HOST`. {lost}"
             )
 
-        records = _read_records(cluster, inside, reached)
-        is_only_this_zone = inside == hosts and cluster.choices.observers == []
+        records = _read_records(cluster, zone_hosts, reached)
+        is_only_this_zone = zone_hosts == hosts and cluster.choices.observers == []
         progress, choice = find_progress(
             records,
             kept_nodes={*cluster.current} if is_only_this_zone else set(),
@@ -87,7 +87,7 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
             say(f"{zone} has begun to take over with the data of {choice.node_id}; this finishes it")
         else:
             _refuse_live_cluster(cluster, hosts, reached)
-            _show_plan(zone, hosts, inside, asked_s)
+            _show_plan(zone, hosts, zone_hosts, asked_s)
 
         say(_WARNING)
         authority = None
@@ -107,11 +107,11 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
 
         on_all(lambda host: _record_choice(cluster, host, choice), reached)
         if authority:
-            _rewrite_folder(cluster, authority, zone, inside, choice.node_id)
+            _rewrite_folder(cluster, authority, zone, zone_hosts, choice.node_id)
         _recover(cluster, _host_of(choice, reached), choice.epoch, is_repeat=progress is Progress.FOLDER_REWRITTEN)
 
     for host in hosts:
-        if host not in inside and not host.obstacle:
+        if host not in zone_hosts and not host.obstacle:
             retire(cluster, host.id, Ssh(host.place, login))
 
 
@@ -158,6 +158,7 @@ def _refuse_live_cluster(cluster: Cluster, hosts: Sequence[Host], reached: Seque
 
 
 def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host], asked_s: float) -> None:
+    """Print what becomes of each host, and up to which revision and time the zone has the writes."""
     for host in hosts:
         plan = "becomes a voter of a new cluster" if host in inside else "is abandoned"
         say(f"{host.id} on {host.place}: {plan}{f'; {host.obstacle}' if host.obstacle else ''}")
@@ -274,6 +275,7 @@ def _record_choice(cluster: Cluster, host: Host, choice: Choice) -> None:
 
 
 def _host_of(choice: Choice, reached: Sequence[Host]) -> Host:
+    """Return the host of the chosen node. Raises ConfigError if it is not among the reachable hosts."""
     for host in reached:
         if host.id == choice.node_id:
             return host
@@ -285,6 +287,7 @@ def _host_of(choice: Choice, reached: Sequence[Host]) -> Host:
 
 
 def _rewrite_folder(cluster: Cluster, authority: Authority, zone: str, inside: Sequence[Host], chosen: str) -> None:
+    """Keep only the chosen node in the cluster folder, and add a new node for each other host of the zone."""
     others = [host.place for host in inside if host.id != chosen]
     cluster.remove([node_id for node_id in cluster.hosts if node_id != chosen])
     cluster.choices = replace(cluster.choices, observers=[])
@@ -295,6 +298,7 @@ def _rewrite_folder(cluster: Cluster, authority: Authority, zone: str, inside: S
 
 
 def _recover(cluster: Cluster, host: Host, epoch: str, *, is_repeat: bool) -> None:
+    """Make the chosen node a cluster of one, unless it has already left `epoch`, and wait until it is ready."""
     if host.ask().get("history_id", epoch) == epoch:
         host.control("stop")
         found = _survey(host)

@@ -113,9 +113,9 @@ class Ssh:
             if holder.wait() < 0:
                 raise CommandFailed("the host does not answer over SSH")
             errors.seek(0)
-            said = b" ".join([line.strip(), *errors.read().strip().splitlines()[-1:]])
+            message = b" ".join([line.strip(), *errors.read().strip().splitlines()[-1:]])
 
-        raise CommandFailed(said.decode(errors="replace").strip() or "the host does not answer over SSH")
+        raise CommandFailed(message.decode(errors="replace").strip() or "the host does not answer over SSH")
 
     def _beat(self) -> None:
         assert self._holder is not None
@@ -132,6 +132,7 @@ class Ssh:
             self._holder.communicate()
 
     def run(self, script: str, stdin: bytes | IO[bytes] = b"") -> bytes:
+        """Run a shell script as root on the host, and return its output. Fails if the deployment lock was lost."""
         lost = f"the connection to {self._host} was lost, and its lock with it"
         if self._holder is None or self._holder.poll() is not None:
             raise CommandFailed(lost)

@@ -54,6 +54,8 @@ class SecretHistory:
         self._draft = draft
         path = draft.cluster.folder / _RECORD
         self._versions = _decode(draft.get(_RECORD) or b"", path)
+
+        # Each copy has the checksum key on its first line. Choose the key that the folder's record was made with.
         kept = [each.partition(b"\n") for each in copies if each]
         derived = hmac.digest(draft.cluster.shared[SECRET_FILE].strip(), b"fingerprints", "sha256").hex().encode()
         keys = [*(key for key, _, _lines in kept), derived]
@@ -74,6 +76,7 @@ class SecretHistory:
 
         Raises ConfigError if a file would replace a newer version, unless its name is in `reinstated`.
         """
+        # First record the files that are on the hosts now, unless the history already has them.
         for node_id, files in live.items():
             for name, content in files.items():
                 checksums = self._checksums(name, content)

@@ -46,26 +46,29 @@ def rotate_key(cluster: Cluster) -> None:
     draft = Draft(cluster)
     target.update(draft)  # edits that all nodes have go into the shared file
     listed = draft.options(CONFIGURATION).get(RECIPIENTS) or ()
-    others = [each for each in listed if each in retired and each != cluster.choices.backup_recipient]
+    dropped_recipients = [each for each in listed if each in retired and each != cluster.choices.backup_recipient]
     draft.changes.update(replace_key(draft, recipient, retired))
     cluster.choices = msgspec.structs.replace(cluster.choices, backup_recipient=recipient)
     draft.changes.update(cluster.record_choices("BACKUP"))
     target.update(draft)
     check_recipients(draft)
 
-    ages_s = []
+    # The old key is needed for as long as any node's retention rules keep a backup.
+    retention_ages_s = []
     for name, options in {str(cluster.folder / CONFIGURATION): draft.options(CONFIGURATION), **draft.nodes}.items():
         try:
-            ages_s += [rule.age_s for rule in parse_rules(str(options.get(_KEEP) or KEEP))]
+            retention_ages_s += [rule.age_s for rule in parse_rules(str(options.get(_KEEP) or KEEP))]
         except ValueError as error:
             raise ConfigError(f"{name}: {error}") from None
 
-    until = datetime.now(timezone.utc) + timedelta(days=min(max(ages_s) / 86_400 + 1, 1_000_000))
+    retention_days = min(max(retention_ages_s) / 86_400 + 1, 1_000_000)  # the cap keeps the date representable
+    until = datetime.now(timezone.utc) + timedelta(days=retention_days)
+
     # save the key before any file refers to it; follow symlinks, e.g. into a vault
     write_file(key_file.resolve(), keys)
     draft.save()
     typer.echo(f"Added a new key to the end of {key_file}; append it to every copy of that file.")
-    for each in others:
+    for each in dropped_recipients:
         warn(f"{each} is no longer a recipient, as its key was in that file too; its owner needs a new one")
 
     typer.echo(

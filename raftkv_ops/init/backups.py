@@ -66,26 +66,26 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     if not recipient and own_key.is_symlink() and not own_key.exists():
         raise ConfigError(f"{own_key} links to a missing file; nothing was changed. Provide it, or remove the link")
 
-    file = None
+    existing_key_file = None
     if not recipient:
-        file = own_key if own_key.exists() else key_file
+        existing_key_file = own_key if own_key.exists() else key_file
 
-    if file:
-        held = cli_operations.public_keys(file)
-        written[BACKUP_KEY] = cli_operations.read_secret(file)
-        recipient = _choose_key(held, _retired_keys(draft))
+    if existing_key_file:
+        public_keys = cli_operations.public_keys(existing_key_file)
+        written[BACKUP_KEY] = cli_operations.read_secret(existing_key_file)
+        recipient = _choose_key(public_keys, _retired_keys(draft))
     elif not recipient:
         private_key, recipient = cli_operations.make_key()
         written[BACKUP_KEY] = private_key.encode()
     elif needs_new_key(draft, key_file):
-        held = cli_operations.public_keys(own_key)
-        if held[-1] in _retired_keys(draft):
+        public_keys = cli_operations.public_keys(own_key)
+        if public_keys[-1] in _retired_keys(draft):
             raise ConfigError(
                 f"{own_key} is from before a backup key rotation; nothing was changed. Get its newest copy. If that "
                 "is lost for good, append a key from `age-keygen`"
             )
-        written |= replace_key(draft, held[-1], [recipient])
-        recipient = held[-1]
+        written |= replace_key(draft, public_keys[-1], [recipient])
+        recipient = public_keys[-1]
 
     cluster.choices = msgspec.structs.replace(cluster.choices, backup=address, backup_recipient=recipient)
     cluster.shared.pop(CREDENTIALS, None)
@@ -157,12 +157,12 @@ def check_recipients(draft: Draft) -> None:
 def refuse_retired_keys(draft: Draft) -> None:
     """Raise ConfigError if a node of the updated draft would encrypt backups for a retired key."""
     for node_id, options in draft.nodes.items():
-        back = [each for each in _retired_keys(draft) if each in (options.get(RECIPIENTS) or ())]
-        if back:
+        retired_in_use = [each for each in _retired_keys(draft) if each in (options.get(RECIPIENTS) or ())]
+        if retired_in_use:
             raise ConfigError(
-                f"{node_id} would encrypt backups for {back[0]}, which was replaced; nothing was changed. After a "
-                f"conflict in git, keep the newer key in {CHOICES} and in `recipients`. To go back on purpose, "
-                f"delete that key from {draft.cluster.folder / RETIRED_KEYS}"
+                f"{node_id} would encrypt backups for {retired_in_use[0]}, which was replaced; nothing was changed. "
+                f"After a conflict in git, keep the newer key in {CHOICES} and in `recipients`. To go back on "
+                f"purpose, delete that key from {draft.cluster.folder / RETIRED_KEYS}"
             )
 
 

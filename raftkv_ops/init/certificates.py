@@ -118,7 +118,7 @@ class Authority:
             raise ConfigError(f"{key_file} is not the key of the first certificate in {chain_file}{remedy}")
 
         for length, certificate in enumerate(chain, 1):
-            if certificate.issuer == certificate.subject:
+            if certificate.issuer == certificate.subject:  # the root ends the chain
                 return cls(chain[:length], key)
 
         raise ConfigError(
@@ -229,6 +229,7 @@ def _read(path: Path) -> bytes:
 
 
 def _parse_key(pem: bytes, name: str, passphrase: Callable[[], bytes] | None, remedy: str = "") -> Key:
+    """Parse a PEM private key that can sign for TLS, calling `passphrase` if it is encrypted. Raises ConfigError."""
     password = passphrase() if passphrase is not None and b"ENCRYPTED" in pem else None
     try:
         key = serialization.load_pem_private_key(pem, password)
@@ -280,7 +281,8 @@ def _shake_hands(chain_and_key: bytes, root: bytes) -> None:
 
     This detects problems in a user-supplied CA, such as its validity period, key usage or name constraints.
     """
-    wires = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
     ends = []
     with tempfile.NamedTemporaryFile() as file:  # for its owner only; `ssl` reads keys only from files
         file.write(chain_and_key)
@@ -292,7 +294,8 @@ def _shake_hands(chain_and_key: bytes, root: bytes) -> None:
             context.verify_flags |= ssl.VERIFY_X509_STRICT
             context.load_verify_locations(cadata=root.decode())
             context.load_cert_chain(file.name)
-            ends.append(context.wrap_bio(wires[is_server], wires[not is_server], server_side=is_server))
+            incoming, outgoing = (to_server, to_client) if is_server else (to_client, to_server)
+            ends.append(context.wrap_bio(incoming, outgoing, server_side=is_server))
 
     while ends:
         for end in list(ends):

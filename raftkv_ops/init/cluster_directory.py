@@ -282,19 +282,26 @@ class Cluster:
             advertised = {f"{prefix}advertise": address(host, port)} if bind != host else {}
             return {f"{prefix}bind": address(bind, port), **advertised}
 
-        guarded = {
+        security_options = {
             "access": "names",
             "token_file": at + TOKEN,
             "tls_cert_file": at + CHAIN,
             "tls_key_file": at + KEY,
         }
-        first = {"members": {name: address(where, ports.raft) for name, where in members.items()}} if members else {}
-        begins = {"bootstrap": True} if node_id == next(iter(members), None) else {}
+        initial_members = (
+            {"members": {name: address(where, ports.raft) for name, where in members.items()}} if members else {}
+        )
+        bootstrap = {"bootstrap": True} if node_id == next(iter(members), None) else {}
         management = {"management_bind": address(bind, ports.management)}
 
         tables: dict[str, Mapping[str, Any]] = {
-            "cluster": {"name": self.choices.name, "id": self.choices.id, **first, "secret_file": at + SECRET_FILE},
-            "node": {"id": node_id, "data_dir": data_dir, **begins, **listens("raft_", ports.raft)},
+            "cluster": {
+                "name": self.choices.name,
+                "id": self.choices.id,
+                **initial_members,
+                "secret_file": at + SECRET_FILE,
+            },
+            "node": {"id": node_id, "data_dir": data_dir, **bootstrap, **listens("raft_", ports.raft)},
             "security": {
                 "audit_file": f"{data_dir}.audit.jsonl" if at else "audit.jsonl",
                 "audit_admin_name": "admin",
@@ -306,10 +313,10 @@ class Cluster:
                 "tls_authority_file": at + ROOT,
             },
             "transport": {"use": ["http", "etcd"] if self.choices.etcd else ["http"]},
-            "transport.http": {**listens("", ports.http), **management, **guarded},
+            "transport.http": {**listens("", ports.http), **management, **security_options},
         }
         if self.choices.etcd:
-            tables["transport.etcd"] = {**listens("", ports.etcd), **guarded}
+            tables["transport.etcd"] = {**listens("", ports.etcd), **security_options}
 
         title = f"{node_id} at {host}, {BY_INIT}. `raftkv config show` lists all options."
         return _toml(title, tables) + self._backup_tables(at)
@@ -343,8 +350,11 @@ class Cluster:
         else:
             text = template(_ENVIRONMENT)
 
-        if f"{_FOLDER}=" not in text and any(_FOLDER in value for value in values.values()):  # of an earlier release
+        # The file of an earlier release does not define the folder's variable, which the template does.
+        if f"{_FOLDER}=" not in text and any(_FOLDER in value for value in values.values()):
             text = template(_ENVIRONMENT) + text
+
+        # Each variable replaces its first `export` line and removes any others, or else is appended.
         for name, value in values.items():
             before, *after = re.split(rf"^export {name}=.*\n", text, flags=re.MULTILINE)
             text = f"{before}export {name}={value}\n{''.join(after)}"

@@ -192,6 +192,7 @@ def _action(given: set[str]) -> str:
 
     Raises ConfigError unless there is exactly one, and all options apply to it.
     """
+    # --backup is an action only on its own; otherwise it is an option of a new cluster.
     asked = (given & _OPTIONS.keys()) - {"backup"}
     if not asked and "restore" not in given:
         asked = given & {"backup"}

@@ -33,6 +33,10 @@ __all__ = ["add_node", "make_node", "remove_host", "renew_certificates", "set_ba
 def add_node(
     cluster: Cluster, text: str, ca: Path | None, ca_key: Path | None, *, observes: bool = False, zone: str = ""
 ) -> None:
+    """Run `init --add`: write a new node for the host `text`, and print how to admit it.
+
+    If the host already has a node, the new one replaces it, and inherits its role and zone.
+    """
     if (observes or zone) and cluster.choices.namespace:
         raise ConfigError("--observer and --zone are not supported on Kubernetes")
     if observes and cluster.choices.consensus not in consensus_engines(installed_plugins(), "observers"):
@@ -54,7 +58,7 @@ def add_node(
     save(cluster, written | cluster.record_hosts(), [node_id])
     typer.echo(f"Wrote {node_id} on {host} to {cluster.folder}. {validity(authority)}")
     new = f"{node_id} {shlex.quote(target.raft_address(node_id))}"
-    add = f"raftkv members add {new}{' --observer' * observes}"
+    add = f"raftkv members add {new}{' --observer' if observes else ''}"
     replace = f"raftkv members replace {replaced or 'OLD'} {new}"
     forget = f"raftkv init {cluster.argument('')} --remove"
     if replaced:
@@ -82,6 +86,7 @@ def zone_of(draft: Draft, node_id: str) -> str:
 
 
 def remove_host(cluster: Cluster, text: str) -> None:
+    """Run `init --remove`: forget one node id, or all nodes of a host, and print the remaining steps."""
     host = cluster.hosts.get(text) or parse_host(text)
     gone = [text] if text in cluster.hosts else [each for each, where in cluster.hosts.items() if where == host]
     if not gone:
@@ -98,6 +103,7 @@ def remove_host(cluster: Cluster, text: str) -> None:
 
 
 def renew_certificates(cluster: Cluster, ca: Path | None, ca_key: Path | None, extra_hosts: list[str]) -> None:
+    """Run `init --renew`: reissue the nodes' certificates, and extend a generated CA that would expire first."""
     cluster.add_extra_hosts(extra_hosts)
     authority = load_authority(cluster.folder, cluster.choices, ca, ca_key)
     before = cluster.shared[ROOT]
@@ -121,18 +127,19 @@ def update_nodes(cluster: Cluster, image: str) -> None:
 
 
 def set_backups(cluster: Cluster, address: str, key_file: Path | None, credentials_file: Path | None) -> None:
-    before = cluster.choices.backup
-    former = cluster.choices.backup_recipient
+    """Run `init --backup`: configure backups to `address` for an existing cluster, and print the next steps."""
+    previous_target = cluster.choices.backup
+    previous_recipient = cluster.choices.backup_recipient
     draft = Draft(cluster)
     target = target_of(cluster)
-    is_replaced = bool(before) and needs_new_key(draft, key_file)
-    if is_replaced:
+    replaces_key = bool(previous_target) and needs_new_key(draft, key_file)
+    if replaces_key:
         target.update(draft)  # recipients that all nodes have go into the shared file
 
     written = set_target(draft, address, key_file, credentials_file)
-    if before and before != cluster.choices.backup:
+    if previous_target and previous_target != cluster.choices.backup:
         raise ConfigError(
-            f"the cluster backs up to {before} already; to change that, edit the target in {CHOICES} and "
+            f"the cluster backs up to {previous_target} already; to change that, edit the target in {CHOICES} and "
             "admin.env, and deploy"
         )
 
@@ -143,9 +150,9 @@ def set_backups(cluster: Cluster, address: str, key_file: Path | None, credentia
 
     draft.changes.update(written | cluster.record_choices("BACKUP"))
     target.update(draft)
-    if is_replaced:
+    if replaces_key:
         check_recipients(draft)
 
     draft.save()
-    print_key_advice(draft, former, key_file)
+    print_key_advice(draft, previous_recipient, key_file)
     print_steps([*credential_steps(cluster), *target.update_steps(), become_admin(cluster), "raftkv doctor"])

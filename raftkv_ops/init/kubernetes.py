@@ -73,7 +73,7 @@ def check_workload(folder: Path, choices: Choices, replicas: int, image: str) ->
         "namespace": choices.namespace,
         "replicas": str(replicas),
         "image": image,
-        "name": "etcd" * choices.etcd,
+        "name": "etcd" if choices.etcd else "",
     }
     for key, value in wanted.items():
         if value and not re.search(rf"""\b{key}: ["']?{re.escape(value)}["']?[\s,]""", text):
@@ -112,6 +112,7 @@ class Kubernetes:
         self._deploy = f"raftkv deploy {cluster.argument('')}"
 
     def create(self, authority: Authority, _restore: Restore | None) -> Files:
+        """Return the files of a new cluster: the nodes' ConfigMap, the TLS Secret and its private key."""
         cluster = self._cluster
         key = new_key()
         members = {node_id: f"{pod}.{self._domain}" for node_id, pod in cluster.hosts.items()}
@@ -123,12 +124,13 @@ class Kubernetes:
         }
 
     def create_steps(self, restore: Restore | None) -> list[str]:
+        etcd_port = " 2379" if self._cluster.choices.etcd else ""
         return [
             f"docker build -t {self._image} .    # in RaftKV's repository; then push it to your registry",
             *self._folder_steps(),
             *(self._restore_steps(restore) if restore else ()),
             self._deploy,
-            f"{self._kubectl} port-forward service/{self._name} 8080 6000{' 2379' * self._cluster.choices.etcd} &",
+            f"{self._kubectl} port-forward service/{self._name} 8080 6000{etcd_port} &",
         ]
 
     def _restore_steps(self, restore: Restore) -> list[str]:
@@ -182,11 +184,9 @@ class Kubernetes:
         pods = set(self._cluster.hosts.values())
         if pods != set(pod_names(self._name, len(pods))):
             raise ConfigError(f"a StatefulSet can only lose its last pod; to replace {pod}, use --add {pod}")
-        return (
-            [self._deploy]
-            if pod in pods
-            else [self._deploy, f"{self._kubectl} delete persistentvolumeclaim data-{pod}"]
-        )
+        if pod in pods:  # another node still uses the pod and its volume
+            return [self._deploy]
+        return [self._deploy, f"{self._kubectl} delete persistentvolumeclaim data-{pod}"]
 
     def update(self, draft: Draft, new: Collection[str] = ()) -> None:
         """Merge the shared options and files into the manifests.

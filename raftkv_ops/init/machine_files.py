@@ -45,6 +45,7 @@ class Machines:
         self._deploy = f"raftkv deploy {cluster.argument('')}"
 
     def create(self, authority: Authority, restore: Restore | None) -> Files:
+        """Return the files of all nodes of a new cluster. For a restore, each also gets the restore's markers."""
         hosts = self._cluster.hosts
         nodes: Files = {}
         marks: Files = {}

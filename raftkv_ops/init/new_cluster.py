@@ -70,17 +70,21 @@ def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Fil
             "dots, dashes and underscores, and begins with a letter or digit"
         )
 
-    brought = (BACKUP_KEY, CREDENTIALS, BACKUP, CONFIGURATION, "plugins")
+    allowed_names = (BACKUP_KEY, CREDENTIALS, BACKUP, CONFIGURATION, "plugins")
     names = (each.name for each in folder.glob("*") if not each.name.startswith(SCRATCH_PREFIX))
-    if folder.exists() and (not folder.is_dir() or any(name not in brought for name in names)):
+    if folder.exists() and (not folder.is_dir() or any(name not in allowed_names for name in names)):
         raise ConfigError(
             f"{folder} exists and is not an empty folder; nothing was changed. Choose another name, or use --add, "
             "--renew or --restore if it holds a cluster"
         )
 
-    key = {} if choices.ca_file else {ROOT_KEY: new_key()}
-    authority = Authority.create(choices.name, key[ROOT_KEY]) if key else load_authority(folder, choices, None, None)
-    return Cluster.new(folder, choices, authority.root), authority, key
+    key_files = {} if choices.ca_file else {ROOT_KEY: new_key()}
+    authority = (
+        Authority.create(choices.name, key_files[ROOT_KEY])
+        if key_files
+        else load_authority(folder, choices, None, None)
+    )
+    return Cluster.new(folder, choices, authority.root), authority, key_files
 
 
 def reopen_cluster(
@@ -94,7 +98,7 @@ def reopen_cluster(
     target_of(cluster).update(draft)  # options that all former nodes had in common go into the shared file
     draft.print_notes()
     changed = {name: getattr(wanted, name) for name in given & {"consensus", "etcd", "http_port", "namespace"}}
-    if bool(wanted.namespace) != bool(cluster.choices.namespace):
+    if bool(wanted.namespace) != bool(cluster.choices.namespace):  # a move between machines and Kubernetes
         changed |= {"namespace": wanted.namespace, "http_port": wanted.http_port}
 
     cluster.choices = msgspec.structs.replace(cluster.choices, **changed)
@@ -154,8 +158,9 @@ def begin_cluster(
         check_key(cluster, key_file)
         return _write(cluster, authority, written, image, None, former_key=former_key, key_file=key_file)
 
-    goes_on = source.address and options.backup is None and not options.is_drill
-    if goes_on and cluster.choices.backup in ("", source.address):
+    # By default, a restored cluster continues to back up to the target that it was restored from.
+    continues_backups = source.address and options.backup is None and not options.is_drill
+    if continues_backups and cluster.choices.backup in ("", source.address):
         written |= set_target(Draft(cluster, written), source.address, source.key_file, source.credentials_file)
 
     with exiting_on_sigterm():
@@ -171,6 +176,7 @@ def begin_cluster(
 
 
 def _check_drill(cluster: Cluster, options: BackupOptions) -> None:
+    """Raise ConfigError unless a --drill cluster gets a new folder and would upload no backups."""
     if options.backup is not None or cluster.hosts or cluster.removed:
         raise ConfigError("--drill needs a new folder, and cannot be combined with --backup")
     if any(key[:2] == ("service", "backup") for key in Draft(cluster).options(CONFIGURATION)):

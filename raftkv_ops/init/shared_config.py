@@ -80,8 +80,10 @@ def merge_options(
 
     draft.changes |= draft.cluster.missing_environment()
     present = {node_id: parse(text, f"{CONFIGURATION} of {node_id}") for node_id, text in texts.items()}
-    before = {each: draft.options(record_of(each)) or first_options(generated[each], present[each]) for each in texts}
-    edits = {node_id: differing(before[node_id], present[node_id]) for node_id in texts}
+    last_written = {
+        each: draft.options(record_of(each)) or first_options(generated[each], present[each]) for each in texts
+    }
+    edits = {node_id: differing(last_written[node_id], present[node_id]) for node_id in texts}
     _share_common(draft, {node_id: own for node_id, own in edits.items() if node_id not in new})
     shared = _shared_options(draft, plugins_at)
     merged = {}
@@ -89,7 +91,7 @@ def merge_options(
         wanted = generated[node_id] | shared
         options = wanted | edits[node_id]
         for key in edits[node_id].keys() & {_SERVICES, PLUGIN_FILES}:  # a node's own list still gets new entries
-            added = [each for each in wanted.get(key, ()) if each not in before[node_id].get(key, ())]
+            added = [each for each in wanted.get(key, ()) if each not in last_written[node_id].get(key, ())]
             options[key] = list(dict.fromkeys([*(options[key] or ()), *added])) or options[key]
 
         draft.notes += [
@@ -169,9 +171,11 @@ def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
 
         names = [name for name in named_files({key: value}) if name not in CERTIFICATES]
         copies = {name: {draft.get(f"{node_id}/{name}") or draft.get(name) for node_id in edits} for name in names}
-        if all(
+        # The files that the option names must be the same on all nodes, and not conflict with a shared file.
+        are_files_identical = all(
             len(each) == 1 and None not in each and draft.get(name) in (None, *each) for name, each in copies.items()
-        ):
+        )
+        if are_files_identical:
             draft.changes |= {name: each.pop() for name, each in copies.items()}
             draft.notes.append(f"all nodes have {describe(key, value)}, so it goes into the shared {CONFIGURATION}")
             common[key] = value

@@ -97,7 +97,8 @@ def reorder(content: bytes, model: Options) -> bytes:
         common = iter(_entries(model, table, options))
         keys = _entries(options, table, options)
         wanted = [next(common) if key in model else key for key in keys]
-        content = edit(edit(content, dict.fromkeys(keys)), {key: options[key] for key in wanted})
+        without_entries = edit(content, dict.fromkeys(keys))
+        content = edit(without_entries, {key: options[key] for key in wanted})
     return content
 
 
@@ -166,12 +167,13 @@ def _text(value: Any) -> str:
 
 def _edit_in_place(content: bytes, key: Key, value: Any) -> bytes:
     """Set one option of a TOML file, or remove it if `value` is None. Comments and layout are kept."""
+    # Descend along `key` for as long as its tables exist. The first table is the document itself.
     tables: list[Any] = [tomlkit.parse(content)]
     while len(tables) < len(key) and key[len(tables) - 1] in tables[-1]:
         tables.append(tables[-1][key[len(tables) - 1]])
 
     if value is not None:
-        for part in reversed(key[len(tables) :]):
+        for part in reversed(key[len(tables) :]):  # wrap the value in the tables that are missing
             value = {part: value}
         tables[-1][key[len(tables) - 1]] = value
     else:

@@ -130,6 +130,7 @@ class DirectReads(InProcessTransport):
             self._wanted.set()
 
     async def _follow_storage(self) -> None:
+        """Replace the view whenever a new one is wanted, after the node has applied its log."""
         while True:
             await self._wanted.wait()
             self._wanted.clear()
@@ -156,6 +157,7 @@ class DirectReads(InProcessTransport):
         self._renewal = self._loop.call_later(_RENEW_INTERVAL_S, self._renew_after_commit, stored.position)
 
     async def _close_view(self) -> None:
+        """Withdraw the view, and close its transaction once no caller is reading from it."""
         if self._view is not None:
             self._renewal.cancel()
             self._retired = self._view.txn

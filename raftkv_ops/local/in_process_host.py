@@ -70,7 +70,8 @@ class Host:
         self._lock.leave_to_parent()
 
     def _watch(self) -> None:
-        with ExitStack() as ending:
+        """Wait until the store is closed, removed or wanted elsewhere. Then stop the node, and unlock the folder."""
+        with ExitStack() as ending:  # the callbacks run in reverse order, even if one of them raises
             ending.callback(self._closed.set)
             ending.callback(self._lock.close, for_children=True)
             ending.callback(self.node.stop)
@@ -90,6 +91,7 @@ def cannot_share(folder: StoreFolder, reason: object) -> OSError:
 
 
 def _start_node(folder: StoreFolder, registry: Registry) -> NodeThread:
+    """Start the node in a `raftkv up` folder, first writing the configuration of one node if there is none."""
     try:
         lock = DirectoryLock.acquire(Layout(folder.path))
         try:

@@ -55,10 +55,13 @@ def is_closed_to_owner(python: str, folder: StoreFolder) -> bool:
     groups = {account["group"], *account["extra_groups"]}
     paths = (Path(python), Path(__file__), folder.node)
     parents = {parent for path in paths for parent in (*path.absolute().parents, *path.resolve().parents)}
-    return any(
-        each.st_uid not in own and not each.st_mode & (stat.S_IXGRP if each.st_gid in groups else stat.S_IXOTH)
-        for each in map(Path.stat, filter(Path.is_dir, parents))  # the package may lie in a zip file
-    )
+    for directory in filter(Path.is_dir, parents):  # the package may lie in a zip file
+        status = directory.stat()
+        search_permission = stat.S_IXGRP if status.st_gid in groups else stat.S_IXOTH
+        if status.st_uid not in own and not status.st_mode & search_permission:
+            return True
+
+    return False
 
 
 def launch_server(python: str, folder: StoreFolder) -> Future[None]:
@@ -100,6 +103,7 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
     started: Future[None] = Future()
 
     def report() -> None:
+        """Complete the future with the server's result, restarting a server that was killed during startup."""
         reason = _read_failure(process)
         with suppress(OSError):  # the first failure is reported
             for _ in range(_RESTARTS_MAX):

@@ -182,6 +182,7 @@ class NodeThread:
         self._started.set()
 
     async def _serve(self) -> None:
+        """Start the node and serve until `stop` is called, then cancel the tasks that remain on the loop."""
         stop = asyncio.Event()
         self._stopping.add_done_callback(lambda _future: self._call_soon(stop.set))
         try:

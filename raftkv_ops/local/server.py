@@ -85,6 +85,7 @@ class _Server:
         self._listener = Listener(folder)
 
     def run(self) -> None:
+        """Serve the store until it is no longer needed. If it fails to open, tell the clients."""
         threading.Thread(target=self._accept, daemon=True).start()
         try:
             self._serve()
@@ -194,7 +195,8 @@ class _Server:
             sock.recv(1)
 
         with self._sessions_lock:
-            if len(self._sessions) == 1 or not (self._is_retiring or self._listener.is_reachable()):
+            is_last_session = len(self._sessions) == 1
+            if is_last_session or not (self._is_retiring or self._listener.is_reachable()):
                 self._ending.set()
             else:
                 self._sessions.remove(sock)
@@ -247,13 +249,14 @@ def _report_start() -> None:
 
 
 def main() -> None:
+    """Serve the store in the folder given as argument, unless another up-to-date server already does."""
     folder = StoreFolder(sys.argv[1])
     try:
         if is_outdated(folder):
             _load_code(folder)  # first, so that the old server stays if this one cannot serve
             retire_server(folder, _RETIRE_TIMEOUT_S)
         lock = _acquire_server_lock(folder)
-        server = lock and _prepare(folder)
+        server = _prepare(folder) if lock else None
     except (RaftkvError, OSError) as error:
         sys.exit(str(error).replace("\n", " "))
 

@@ -82,6 +82,7 @@ class Listener:
     """The listening socket and server side of the handshake. The process must hold the server lock."""
 
     def __init__(self, folder: StoreFolder) -> None:
+        """Listen on a Unix socket, or else on a loopback port, and publish the address with new secrets."""
         self._folder = folder
         self.withdraw()
         port = 0

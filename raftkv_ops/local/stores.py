@@ -66,6 +66,7 @@ class FileStore:
         """
 
     def connect(self, timeout_s: float) -> socket.socket:
+        """Open the store if necessary, and return a new connection, retrying until the timeout. Raises OSError."""
         self._folder.check_may_open()  # first, so that the program's own next call gets the error below
         if self.is_removed():
             self.release()
@@ -111,6 +112,7 @@ class FileStore:
         self._close()
 
     def leave_to_parent(self) -> None:
+        """In a forked child, drop the parent's node, session and locks without closing them for the parent."""
         if self._is_opening:  # on a thread that the child does not have
             self._may_host = self._is_opening = False
             self._folder.drop_inherited_locks()
@@ -174,7 +176,8 @@ class FileStore:
                 f"the store belongs to user {owner.uid}; run a frozen program (PyInstaller) as that user, not as root"
             )
 
-        if self._may_host and not owner and not (self._is_shared and python):
+        should_stay_shared = self._is_shared and python  # other processes may depend on a server
+        if self._may_host and not owner and not should_stay_shared:
             self._is_opening = True
             try:
                 with suppress(DirectoryLocked):
@@ -239,6 +242,7 @@ class FileStore:
         return True
 
     def _is_server_waiting(self) -> bool:
+        """Return whether a background server wants to take the store over. Also cleans up after a dead server."""
         try:
             if is_served(self._folder):
                 return True
@@ -274,6 +278,7 @@ class MemoryStore:
         self._is_parents = False
 
     def connect(self, _timeout_s: float) -> socket.socket:
+        """Return a new connection, starting the node on first use and after it has ended. Raises OSError."""
         if self._is_parents:
             raise OSError("the in-memory store belongs to the parent process; to share a store, use file:FOLDER")
         if not self._folder:
@@ -311,6 +316,7 @@ class MemoryStore:
             self._node.data.leave_to_parent()
 
     def at_exit(self) -> None:
+        """Remove the store's temporary directory, and release its lock."""
         if not self._folder:
             return
         if self._node is not None and not IS_LINUX:  # Windows may keep a folder with open files

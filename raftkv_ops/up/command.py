@@ -169,9 +169,11 @@ def up(
         raise ConfigError("--at, --epoch, --key-file and --credentials-file require --restore")
 
     source = None if restore is None else BackupSource.parse(restore, at, epoch, key_file, credentials_file)
-    names = sorted(name for name in os.environ if name.startswith("RAFTKV_SERVICE__BACKUP"))
-    if source and source.address and names:
-        raise ConfigError(f"a cluster from `up --restore` must not upload backups; unset {', '.join(names)}")
+    backup_variables = sorted(name for name in os.environ if name.startswith("RAFTKV_SERVICE__BACKUP"))
+    if source and source.address and backup_variables:
+        raise ConfigError(
+            f"a cluster from `up --restore` must not upload backups; unset {', '.join(backup_variables)}"
+        )
     if not any(data_dir.glob("node*")):
         _dry_run(wanted, registry, data_dir)
 
@@ -195,8 +197,10 @@ def up(
 
         if len(laid_out) > 1:
             laid_out = [with_one_worker(node, registry) for node in laid_out]
-        again = len(laid_out) > 1 if restart is None else restart
-        members = [held.enter_context(closing(LocalMember(node, registry, restart=again))) for node in laid_out]
+        should_restart = len(laid_out) > 1 if restart is None else restart
+        members = [
+            held.enter_context(closing(LocalMember(node, registry, restart=should_restart))) for node in laid_out
+        ]
         ports.check(laid_out, registry)
         own_fds = [*lock.descriptors, *(number for member in members for number in member.own_fds)]
         if all(preload(node.config, own_fds) for node in laid_out) and not is_fork_unsafe(own_fds):
@@ -208,6 +212,7 @@ def up(
 
 
 def _run_here(node: Node, registry: Registry, data_dir: Path, *, has_console: bool) -> None:
+    """Serve one node in this process (--single-process), after printing the introduction."""
     config = node.config
     ports.check([node], registry)
     typer.echo(f"raftkv {__version__}: 1 node in one process, storage {config.storage.name}, data in {data_dir}")
@@ -351,7 +356,7 @@ def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals
         now = time.monotonic()
         stops = signals.stops
         for member in members:
-            if stops == 1:
+            if stops == 1:  # the first signal stops the nodes gracefully, and a further one forces them
                 member.stop()
             elif stops:
                 member.force()
@@ -368,8 +373,8 @@ def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals
                     view.say(member.failures.pop(0))
 
         if all(member.ended for member in members):
-            asked = [member for member in members if not (stops and member.down)]
-            return max((member.exit_code for member in asked), default=0)
+            counted = [member for member in members if not (stops and member.down)]
+            return max((member.exit_code for member in counted), default=0)
 
         times = [member.wake_at for member in members]
         signals.wait(
@@ -388,15 +393,15 @@ def example_commands(rows: Sequence[Row], *, has_console: bool = False) -> list[
     if not nodes:
         return []
 
-    elsewhere = [
+    exports = [
         f"  export {variable}={','.join(node[what] for node in nodes if what in node)}"
         for what, variable, usual in _CLIENT_LISTENERS
         if nodes[0].get(what, usual) != usual
     ]
-    write = nodes[0]["http"]
-    read = nodes[:2][-1]["http"]
-    lines = ["Try it:", *elsewhere, f"  curl -X PUT -d world {write}/v1/kv/hello", f"  curl {read}/v1/kv/hello"]
+    write_url = nodes[0]["http"]
+    read_url = nodes[1]["http"] if len(nodes) > 1 else write_url
+    lines = ["Try it:", *exports, f"  curl -X PUT -d world {write_url}/v1/kv/hello", f"  curl {read_url}/v1/kv/hello"]
     endpoints = ",".join(node["etcd"] for node in nodes if "etcd" in node)
     if endpoints:
         lines.append(f"  etcdctl --endpoints {endpoints} get hello")
-    return [f"console  {write}/console/", *lines] if has_console else lines
+    return [f"console  {write_url}/console/", *lines] if has_console else lines

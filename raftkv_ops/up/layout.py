@@ -237,11 +237,15 @@ def _size(wanted: ClusterOptions, registry: Registry) -> tuple[int, str]:
     """Choose the number of nodes and the consensus engine for a new cluster, from the options or the defaults."""
     replicated = consensus_engines(registry)
     if wanted.observers:
-        able = consensus_engines(registry, "observers")
-        if not able or wanted.consensus not in (None, *able):
-            remedy = f"use --consensus {able[0]}" if able else "`raftkv plugins` shows why sidecar is missing"
+        with_observers = consensus_engines(registry, "observers")
+        if not with_observers or wanted.consensus not in (None, *with_observers):
+            remedy = (
+                f"use --consensus {with_observers[0]}"
+                if with_observers
+                else "`raftkv plugins` shows why sidecar is missing"
+            )
             raise ConfigError(f"--observers needs a consensus engine that has observers; {remedy}")
-        return wanted.nodes or 3, wanted.consensus or able[0]
+        return wanted.nodes or 3, wanted.consensus or with_observers[0]
 
     if wanted.consensus is not None:
         registry.consensus(wanted.consensus)
@@ -272,32 +276,32 @@ def _text(directory: Path, count: int, values: Mapping[str, Any], registry: Regi
 
 def _conflict(directories: list[Path], wanted: ClusterOptions) -> str:
     """Return an error message if the options ask for a different cluster than the existing one, or ""."""
-    first = _values(directories[-1])  # after a restore, the first node's file lists only that node
+    values = _values(directories[-1])  # after a restore, the first node's file lists only that node
     root = directories[0].parent
-    members = list(first.get("cluster.members", ())) or [first.get("node.id")]
+    members = list(values.get("cluster.members", ())) or [values.get("node.id")]
     observing = [each.name for each in directories if _values(each).get(_OBSERVER)]
     members = [each for each in members if each not in observing]
     observers = len(observing)
     if wanted.restored:
         return f"--restore starts a new cluster, but {root} holds one; choose another --data-dir, or pass --fresh"
 
-    for asked, what, there in (
+    for asked, option, existing in (
         (wanted.nodes, "--nodes", len(members)),
         (wanted.observers, "--observers", observers),
-        (wanted.storage, "--storage", first.get("storage.use")),
-        (wanted.consensus, "--consensus", first.get("consensus.use")),
+        (wanted.storage, "--storage", values.get("storage.use")),
+        (wanted.consensus, "--consensus", values.get("consensus.use")),
     ):
-        if asked is not None and there is not None and asked != there:
-            remedy = (
-                f"{what} {asked}: {root} holds a cluster with {what} {there}; omit the option to continue with it, "
-                "choose another --data-dir, or start over with --fresh, which removes its data"
+        if asked is not None and existing is not None and asked != existing:
+            message = (
+                f"{option} {asked}: {root} holds a cluster with {option} {existing}; omit the option to continue "
+                "with it, choose another --data-dir, or start over with --fresh, which removes its data"
             )
-            if what == "--consensus":
-                remedy += (
+            if option == "--consensus":
+                message += (
                     f". To keep the data and change to {asked!r}, run raftkv seal and raftkv migrate, then set "
                     f'use = "{asked}" in each {_CONFIG}'
                 )
-            return remedy
+            return message
 
     if len(directories) - observers != len(members):
         return (
@@ -317,12 +321,12 @@ def _move_ports(directories: list[Path], wanted: ClusterOptions, registry: Regis
     lists_all = any(Layout(each / _DATA).has_joined() for each in joiners)
     for number, directory in enumerate(directories):
         values = _values(directory)
-        moved = {"transport.use": _transports(values.get("transport.use", registry.defaults("transport")), wanted)}
+        changes = {"transport.use": _transports(values.get("transport.use", registry.defaults("transport")), wanted)}
         everyone = {"cluster.members": [each.name for each in directories]} if lists_all else {}
-        addresses = _addresses(values | moved | everyone, wanted, number, registry)
-        moved |= {key: address for key, address in addresses.items() if _is_asked_for(key, wanted)}
-        if any(values.get(key) != value for key, value in moved.items()):
-            text = _text(directory, len(directories), {**values, **moved}, registry)
+        addresses = _addresses(values | changes | everyone, wanted, number, registry)
+        changes |= {key: address for key, address in addresses.items() if _is_asked_for(key, wanted)}
+        if any(values.get(key) != value for key, value in changes.items()):
+            text = _text(directory, len(directories), {**values, **changes}, registry)
             write_file(directory / _CONFIG, text.encode())
 
 
@@ -349,12 +353,16 @@ def _flat(table: Mapping[str, Any], prefix: str) -> dict[str, Any]:
 
 def _load(directory: Path, registry: Registry, environ: Mapping[str, str]) -> Node:
     """Load the file as `raftkv serve` would, but ignore environment variables for keys that differ between nodes."""
-    own = {
+    per_node_variables = {
         variable(tuple(key.split(".")))
         for key in ("node.data_dir", "node.join_addr", *_values(directory))
         if key.startswith(("cluster.", "node.")) or _is_bind(key)
     }
-    shared = {name: value for name, value in environ.items() if name not in own and name not in SHORT_VARIABLES}
+    shared = {
+        name: value
+        for name, value in environ.items()
+        if name not in per_node_variables and name not in SHORT_VARIABLES
+    }
     resolution = load_config(directory / _CONFIG, environ=shared, options={}, registry=registry)
     return Node(directory, resolution.config, resolution.warnings)
 
@@ -381,9 +389,9 @@ def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, number: int, r
         found[_MANAGEMENT] = f"127.0.0.1:{wanted.management_port + number}"
 
     consensus = values.get("consensus.use", "solo")
-    own = _binds(registry.consensus(consensus).settings, ("consensus", consensus))
-    for key, default in own:
-        found[key] = _moved(default, offset * len(own))  # its default ports may be adjacent
+    engine_binds = _binds(registry.consensus(consensus).settings, ("consensus", consensus))
+    for key, default in engine_binds:
+        found[key] = _moved(default, offset * len(engine_binds))  # its default ports may be adjacent
 
     members = values.get("cluster.members")
     if members:
@@ -406,22 +414,22 @@ def _added_addresses(directories: list[Path], registry: Registry, environ: Mappi
     first = _load(directories[0], registry, environ).config
     files = [*map(_values, directories)]
     binds = [(key, value) for values in files for key, value in values.items() if _is_bind(key) and value]
-    names = [each.name for each in first.transports if each.name not in files[0].get("transport.use", ())]
+    added_transports = [each.name for each in first.transports if each.name not in files[0].get("transport.use", ())]
     taken = {str(address).rpartition(":")[2] for _key, address in binds}
     offset = Address.parse(first.node.raft_bind).port - Address.parse(_RAFT).port
 
     found = {}
-    for name in names:
+    for name in added_transports:
         for key, default in _binds(registry.transport(name).settings, ("transport", name)):
-            source = variable(tuple(key.split(".")))
-            address = environ.get(source, default)
+            variable_name = variable(tuple(key.split(".")))
+            address = environ.get(variable_name, default)
             if key in dict(binds) or not address or Address.parse(address).port <= 0:
                 continue
-            address = _shifted(address, 0 if source in environ or key == _ETCD else offset)
-            while source not in environ and not taken.isdisjoint(_ports_from(address, len(directories))):
+            address = _shifted(address, 0 if variable_name in environ or key == _ETCD else offset)
+            while variable_name not in environ and not taken.isdisjoint(_ports_from(address, len(directories))):
                 address = _shifted(address, 100)
             taken.update(_ports_from(address, len(directories)))
-            found[source] = address
+            found[variable_name] = address
 
     return found
 

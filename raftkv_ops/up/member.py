@@ -204,6 +204,7 @@ class LocalMember:
         return replace(row, applied=status["applied_index"], writes_s=self.samples.writes_s, **fields)
 
     def _state(self, status: dict[str, Any] | None, *, silent: bool) -> tuple[str, str]:
+        """Return the state and its detail, as the status table shows them."""
         if self.down:
             return "down", ""
         if self._supervisor.state is not Phase.RUNNING:

@@ -115,6 +115,7 @@ class Table:
         self._live.console.print(text, markup=False, emoji=False, soft_wrap=True)
 
     def show(self, rows: Sequence[Row], hints: Sequence[str]) -> None:
+        """Redraw the table, with `hints` below it while any node runs."""
         from rich.console import Group  # noqa: PLC0415
         from rich.table import Table as Grid  # noqa: PLC0415
         from rich.text import Text  # noqa: PLC0415
@@ -131,8 +132,8 @@ class Table:
             styles = {"state": _STYLES.get(row.state, "yellow"), "digest": _STYLES.get(row.digest, "")}
             table.add_row(*(Text(cells[place], style=styles.get(title, "")) for title, cells in columns.items()))
 
-        over = all(row.state in {"down", "stopped"} for row in rows)
-        below = [] if over else ["", *hints, "Ctrl-C stops all nodes; their data stays."]
+        have_all_ended = all(row.state in {"down", "stopped"} for row in rows)
+        below = [] if have_all_ended else ["", *hints, "Ctrl-C stops all nodes; their data stays."]
         self._live.update(Group(table, *map(Text, below)), refresh=True)
 
     def _begin_anew(self) -> None:

@@ -78,8 +78,8 @@ def _agreement(own: dict[Place, str], of_all: Collection[dict[Place, str]]) -> s
     Return `same`, `DIFFERS`, or "" if no position is shared.
     """
     for place in reversed(own):
-        there = Counter(digests[place] for digests in of_all if place in digests)
-        if there.total() > 1:
-            commonest, count = there.most_common(1)[0]
+        counts = Counter(digests[place] for digests in of_all if place in digests)
+        if counts.total() > 1:
+            commonest, count = counts.most_common(1)[0]
             return "same" if own[place] == commonest and count > 1 else "DIFFERS"
     return ""
