@@ -142,11 +142,12 @@ class Leader:
         self._has_begun.set()
 
     def _start_next_chain(self, last_position: str) -> None:
-        left = self._chain
+        """Continue under a new chain id because the store has diverged from the backups, and report the gap."""
+        previous_chain = self._chain
         self._chain = chain_id(self._chain, 1)
         self.divergence = (
-            f"the store lacks changes that epoch {left[:8]} of the backups has up to {last_position}, so backups "
-            f"continue as epoch {self._chain[:8]}"
+            f"the store lacks changes that epoch {previous_chain[:8]} of the backups has up to {last_position}, so "
+            f"backups continue as epoch {self._chain[:8]}"
         )
         self._note_gap(self.divergence)
 
@@ -160,7 +161,7 @@ class Leader:
         """Return whether the store lacks log entries of a backup. Unlike `_has_diverged`, this needs no manifest."""
         while True:
             with suppress(RequestError):
-                await self._store.get_many([])
+                await self._store.get_many([])  # a read barrier, so that the applied index is current
                 return bool((await self._store.status())["applied_index"] < cut.log_index)
             await asyncio.sleep(min(1.0, self._settings.interval_s))
 
@@ -200,6 +201,7 @@ class Leader:
             await asyncio.sleep(backoff.next_s())
 
     async def _follow(self) -> None:
+        """Queue an increment at every interval. After a gap, wait to be cancelled."""
         await self._has_begun.wait()
         interval_s = 0.0 if self.saved and not self._needs_full else self._settings.interval_s
         try:
@@ -289,6 +291,7 @@ class Leader:
         return self._requested_revision > before
 
     def _is_full_due(self) -> bool:
+        """Return whether a full backup is needed, was requested, or is due by age while the data has changed."""
         full = self.full
         now = self._follower.position
         if self._needs_full or self._has_new_key:

@@ -28,13 +28,13 @@ def link(cuts: Iterable[Cut], twins: Mapping[int, int] | None = None) -> Links:
     fulls: list[Cut] = []
     increments: dict[int, Cut] = {}
     for cut in sorted(cuts):
-        earlier = bisect_left(fulls, cut.log_index, key=lambda full: full.log_index)
+        earlier_full_count = bisect_left(fulls, cut.log_index, key=lambda full: full.log_index)
         since = twins.get(cut.since, cut.since) if twins and cut.has_reset else cut.since
         if cut.is_full:
             links[cut] = None
             fulls.append(cut)
-        elif cut.has_reset and earlier and fulls[earlier - 1].log_index >= since:
-            links[cut] = fulls[earlier - 1]
+        elif cut.has_reset and earlier_full_count and fulls[earlier_full_count - 1].log_index >= since:
+            links[cut] = fulls[earlier_full_count - 1]
         elif since in increments:
             links[cut] = increments[since]
 

@@ -101,7 +101,7 @@ class Cut(NamedTuple):
 
     @property
     def name(self) -> str:
-        since = f"{self.since}{'r' * self.has_reset}"
+        since = f"{self.since}r" if self.has_reset else str(self.since)
         facts = f"{self.log_index:020}-{since}-{self.time_ms}-{self.upload}-{self.parts}-{self.checksum}"
         return f"{self.epoch}/{'full' if self.is_full else 'changes'}/{facts}.json"
 

@@ -26,7 +26,9 @@ class Outage:
 
     def note(self, age_s: float | None) -> None:
         """Record an outage that began `age_s` ago, unless one is already recorded. None clears it."""
-        if (age_s is None) == (self.since_s is None):
+        is_outage = age_s is not None
+        was_outage = self.since_s is not None
+        if is_outage == was_outage:
             return
         self.since_s = None if age_s is None else time.time() - age_s
         try:

@@ -82,7 +82,7 @@ def fetch(
     faults = catalog.missing()
     reached = None
     position = None
-    while position is None:
+    while position is None:  # each failed merge rules out one more backup
         twins = _find_identical_backups(target, cuts, faults)
         links = catalog.links(faults, twins)
         usable = (cut for cut in cuts if cut in links)
@@ -177,19 +177,20 @@ def _merge(
             raise _Unusable(cut, error) from None
 
     def chunks(cut: Cut) -> Iterator[bytes]:
+        """Yield a backup's decrypted parts, while the next PARTS_AHEAD parts download."""
         for number in range(starts[cut], starts[cut] + cut.parts):
             for ahead in range(number, min(number + PARTS_AHEAD + 1, len(parts))):
                 if ahead not in reading:
                     reading[ahead] = pool.submit(read_part, *parts[ahead])
             yield reading.pop(number).result()
-            progress(done[number], done[-1])
+            progress(cumulative_bytes[number], cumulative_bytes[-1])
 
     pool = ThreadPoolExecutor(READERS)
     try:
         manifests = dict(zip(cuts, pool.map(read_manifest, cuts), strict=True))
         parts = [(cut, *each) for cut in cuts for each in zip(cut.part_names, manifests[cut].parts, strict=True)]
         starts = dict(zip(cuts, accumulate((cut.parts for cut in cuts), initial=0), strict=False))
-        done = list(accumulate(part.length_bytes for _cut, _name, part in parts))
+        cumulative_bytes = list(accumulate(part.length_bytes for _cut, _name, part in parts))
         reading: dict[int, Future[bytes]] = {}
         merged = merge_backup(chunks(path[0]), map(chunks, path[1:]), file)
     except StreamInvalid as error:

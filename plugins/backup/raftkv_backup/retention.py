@@ -90,9 +90,10 @@ class Retention:
             await self._connection.call(methodcaller("delete", some))
 
     def _find_overdue(self, catalog: Catalog, deleted: Sequence[str], dissenters: Sequence[str]) -> Finding | None:
+        """Return a finding if backups that expired more than PATIENCE_S ago are still kept."""
         then_s = time.time() - PATIENCE_S
-        then = Catalog([cut for cut in catalog.cuts if cut.time_ms < then_s * 1_000], catalog.parts)
-        if not {*expired(then, self._rules, then_s, 0)}.difference(deleted):
+        catalog_then = Catalog([cut for cut in catalog.cuts if cut.time_ms < then_s * 1_000], catalog.parts)
+        if not {*expired(catalog_then, self._rules, then_s, 0)}.difference(deleted):
             return None
 
         summary = "backups that expired more than a day ago are kept, because "
@@ -131,6 +132,8 @@ def _ordered_times(cuts: Sequence[Cut]) -> list[float]:
         count = bisect_right(starts, -hour, key=neg)
         starts[count : count + 1] = [hour]
         following.append((hour, count))
+
+    # Walk forward and take, for each remaining length, the first hour that so many ordered hours follow.
     rest = reversed(following)
     ordered = {next(hour for hour, count in rest if count == left) for left in reversed(range(len(starts)))}
     return sorted(cut.time_ms / 1_000 for cut in cuts if cut.time_ms // 3_600_000 in ordered)

@@ -64,7 +64,8 @@ def open_bucket(address: str, variables: Mapping[str, str]) -> ObjectStore:
         except (BaseError, UnknownConfigurationKeyError) as error:
             is_unknown = isinstance(error, UnknownConfigurationKeyError)
             fault = "is unknown; remove it" if is_unknown else "has a wrong value, or conflicts with another variable"
-            for name in reversed([*variables]):  # the error may quote a secret, and seldom names the variable
+            # The error may quote a secret and seldom names the variable, so retry without each one to find it.
+            for name in reversed([*variables]):
                 with suppress(BaseError, UnknownConfigurationKeyError):
                     _open(address, {each: value for each, value in variables.items() if each != name}, prefix)
                     raise TargetError(f"{name} in the credentials file {fault}") from None

@@ -108,13 +108,13 @@ def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], 
     """Return a summary row per usable full backup and its increments, oldest first, and a list of problems."""
     catalog = epoch.catalog
     links = epoch.catalog.links()
-    fulls: dict[Cut, Cut] = {}
+    full_of: dict[Cut, Cut] = {}
     for cut, before in links.items():
-        fulls[cut] = fulls[before] if before else cut
+        full_of[cut] = full_of[before] if before else cut
 
-    ends = {full: cut for cut, full in fulls.items()}
+    last_of = {full: cut for cut, full in full_of.items()}
     with ThreadPoolExecutor(READERS) as pool:
-        wanted = sorted({*ends, *ends.values()})
+        wanted = sorted({*last_of, *last_of.values()})
         manifests = dict(zip(wanted, pool.map(lambda cut: find_manifest(target, cut), wanted), strict=True))
 
     faults = [*catalog.missing().values()]
@@ -126,7 +126,7 @@ def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], 
         faults.append("the newest changes cannot be restored: an earlier backup is missing, or still uploading")
 
     rows = []
-    for full, end in ends.items():
+    for full, end in last_of.items():
         first = manifests[full]
         if not first:
             continue

@@ -82,12 +82,12 @@ class _Member:
     async def _lead(self) -> None:
         """Make backups whenever this member is the leader."""
 
-        async def watch(epoch: str) -> None:
+        async def wait_while_leading(epoch: str) -> None:
             while self._led_epoch() == epoch:  # noqa: ASYNC110 - polls another process
                 await asyncio.sleep(self._poll_s / 5)
 
         while True:
-            await watch("")
+            await wait_while_leading("")  # no epoch: until this member is the leader
             epoch = self._led_epoch()
             cluster = self._status["cluster_name"]
             self._leads_since = time.monotonic()
@@ -97,7 +97,7 @@ class _Member:
                 self._store, self._settings, self._connection, cluster=cluster, epoch=epoch, unsaved_since_s=since_s
             )
             self._leader.revision = self._status["revision"]
-            await race(self._leader.run(), watch(epoch))
+            await race(self._leader.run(), wait_while_leading(epoch))
             self._leader = None
 
     async def _compare_markers(self) -> None:
@@ -127,6 +127,7 @@ class _Member:
             await asyncio.sleep(interval_s * (MARKER_PATIENCE if missing_since is None else 1))
 
     def _metrics(self) -> dict[str, float]:
+        """Return this member's backup metrics. Only the leader reports progress."""
         figures: dict[str, float] = {"failures_total": self._connection.failures_total}
         for number, public_key in enumerate(self._settings.recipients, 1):
             figures[f"recipient_{number}"] = fingerprint(public_key)
@@ -145,6 +146,7 @@ class _Member:
         return figures
 
     def _findings(self) -> Iterator[Finding]:
+        """Yield the backup problems that this member knows of."""
         target = self._settings.target
         for error in self._connection.failures.values():
             remedy = "The service keeps trying, and reads its credentials again each time. Writes are not affected"
@@ -196,7 +198,10 @@ def _exchange_markers(own: str, content: bytes, leaders: str, target: Target) ->
 
 
 def _write_marker(target: Target, name: str, content: bytes) -> None:
-    """Azure overwrites no archived object, but deletes it. Other buckets may permit only the overwrite."""
+    """Write a marker object, even if the existing one is archived.
+
+    Azure cannot overwrite an archived object, but can delete it. Other buckets may permit only the overwrite.
+    """
     try:
         target.put(name, content)
     except TargetError:

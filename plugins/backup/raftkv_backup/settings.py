@@ -36,7 +36,9 @@ def parse_rules(text: str) -> list[Rule]:
                 'the setting `keep` is invalid; expected a value such as "all for 2 days, daily for a month", with '
                 f"{', '.join(_PERIODS_S)}, and a number of hours, days, weeks, months or years"
             )
-        rules.append(Rule(_PERIODS_S[found[1]], (int(found[2]) if found[2].isdigit() else 1) * _UNITS_S[found[3]]))
+        period, amount, unit = found.group(1, 2, 3)
+        count = int(amount) if amount.isdigit() else 1  # as in "for a month"
+        rules.append(Rule(_PERIODS_S[period], count * _UNITS_S[unit]))
     return rules
 
 

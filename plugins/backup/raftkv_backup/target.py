@@ -113,6 +113,7 @@ class Target:
 
     @contextmanager
     def _reading(self, name: str) -> Iterator[None]:
+        """Translate the errors of reading an object. If it is archived, record that and raise Archived."""
         with self._translate_errors("read from"):
             try:
                 yield
@@ -145,6 +146,7 @@ class Target:
 
     @contextmanager
     def _translate_errors(self, action: str) -> Iterator[None]:
+        """Check that a folder target exists, and turn any failure of the block into a TargetError."""
         try:
             if self._folder and not self._folder.is_dir():  # obstore would create it, on the wrong disk
                 raise TargetError(f"the folder {self.address} does not exist; create or mount it{_RESTART}")

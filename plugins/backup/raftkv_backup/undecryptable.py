@@ -78,12 +78,14 @@ def read_key_history(target: Target, public_keys: Sequence[str]) -> KeyHistory:
 
 
 def _lacks_key(target: Target, cluster: str, identities: Sequence[Any], cut: Cut) -> bool:
+    """Return whether a backup of this cluster is encrypted for none of `identities`."""
     manifest = find_manifest(target, cut)
     if manifest is None or manifest.cluster != cluster:
         return False
     if manifest.recipients:
         return manifest.recipients.isdisjoint(fingerprint(str(each.to_public())) for each in identities)
 
+    # An older manifest lists no recipients, so try to decrypt a part.
     try:
         with suppress(Damaged, Archived):  # neither is a key problem
             name = cut.part_names[-1]

@@ -71,6 +71,7 @@ class UploadQueue:
             self._changed.notify_all()
 
     async def run(self) -> None:
+        """Upload the queued objects in order until cancelled. Each stays in the queue until it is stored."""
         while True:
             async with self._changed:
                 await self._changed.wait_for(lambda: self._waiting)

@@ -73,7 +73,7 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
             recipients[node_id] = {value for name, value in metrics.items() if name.startswith("recipient_")}
 
     try:
-        held = {*map(fingerprint, cli_operations.public_keys(key_file))} if recipients else set()
+        own_fingerprints = {*map(fingerprint, cli_operations.public_keys(key_file))} if recipients else set()
     except ConfigError as error:  # the decryption key may be kept offline on purpose
         yield Finding(
             "backup_key",
@@ -85,9 +85,9 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
         return
 
     address = os.environ.get("RAFTKV_BACKUP_TARGET")
-    others = ", ".join(node_id for node_id, each in recipients.items() if not each & held)
-    if others:
-        summary = f"{key_file} cannot read the backups of {others}: they are encrypted for other keys"
+    unreadable_nodes = ", ".join(node_id for node_id, each in recipients.items() if not each & own_fingerprints)
+    if unreadable_nodes:
+        summary = f"{key_file} cannot read the backups of {unreadable_nodes}: they are encrypted for other keys"
         remedy = (
             "Get the newest copy of that file. If their key is lost, append a new one from `age-keygen`, and give "
             "that to the members"
