@@ -29,6 +29,7 @@ class SchemaCheck(WriteCheck):
         self.prefixes = tuple(rules)
 
     async def check(self, caller: str, key: bytes, value: bytes, /) -> str:
+        """Return why a write is refused, or "". A value must fit the schema of every prefix of its key."""
         if key.startswith(_SCHEMAS):
             return await self._validator.fault(value, caller=caller)
 

@@ -102,8 +102,9 @@ def list_schemas(connect: Connect, as_json: Json = False) -> None:
         try:
             entries = [*db.range(SCHEMAS, keys_only=True)]
         except Forbidden:
-            own = db.ask("GET", "/v1/whoami", read=lambda answer: json.loads(answer.body))
-            rules = {SCHEMAS + rule for rule in (*own["read"], *own["write"])}
+            # The user may not list all schemas, so ask for those at, above and below each of the user's rules.
+            user = db.ask("GET", "/v1/whoami", read=lambda answer: json.loads(answer.body))
+            rules = {SCHEMAS + rule for rule in (*user["read"], *user["write"])}
             keys = {rule[:at] for rule in rules for at in range(len(SCHEMAS), len(rule)) if rule[at - 1] == "/"}
             entries = [*filter(None, map(db.get, keys | {rule.removesuffix("*") for rule in rules}))]
             entries += [each for rule in rules if rule[-1] == "*" for each in db.range(rule[:-1], keys_only=True)]

@@ -46,7 +46,7 @@ def schema_of(model: Any) -> dict[str, Any]:
 
     folds = not model.model_config.get("case_sensitive")
     definitions = {
-        name + _PART * is_part: _convert(each, is_part=is_part, folds=folds)
+        (name + _PART if is_part else name): _convert(each, is_part=is_part, folds=folds)
         for name, each in root.pop("$defs", {}).items()
         for is_part in (False, True)
     }
@@ -89,7 +89,7 @@ def _convert(schema: Any, *, is_part: bool, folds: bool) -> Any:
         found.pop("minProperties", None)
         if "$ref" in found:
             found["$ref"] += _PART
-        if "oneOf" in found:
+        if "oneOf" in found:  # an incomplete object may fit several alternatives
             found["anyOf"] = found.pop("oneOf")
         if folds and "properties" in found:
             found["patternProperties"] = {_in_any_case(name): each for name, each in found.pop("properties").items()}

@@ -65,8 +65,8 @@ class Validator:
     async def _send_all(self) -> None:
         """Validate the waiting values, one batch of each caller in turn, so that no caller delays the others."""
         while self._waiting:
-            caller, line = next(iter(self._waiting.items()))
-            batch = self._next_batch(line)
+            caller, queue = next(iter(self._waiting.items()))
+            batch = self._next_batch(queue)
             try:
                 if batch:
                     await self._exchange(batch)
@@ -75,11 +75,12 @@ class Validator:
                 if not answer.done():
                     answer.set_exception(error)
 
-            line.extendleft(reversed(batch))
-            if self._waiting.pop(caller):
-                self._waiting[caller] = line
+            queue.extendleft(reversed(batch))
+            if self._waiting.pop(caller):  # a caller with more requests goes to the back
+                self._waiting[caller] = queue
 
     def _next_batch(self, line: deque[_Request]) -> deque[_Request]:
+        """Take requests from the front of a caller's queue, up to the size limits of one batch."""
         batch: deque[_Request] = deque()
         size = 0
         while line and size < _BATCH_BYTES and len(batch) < _BATCH_REQUESTS:
