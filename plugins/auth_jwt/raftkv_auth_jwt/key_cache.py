@@ -49,6 +49,7 @@ class KeyCache:
         if found or self._settings.keys_file:
             return found
 
+        # The issuer may have rotated its keys, so fetch them early, at most once per interval.
         if self._wake and not self._wake.done() and monotonic() >= self._early_fetch_at + UNKNOWN_KID_INTERVAL_S:
             self._is_early_fetch = True
             self._early_fetch_at = monotonic()

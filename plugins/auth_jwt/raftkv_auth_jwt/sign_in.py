@@ -53,6 +53,7 @@ class JwtSignIn(SignIn):
             self._refreshing.popitem()[1].cancel()
 
     def identify(self, credential: bytes) -> SignedIn | None:
+        """Verify a JWT with the issuer that it names. Return None if it is no JWT of a configured issuer."""
         try:
             unverified = jwt.decode_complete(credential, options={"verify_signature": False})
         except _MALFORMED:
@@ -64,7 +65,7 @@ class JwtSignIn(SignIn):
         if given in self._issuers:
             return self._issuers[given].identify(credential, unverified["header"])
 
-        for issuer in self._issuers:
+        for issuer in self._issuers:  # explain a mismatch that is only a trailing slash
             if issuer.rstrip("/") == given.rstrip("/"):
                 raise InvalidRequest(
                     f"the token's iss is {given!r:.{SHOWN_MAX}}, not {issuer!r}; an admin corrects issuer in "
@@ -82,8 +83,10 @@ class _Issuer:
         self._matches = [*settings.match, *short]
 
     def identify(self, token: bytes, header: dict[str, Any]) -> SignedIn:
+        """Verify a token and sign in the user of the first matching rule. Raises InvalidRequest if none matches."""
         settings = self._settings
         claims = self._verify(token, header)
+        # Remove an unverified email from the claims, so that no rule can match it.
         is_unverified = claims.get("email_verified") in (False, "false") and claims.pop("email", None)
         for match in self._matches:
             if all(_values(_find_claim(claims, claim)) & _values(wanted) for claim, wanted in match.claims.items()):
