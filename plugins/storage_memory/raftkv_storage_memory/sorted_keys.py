@@ -43,7 +43,7 @@ class SortedKeys:
         at = bisect_left(lasts, key)
         block = self._blocks[at]
         insort(block, key)
-        if len(block) > BLOCK_KEYS_MAX:
+        if len(block) > BLOCK_KEYS_MAX:  # split the block in two
             half = len(block) // 2
             self._blocks.insert(at + 1, block[half:])
             del block[half:]

@@ -271,6 +271,7 @@ class MemoryTables:
 
 
 def _row_at(table: _Table, key: bytes, pin: Pin | None) -> bytes | None:
+    """Return a row as the snapshot `pin` sees it: from the oldest undo log since then, or else the live row."""
     while pin is not None:
         notes = pin.notes.get(table.name)
         if notes is not None and key in notes:
@@ -282,12 +283,12 @@ def _row_at(table: _Table, key: bytes, pin: Pin | None) -> bytes | None:
 def _merge_notes(notes: dict[str, _Rows], older: dict[str, _Rows]) -> None:
     """Merge a closing snapshot's undo log into that of the next older snapshot, whose entries take precedence."""
     for name, rows in notes.items():
-        mine = older.get(name)
-        if mine is None:
+        older_rows = older.get(name)
+        if older_rows is None:
             older[name] = rows
-        elif len(mine) < len(rows):
-            rows.update(mine)
+        elif len(older_rows) < len(rows):  # copy the smaller log into the larger
+            rows.update(older_rows)
             older[name] = rows
         else:
             for key, row in rows.items():
-                mine.setdefault(key, row)
+                older_rows.setdefault(key, row)
