@@ -344,7 +344,7 @@ class _RetryState:
         self._node.has_answered = True
         nodes = self._nodes
         call = self._call
-        if answer.status < 429:  # the request was served; higher statuses mean overload or a failure
+        if answer.status < 429:  # the request was served; 429 and above mean overload or a failure
             nodes.repeats.note_response(call.sent, self._clock() - call.sent - call.waits, call.is_sequenced)
             if nodes.outage_log.is_failing:
                 nodes.outage_log.note_success("%s serves requests again", self._node.url)

@@ -77,7 +77,7 @@ def _zones(survey: Survey) -> Iterator[Finding]:
 
 def _clocks(survey: Survey) -> Iterator[Finding]:
     """Report each member whose clock differs from at least half of all clocks, beyond what latency explains."""
-    # Each member reports the earliest and the latest time, by its own clock, at which the survey can have started.
+    # For each member: the earliest and the latest time that its clock can have shown when the survey began.
     clocks = {name: status["survey_start_s"] for name, status in survey.answers.items() if "survey_start_s" in status}
     for node_id, (earliest_s, latest_s) in clocks.items():
         ahead_s = {other: earliest_s - bounds[1] for other, bounds in clocks.items()}

@@ -153,9 +153,8 @@ def plan_revert(
 
     missing = {}
     for unit, available in page["history_room"].items():
-        needed = sum(
-            need[unit] for need in history_needs[:-1]
-        )  # `to` is no longer needed once the last transaction is built
+        # `to` is no longer needed once the last transaction is built.
+        needed = sum(need[unit] for need in history_needs[:-1])
         if needed > available:
             missing[f"history_{unit}"] = needed - available
 

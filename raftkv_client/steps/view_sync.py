@@ -207,7 +207,7 @@ class Follower(Generic[V]):
     def _fetch_page(self, target: str, wait: float) -> Steps[_Page]:
         """Send a request that may wait for `wait` seconds, and parse its response.
 
-        Raises _Diverged if it needed a retry, as another store may have responded then.
+        Raises _Diverged after a retry, which may have reached another store, unless the keys must be listed anyway.
         """
         unchanged = _Page(self.state.snapshot.revision, "", [])
         call = Call(Request("GET", target), _read_page, timeout=wait + ANSWER_S, waits=wait, is_patient=True)

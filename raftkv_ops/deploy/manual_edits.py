@@ -37,7 +37,7 @@ def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
             continue
 
         where = f"{host.place}:{PLACES.get(name, ETC + name)}"
-        if in_folder != recorded:  # both copies have changed since the last deployment
+        if in_folder != recorded:  # both copies have changed since the last deployment, or it left no record
             raise ConfigError(
                 f"{where} differs from {draft.cluster.folder / path}, and may have been edited; nothing was changed. "
                 "Copy the right one over the other"

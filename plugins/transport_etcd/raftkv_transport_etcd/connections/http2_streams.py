@@ -205,7 +205,7 @@ class Stream(Exchange):
                 self._finish(frame(HEADERS, END_HEADERS | END_STREAM, self.id, self._trailers.block))
 
     def expire(self, now: float) -> None:
-        """Reset the stream if its request arrives too slowly, or its client reads nothing for `write_timeout_s`."""
+        """Fail a request that arrives too slowly, and reset a stream that is not read for `write_timeout_s`."""
         super().expire(now)
         if not self.unread_bytes or (self.window > 0 and self._sender.has_moved):  # it may wait behind other streams
             self._stalled_since = None

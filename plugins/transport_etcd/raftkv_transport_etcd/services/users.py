@@ -89,7 +89,7 @@ class Users:
         return await self._change(store, commands.role_grant(request.role, request.user))
 
     async def revoke_role(self, store: LimitedStore, request: pb.AuthUserRevokeRoleRequest) -> pb.AuthChangeResponse:
-        """Serve UserRevokeRole. A virtual role cannot be revoked, and neither can the role root of the user root."""
+        """Serve UserRevokeRole. Refuses a virtual role and, if authentication is on, the user root's role root."""
         store.require("admin")
         if request.role == ROOT_ROLE:
             self._protect_root(request.name)

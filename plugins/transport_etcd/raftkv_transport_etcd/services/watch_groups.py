@@ -238,9 +238,8 @@ class WatchGroups:
             async for page in pages:
                 if not group.watches:  # before Python 3.12, a store that waits with a timeout may miss a cancellation
                     return
-                if (
-                    page.revision == unreached_revision
-                ):  # a heartbeat; no response may name a revision that the node lacks
+                # Skip a heartbeat, as no response may name a revision that the node lacks.
+                if page.revision == unreached_revision:
                     continue
                 group.revision = page.revision
                 await self.deliver(page, _synced_watches(group, page), pacer)
