@@ -282,6 +282,7 @@ class Finder:
         """Use Python's default module creation."""
 
     def exec_module(self, module: ModuleType) -> None:
+        """Make `module`, which is imported under an old path, an alias or a proxy of its new modules."""
         old = module.__name__
         homes = [import_module(new) for new in MOVED[old].split()]
         renamed = RENAMED.get(old, {})
@@ -290,11 +291,13 @@ class Finder:
         elif len(homes) == 1 and not hasattr(module, "__path__") and not renamed:
             sys.modules[old] = homes[0]  # a thread that waits for this import still gets the proxy module
         elif len(homes) > 1:  # pluggy finds no hooks through `__getattr__`
-            vars(module).update(item for home in homes for item in vars(home).items() if item[0][0] != "_")
+            for home in homes:
+                vars(module).update({name: value for name, value in vars(home).items() if name[0] != "_"})
         else:
             vars(module)["__dir__"] = lambda: sorted({*renamed, *(name for home in homes for name in dir(home))})
 
         def find(name: str) -> object:
+            """Look up an attribute of the old module: a moved submodule, `__all__`, or a name in a new module."""
             if f"{old}.{name}" in MOVED:
                 return import_module(f"{old}.{name}")
             if name == "__all__":

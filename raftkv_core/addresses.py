@@ -51,11 +51,10 @@ class Address(NamedTuple):
         return self.port == -1 or self.host.lower() == "localhost" or self._has("is_loopback")
 
     def overlaps(self, other: Address) -> bool:
-        """Return whether two listeners conflict. With port 0, the system chooses a free port, so there is no
-        conflict."""
-        if self.port != other.port or self.port == 0:
+        """Return whether listeners on the two addresses would conflict."""
+        if self.port != other.port or self.port == 0:  # for port 0, the system chooses a free port
             return False
-        if self.port == -1:
+        if self.port == -1:  # UNIX sockets
             return self.host == other.host
         if self.is_wildcard or other.is_wildcard or self.host.lower() == other.host.lower():
             return True

@@ -91,6 +91,7 @@ class BufferedWrite(WriteTransaction):
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[tuple[bytes, bytes]]:
+        """Merge the buffered changes in the range with the snapshot's unchanged rows, in key order."""
         self._check_open()
         changed = self._changed.get(table)
         if not changed:
@@ -155,7 +156,9 @@ class BufferedWrite(WriteTransaction):
         self.check_storage()
 
     def _check_keys(self, keys: Collection[bytes]) -> None:
-        for size in (min(map(len, keys)), max(map(len, keys))) if keys else ():
+        if not keys:
+            return
+        for size in (min(map(len, keys)), max(map(len, keys))):
             if not 1 <= size <= self._key_bytes_max:
                 raise StorageError(
                     f"{self._name}: a table key must have 1 to {self._key_bytes_max} bytes, not {size}"

@@ -243,7 +243,7 @@ class HeldGeneration:
 
                 if _read_current(directory, name) == current:
                     return
-                os.close(self._descriptor)
+                os.close(self._descriptor)  # the store was replaced before the lock was taken: try again
 
     def close(self) -> None:
         """Release the lock on the directory. Idempotent."""

@@ -232,11 +232,14 @@ class ExtensionPlugin:
     def why_incomplete(self) -> str:
         """Return a message with the command that installs what `requires` lacks; "" if nothing is missing."""
         missing = {module: what for module, what in self.requires.items() if not _is_installed(module)}
+        if not missing:
+            return ""
+
         install = [sys.executable, "-m", "pip", "install"]
-        if missing and not _is_installed("pip"):  # as after `uv tool install`
+        if not _is_installed("pip"):  # as after `uv tool install`
             install = ["uv", "pip", "install", "--python", sys.executable]
         command = shlex.join([*install, *dict.fromkeys(missing.values())])
-        return f"module {next(iter(missing))!r} is missing; install it with: {command}" if missing else ""
+        return f"module {next(iter(missing))!r} is missing; install it with: {command}"
 
 
 def _is_installed(module: str) -> bool:
@@ -246,8 +249,11 @@ def _is_installed(module: str) -> bool:
     """
     top, *inner = module.split(".")
     spec = find_spec(top)
-    if spec is None or spec.origin or not inner:
-        return spec is not None
+    if spec is None:
+        return False
+    if spec.origin or not inner:  # only a namespace package has no origin
+        return True
+
     places = [Path(folder, inner[0]) for folder in spec.submodule_search_locations or ()]
     return any(place.is_dir() or place.with_suffix(".py").is_file() for place in places)
 

@@ -35,31 +35,31 @@ async def follow(
     If the checkpoint has been compacted, changes may be missing. The generator then raises Compacted, unless `on_gap`
     is given: that callback should re-read the prefix, and the watch then resumes from just before the call.
     """
-    position = _Checkpoint(store, POSITIONS + name)
+    checkpoint = _Checkpoint(store, POSITIONS + name)
     stem = prefix.rstrip(b"\xff")
-    end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+    end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None  # the first key after the prefix's keys
 
-    await position.load()
+    await checkpoint.load()
     while True:
-        pages = store.watch(position.reached, start=prefix, end=end, heartbeat_s=SAVE_INTERVAL_S)
+        pages = store.watch(checkpoint.reached, start=prefix, end=end, heartbeat_s=SAVE_INTERVAL_S)
         try:
             async with aclosing(cast("AsyncGenerator[ChangesPage, None]", pages)):
                 async for page in pages:
                     changes = [each for each in page.changes if not each.key.startswith(POSITIONS.encode())]
                     if changes:
                         yield changes
-                    await position.advance(page.revision, has_changes=bool(changes))
+                    await checkpoint.advance(page.revision, has_changes=bool(changes))
         except Compacted as error:
             if on_gap is None:
                 error.args = (
-                    f"{name} may have missed changes: it is at revision {position.reached}, and the history is "
+                    f"{name} may have missed changes: it is at revision {checkpoint.reached}, and the history is "
                     f"compacted to {error.compacted}. To skip them, delete the key {POSITIONS + name!r}",
                 )
                 raise
 
-            _records, now = await store.get_many([])
+            _records, now = await store.get_many([])  # reads only the current revision
             await on_gap()
-            await position.save(now.revision)
+            await checkpoint.save(now.revision)
 
 
 class _Checkpoint:
@@ -76,6 +76,7 @@ class _Checkpoint:
         self._save_at = 0.0
 
     async def load(self) -> None:
+        """Read the saved checkpoint; if there is none, save the current revision as the first one."""
         record, info = await self._store.get(self._key.encode())
         if record is None:
             await self.save(info.revision)

@@ -149,6 +149,7 @@ else:
     _seeking: Final = threading.Lock()
 
     def open_file(path: Path, flags: int) -> int:
+        """Open a file or directory with `CreateFileW`, because `os.open` would forbid renaming or removing it."""
         if flags & os.O_CREAT:
             with suppress(FileExistsError):
                 path.touch(exist_ok=False)
@@ -156,7 +157,8 @@ else:
         access = ctypes.c_uint32(_READ | (_WRITE if flags & (os.O_WRONLY | os.O_RDWR) else 0))
         handle = _kernel.CreateFileW(str(path), access, _SHARE_ALL, None, _OPEN_EXISTING, _ALSO_FOLDERS, None)
         if handle == -1:
-            raise OSError(0, ctypes.FormatError(code := ctypes.get_last_error()), str(path), code)
+            code = ctypes.get_last_error()
+            raise OSError(0, ctypes.FormatError(code), str(path), code)
 
         descriptor = msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
         if flags & os.O_TRUNC:
@@ -165,6 +167,7 @@ else:
 
     @contextmanager
     def _at(descriptor: int, offset: int) -> Iterator[None]:
+        """Move the file position to `offset` for the block, because Windows has no `pread` or `pwrite`."""
         with _seeking:
             before = os.lseek(descriptor, 0, os.SEEK_CUR)
             os.lseek(descriptor, offset, os.SEEK_SET)

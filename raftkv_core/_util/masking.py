@@ -60,9 +60,10 @@ def _mask_text(text: str) -> str:
 
 
 def _mask_url(url: re.Match[str]) -> str:
+    """Return the matched URL with its user, its query and any token in an HTTP path masked."""
     if url["user"] and "?" in url["user"]:  # the @ may be part of the query
         return url["scheme"] + MASK
     user = f"{MASK}@" if url["user"] else ""
     path = _TOKEN_IN_PATH.sub(MASK, url["path"]) if url["scheme"].lower().startswith("http") else url["path"]
-    query = url["query"] and url["query"][0] + MASK
+    query = url["query"][0] + MASK if url["query"] else ""  # keeps the leading ? or #
     return f"{url['scheme']}{user}{url['host']}{path}{query}"

@@ -22,7 +22,7 @@ def diverting_stdout() -> Iterator[None]:
         if sys.stdout and sys.stderr and _permit.acquire(blocking=False):
             undo.callback(_permit.release)
             sys.stdout.flush()
-            saved = os.dup(1)
+            saved = os.dup(1)  # the callbacks run in reverse: flush, restore descriptor 1, close the copy
             undo.callback(os.close, saved)
             undo.callback(os.dup2, saved, 1)
             undo.callback(sys.stdout.flush)

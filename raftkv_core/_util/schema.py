@@ -77,8 +77,8 @@ def fields(schema: type[msgspec.Struct]) -> Mapping[str, Field]:
     result = {}
     for info in msgspec.structs.fields(schema):
         kind = inspect.type_info(info.type)
-        described = (kind.extra_json_schema or {}) if isinstance(kind, inspect.Metadata) else {}
-        plain = _unwrap_type(kind)
+        schema_extras = (kind.extra_json_schema or {}) if isinstance(kind, inspect.Metadata) else {}
+        bare_type = _unwrap_type(kind)
         default = info.default
         if info.default_factory is not msgspec.NODEFAULT:
             default = info.default_factory()
@@ -86,9 +86,9 @@ def fields(schema: type[msgspec.Struct]) -> Mapping[str, Field]:
         result[info.encode_name] = Field(
             key=info.encode_name,
             annotation=info.type,
-            description=described.get("description", ""),
+            description=schema_extras.get("description", ""),
             default=default,
-            table=plain.cls if isinstance(plain, inspect.StructType) else None,
+            table=bare_type.cls if isinstance(bare_type, inspect.StructType) else None,
         )
 
     return result
@@ -162,8 +162,9 @@ def convert_value(field: Field, value: Any, *, text: bool = False, base: Path | 
     try:
         value = to_plain(to_typed(value, field.annotation, strict=not text))
     except msgspec.ValidationError as error:
-        place = re.search(r"`\$(.+)`$", str(error))
-        raise ValueError(f"expected {expected(field)}" + (f" (see {place[1]})" if place else "")) from None
+        place = re.search(r"`\$(.+)`$", str(error))  # msgspec ends with the invalid item's path, such as `$[2]`
+        see_place = f" (see {place[1]})" if place else ""
+        raise ValueError(f"expected {expected(field)}{see_place}") from None
 
     return value if base is None else with_absolute_paths(field, value, base)
 
@@ -184,6 +185,7 @@ def map_paths(field: Field, value: Any, change: Callable[[str], object], *, by_n
         return inspect.CustomType(Path) if by_name and field.is_path else field.type
 
     def visit(kind: inspect.Type, value: Any) -> Any:
+        """Return `value`, which has the type `kind`, with every path in it changed."""
         kind = _unwrap_type(kind)
         if not value:
             return value
@@ -225,6 +227,7 @@ def size_text(size: int) -> str:
 
 
 def _size(field: Field, value: str) -> int:
+    """Parse a size such as "64MiB" or "64MB" into bytes. Raises ValueError."""
     match = _SIZE.fullmatch(value.strip())
     if match is None:
         raise ValueError(f"expected {expected(field)}")
@@ -304,7 +307,7 @@ def _range(kind: inspect.IntType | inspect.FloatType, size: bool) -> str:
 
 def _string(kind: inspect.StrType) -> str:
     """Describe the valid values of a text option."""
-    alternatives = re.fullmatch(r"\^\(([\w|]+)\)\$", kind.pattern or "")
+    alternatives = re.fullmatch(r"\^\(([\w|]+)\)\$", kind.pattern or "")  # a pattern such as ^(console|json)$
     if alternatives:
         return "one of " + ", ".join(alternatives[1].split("|"))
     if kind.pattern:

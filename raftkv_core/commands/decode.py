@@ -62,7 +62,7 @@ def decode_command(data: bytes, amend: Amend | None = None) -> DecodedCommand:
     except InvalidRequest as error:
         raise BadCommand(str(error)) from error
 
-    if len(inner) == len(data):
+    if len(inner) == len(data):  # no prefix was removed, so there is no sequence number
         return DecodedCommand(operation, key, data, 0, operation.format_version)
     sequence = split_sequence_number(key or b"")[1]
     return DecodedCommand(operation, key, inner, sequence, max(_SEQUENCES_FORMAT, operation.format_version))

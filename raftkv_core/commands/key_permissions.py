@@ -95,6 +95,7 @@ class Rules:
     __slots__ = ("bounds",)
 
     def __init__(self, rules: Iterable[str], permissions: Iterable[Permission] = ()) -> None:
+        """Convert the rules and permissions to key ranges, and merge those that overlap or touch."""
         self.bounds: list[bytes] = []
         """Alternating starts and ends of the allowed ranges, ascending. The last range may have no end."""
         ranges = [_range_of(rule) for rule in rules]
@@ -104,7 +105,7 @@ class Rules:
                 self.bounds[-1] = max(self.bounds[-1], end)
             else:
                 self.bounds += start, end
-            if not end:
+            if not end:  # this range has no upper bound, so it includes all later ones
                 self.bounds.pop()
                 break
 
@@ -119,7 +120,7 @@ class Rules:
     def first_refused(self, key: bytes) -> bytes | None:
         """Return the first key from `key` on that is not allowed; None if all are."""
         place = bisect_right(self.bounds, key)
-        if not place & 1:
+        if not place & 1:  # after an even number of bounds, the key is outside every range
             return key
         return self.bounds[place] if place < len(self.bounds) else None
 
@@ -141,6 +142,7 @@ def rule_for(start: bytes, end: bytes | None) -> str:
 
     usable = re.match(f"{_LETTER}*", text[:KEY_BYTES_MAX])
     prefix = usable[0] if usable else ""
+    # Shorten the prefix until its range reaches `end`.
     while prefix and (end is None or _range_of(prefix + "*")[1] < end):
         prefix = prefix[:-1]
     return prefix + "*"

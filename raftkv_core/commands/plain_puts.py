@@ -68,10 +68,10 @@ def decode_put(data: bytes) -> tuple[bytes, bytes] | None:
     if data[:3] != _PLAIN_PUT_HEAD:
         return None
     try:
-        _op, _idempotency_key, key, value, _lease, _attributes, want = _plain_put(data)
+        _op, _idempotency_key, key, value, _lease, _attributes, want_previous = _plain_put(data)
     except MsgspecError:
         return None
-    return None if want else (key, value)
+    return None if want_previous else (key, value)
 
 
 def decode_sequenced_put(data: bytes) -> tuple[bytes, bytes, bytes] | None:
@@ -79,10 +79,10 @@ def decode_sequenced_put(data: bytes) -> tuple[bytes, bytes, bytes] | None:
     if data[INNER_OFFSET:_INNER_END] != _PUT_HEAD:
         return None
     try:
-        _op, (_put, idempotency_key, key, value, _lease, _attributes, want) = _sequenced_put(data)
+        _op, (_put, idempotency_key, key, value, _lease, _attributes, want_previous) = _sequenced_put(data)
     except MsgspecError:
         return None
-    return None if want else (idempotency_key, key, value)
+    return None if want_previous else (idempotency_key, key, value)
 
 
 def decode_conditional_put(data: bytes) -> tuple[bytes, bytes, int] | None:
@@ -94,12 +94,12 @@ def decode_conditional_put(data: bytes) -> tuple[bytes, bytes, int] | None:
     if data[:4] != _TXN_HEAD:
         return None
     try:
-        _op, _none, ((compared, target, operator, revision),), (put,), gets = _conditional_put(data)
+        _op, _none, ((compared_key, target, operator, revision),), (put,), gets = _conditional_put(data)
     except MsgspecError:
         return None
-    op, key, value, _lease, _attributes, want = put
-    is_plain = (target, operator, op, want) == _CONDITIONAL_PUT and (not gets or gets[0][0] == Op.GET)
-    return (key, value, revision) if is_plain and compared == key else None
+    op, key, value, _lease, _attributes, want_previous = put
+    is_plain = (target, operator, op, want_previous) == _CONDITIONAL_PUT and (not gets or gets[0][0] == Op.GET)
+    return (key, value, revision) if is_plain and compared_key == key else None
 
 
 def columns_of_plain_puts(operations: Sequence[Any]) -> tuple[Sequence[bytes], Sequence[bytes]] | None:
@@ -107,6 +107,7 @@ def columns_of_plain_puts(operations: Sequence[Any]) -> tuple[Sequence[bytes], S
 
     Validating the puts in bulk takes a fifth of the time.
     """
+    # A put is an array of the six fields that are unpacked below.
     if set(map(type, operations)) - _ARRAYS or set(map(len, operations)) != {6}:
         return None
     ops, keys, values, leases, attributes, wants = zip(*operations, strict=True)

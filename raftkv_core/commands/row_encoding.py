@@ -126,6 +126,7 @@ def encode_attributes(attributes: Mapping[str, str]) -> bytes:
 
 
 def decode_record(row: bytes) -> Record:
+    """Decode a row of the `kv` table: a fixed header, optional attributes, then the value."""
     format_version, flags, create, mod, version, lease, _sub = RECORD_HEAD.unpack_from(row)
     if format_version != FORMAT or flags & ~HAS_ATTRIBUTES:
         if format_version == CHECKSUM_MARK:  # a storage plugin decodes a row that it holds
@@ -151,6 +152,7 @@ def without_value(row: bytes) -> bytes:
 def encode_change(  # noqa: PLR0917 - in the order of `ChangeRow`
     op: int, key: bytes, prev: tuple[int, int], total_before: int, preimage: bytes | None, writer: str = ""
 ) -> bytes:
+    """Encode a row of the `changes` table. `preimage` is the replaced record; only such rows name a writer."""
     if preimage is None:
         return CHANGE_HEAD.pack(FORMAT, 0, op, len(key), *prev, total_before) + key
     if not writer:
@@ -161,6 +163,7 @@ def encode_change(  # noqa: PLR0917 - in the order of `ChangeRow`
 
 
 def decode_change(row: bytes) -> ChangeRow:
+    """Decode a row of the `changes` table: a fixed header, the key, then any writer and replaced record."""
     format_version, flags, op, length, prev_revision, prev_sub, total = CHANGE_HEAD.unpack_from(row)
     if format_version != FORMAT or flags not in (0, HAS_PREIMAGE, HAS_PREIMAGE | HAS_WRITER):
         raise _unknown("change", format_version, flags)
@@ -169,7 +172,7 @@ def decode_change(row: bytes) -> ChangeRow:
     key = row[CHANGE_HEAD.size : end]
     writer = ""
     if flags & HAS_WRITER:
-        start = end + 1
+        start = end + 1  # one byte holds the length of the writer's name
         end = start + row[end]
         writer = row[start:end].decode()
 

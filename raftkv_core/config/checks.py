@@ -80,11 +80,11 @@ def _guess_protection(listener: Listener, settings: Mapping[str, Any]) -> Listen
     """
     asks = listener.protected
     is_encrypted = None
-    if "access" in settings:
-        keys = ["token_file", "tls_client_ca_file"]
+    if "access" in settings:  # the plugin has the standard listener settings
+        credential_keys = ["token_file", "tls_client_ca_file"]
         if listener.name == "management":
-            keys.append("join_token_file")
-        asks = settings["access"] == "names" or any(map(settings.get, keys))
+            credential_keys.append("join_token_file")
+        asks = settings["access"] == "names" or any(map(settings.get, credential_keys))
         is_encrypted = bool(settings.get("tls_cert_file"))
 
     return replace(
@@ -120,12 +120,14 @@ def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
     `prepare`: first let the consensus engine install or build missing programs, which may take minutes.
     """
     read_secret(config.cluster.secret_file)
-    if read_secret(config.cluster.previous_secret_file, "previous_secret_file") and not config.cluster.secret_file:
+    previous_secret = read_secret(config.cluster.previous_secret_file, "previous_secret_file")
+    if previous_secret and not config.cluster.secret_file:
         raise ConfigError(
             "cluster.previous_secret_file is set without cluster.secret_file; name the new secret there"
         )
 
-    for kind, chosen in {"storage": [config.storage], "transport": config.transports, **config.extensions}.items():
+    chosen_by_kind = {"storage": [config.storage], "transport": config.transports, **config.extensions}
+    for kind, chosen in chosen_by_kind.items():
         for selected in chosen:
             plugin: Any = registry.plugin(kind, selected.name)
             if kind in config.extensions:  # the node's process never imports these
@@ -211,7 +213,7 @@ def _auto_join(config: Config, where: Where) -> str:
     if not node.auto_join:
         return ""
 
-    if where("node.id"):
+    if where("node.id"):  # the id was set explicitly
         fault = f"generates the node id, so remove node.id{where('node.id')}"
     elif node.bootstrap:
         fault = f"never bootstraps, so remove node.bootstrap{where('node.bootstrap')} and run `raftkv begin` once"
@@ -265,7 +267,9 @@ def _members(config: Config, where: Where) -> str:
 
 
 def _sync(config: Config, where: Where) -> str:
-    if config.log.sync or config.log.unsafe or not (len(config.cluster.members) > 1 or config.node.join_addr):
+    """Return an error message if a member of a cluster does not sync its log, unless `log.unsafe` allows that."""
+    is_in_cluster = len(config.cluster.members) > 1 or config.node.join_addr
+    if config.log.sync or config.log.unsafe or not is_in_cluster:
         return ""
     return (
         f"log.sync = false{where('log.sync')} in a cluster: a power loss could undo acknowledged writes. "
@@ -281,8 +285,10 @@ def _addresses(config: Config, where: Where) -> str:
         "node.join_addr": config.node.join_addresses,
     }
     for key, texts in named.items():
-        for fault in filter(None, map(_address_error, texts)):
-            return f"{key}{where(key)}: {fault}"
+        for text in texts:
+            fault = _address_error(text)
+            if fault:
+                return f"{key}{where(key)}: {fault}"
 
     for member, text in config.cluster.members.items():
         fault = _address_error(text)
@@ -336,21 +342,24 @@ def _engine_listeners(config: Config, registry: Registry) -> Sequence[Listener]:
 def _bypasses_users(config: Config, registry: Registry) -> str:
     """Return an error message if one transport requires users, but another listener accepts anonymous clients."""
     named = [selected.name for selected in config.transports if selected.settings.get("access") == "names"]
-    for other in config.transports if named else ():
+    if not named:
+        return ""
+
+    for other in config.transports:
         if other.settings.get("access") == "auto" and not other.settings.get("token_file"):
             return (
                 f'transport.{named[0]}.access = "names", but transport.{other.name} gives every client admin access; '
                 f'set transport.{other.name}.access = "names" too'
             )
 
-    open_ones = [listener.bind for listener in _engine_listeners(config, registry) if not listener.protected]
-    if not (named and open_ones):
+    open_addresses = [listener.bind for listener in _engine_listeners(config, registry) if not listener.protected]
+    if not open_addresses:
         return ""
 
     engine = f"consensus.{config.consensus.name}"
     return (
         f'transport.{named[0]}.access = "names", but {engine} accepts writes without a token at '
-        f"{' and '.join(open_ones)}; set {engine}.token_file, or turn those listeners off"
+        f"{' and '.join(open_addresses)}; set {engine}.token_file, or turn those listeners off"
     )
 
 
@@ -379,14 +388,10 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
 
     If the environment set the address, as in a container, the remedies name environment variables too.
     """
-
-    def spelt(key: str, bind_key: str) -> str:
-        return variable(tuple(key.split("."))) if where(bind_key).startswith(" (environment ") else key
-
     faults = []
     if not config.node.raft_insecure and _accepts_unauthenticated_peers(config, registry):
-        secret = spelt("cluster.secret_file", "node.raft_bind")
-        insecure = spelt("node.raft_insecure", "node.raft_bind")
+        secret = _spell_like("cluster.secret_file", "node.raft_bind", where)
+        insecure = _spell_like("node.raft_insecure", "node.raft_bind", where)
         faults.append(
             f"node.raft_bind = {config.node.raft_bind}{where('node.raft_bind')} accepts peers from other machines "
             f"without a credential. Set {secret} (`raftkv config secret` creates one), "
@@ -395,16 +400,7 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
 
     for transport, listener in listeners(config, registry):
         if not (listener.protected or listener.insecure or Address.parse(listener.bind).is_loopback):
-            fields = registry.transport(transport).settings.__struct_fields__
-            keys = {  # a listener's own key, such as management_insecure, replaces the general one
-                key: f"transport.{transport}.{name}"
-                for key in ("bind", *_REMEDIES)
-                for name in (key, f"{listener.name}_{key}")
-                if name in fields
-            }
-            remedies = [
-                text.format(spelt(keys[key], keys.get("bind", ""))) for key, text in _REMEDIES.items() if key in keys
-            ]
+            remedies = _listener_remedies(transport, listener, registry, where)
             faults.append(
                 f"transport.{transport} listener {listener.name!r} on {listener.bind} accepts clients from other "
                 f"machines without a credential: {', or '.join(['bind it to 127.0.0.1', *remedies])}"
@@ -415,10 +411,10 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
 
     has_cluster = config.node.bootstrap or config.node.join_addr or config.cluster.members
     if "replicated" in capabilities(config, registry) and not has_cluster:
-        bootstrap = spelt("node.bootstrap", "node.raft_bind")
+        bootstrap = _spell_like("node.bootstrap", "node.raft_bind", where)
         advice = f"A new node waits until a member adds it; to bootstrap a cluster, set {bootstrap} to true"
         if _advertises_wildcard(config):
-            advertise = spelt("node.raft_advertise", "node.raft_bind")
+            advertise = _spell_like("node.raft_advertise", "node.raft_bind", where)
             advice += f", and {advertise} to an address that other nodes can reach"
         faults.append(advice)
 
@@ -431,6 +427,25 @@ _REMEDIES: Final = {
     "insecure": "set {} to true if the network is trusted",
 }
 """Hints for securing a listener, keyed by the setting they mention. A transport may lack some of these settings."""
+
+
+def _listener_remedies(transport: str, listener: Listener, registry: Registry, where: Where) -> list[str]:
+    """Return the hints in `_REMEDIES` for which the listener's transport has a setting."""
+    fields = registry.transport(transport).settings.__struct_fields__
+    keys = {  # a listener's own key, such as management_insecure, replaces the general one
+        key: f"transport.{transport}.{name}"
+        for key in ("bind", *_REMEDIES)
+        for name in (key, f"{listener.name}_{key}")
+        if name in fields
+    }
+
+    bind_key = keys.get("bind", "")
+    return [text.format(_spell_like(keys[key], bind_key, where)) for key, text in _REMEDIES.items() if key in keys]
+
+
+def _spell_like(key: str, other_key: str, where: Where) -> str:
+    """Return `key`, or its environment variable if the environment set `other_key`."""
+    return variable(tuple(key.split("."))) if where(other_key).startswith(" (environment ") else key
 
 
 def _advertises_wildcard(config: Config) -> bool:
@@ -446,17 +461,23 @@ def _unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[s
         for selected in config.transports
     }
     tables[f"consensus.{config.consensus.name}"] = config.consensus.settings, [*_engine_listeners(config, registry)]
-    open_at = {table: _open_addresses(settings, own) for table, (settings, own) in tables.items() if own}
-    closed = [table for table, addresses in open_at.items() if not addresses]
+
+    open_at = {
+        table: _open_addresses(settings, its_listeners)
+        for table, (settings, its_listeners) in tables.items()
+        if its_listeners
+    }
+    secured = [table for table, addresses in open_at.items() if not addresses]
     for table, addresses in open_at.items():
-        if closed and addresses:
-            remedy = f"set {table}.token_file" if "token_file" in tables[table][0] else "protect it too"
+        if secured and addresses:
+            table_settings, _listeners = tables[table]
+            remedy = f"set {table}.token_file" if "token_file" in table_settings else "protect it too"
             yield (
-                f"{table} gives EVERYBODY admin access at {' and '.join(addresses)}, although {closed[0]} requires a "
-                f"credential; {remedy}, or turn it off"
+                f"{table} gives EVERYBODY admin access at {' and '.join(addresses)}, although {secured[0]} requires "
+                f"a credential; {remedy}, or turn it off"
             )
 
-    if "sign_in" in config.extensions and open_at and not closed:
+    if "sign_in" in config.extensions and open_at and not secured:
         yield 'sign_in.use has no effect: EVERYBODY has admin access; set access = "names" for each transport'
 
 

@@ -26,6 +26,7 @@ def config_schema(registry: Registry) -> Schema:
     No key is required: the environment may set it.
     """
     tables = {name: _describe_table(struct, f"#/properties/{name}") for name, struct in SECTIONS.items()}
+    # `plugins = [...]` is short for `[plugins] files = [...]`.
     tables["plugins"] = {"anyOf": [tables["plugins"], tables["plugins"]["properties"]["files"]]}
     tables |= {kind: _describe_kind(kind, registry) for kind in PLUGIN_SECTIONS}
     return {
@@ -52,7 +53,8 @@ def _describe_kind(kind: str, registry: Registry) -> Schema:
             keys[name] = _describe_table(plugin.settings, f"#/properties/{kind}/properties/{name}")
 
     if names:
-        keys["use"].get("items", keys["use"])["enum"] = names
+        one_name = keys["use"].get("items", keys["use"])  # `use` is a list of names, or a single name
+        one_name["enum"] = names
     return table
 
 
@@ -68,6 +70,7 @@ def _describe_table(struct: type[msgspec.Struct], pointer: str) -> Schema:
 
 
 def _describe_key(field: Field, pointer: str) -> Schema:
+    """Return the JSON Schema of one key, with its description and default."""
     if field.table is not None:
         return _describe_table(field.table, pointer)
     schema = _describe_type(field, pointer)
@@ -81,6 +84,7 @@ def _describe_key(field: Field, pointer: str) -> Schema:
 
 
 def _describe_type(field: Field, pointer: str) -> Schema:
+    """Return the JSON Schema of a key's type. Nested structs are defined in place, under `pointer`."""
     if isinstance(field.type, inspect.CustomType):
         return {"type": "string"}
     try:

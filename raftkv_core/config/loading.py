@@ -76,6 +76,7 @@ class Loader:
         return {"disabled": table["disabled"], "plugin_files": files}
 
     def load(self) -> Resolution:
+        """Read the core's tables, select the plugins and read theirs, then check the whole configuration."""
         tables: dict[str, Any] = {}
         for section, schema in SECTIONS.items():
             if section != "plugins":
@@ -126,6 +127,7 @@ class Loader:
                 self._given[given.path] = given._replace(base=data_dir)
 
     def _collect(self, section: str, tree: Tree) -> None:
+        """Record the values that are set in one section. A later source overrides an earlier one."""
         if self._file:
             self._given.update((given.path, given) for given in self._file.values(section, tree))
         for source in (
@@ -181,18 +183,27 @@ class Loader:
             selected.append(Selected(name=name, settings=self._table((kind, name), plugin.settings)))
 
         for name in self._registry.names(kind):
-            if name not in names and tree[name] is not None and any(path[:2] == (kind, name) for path in self._given):
-                origins = dict(self._origins)
-                self._table((kind, name), self._registry.plugin(kind, name).settings)
-                self._origins = origins
+            if name not in names and tree[name] is not None:
+                self._check_unused_table(kind, name)
 
         return selected
 
+    def _check_unused_table(self, kind: str, name: str) -> None:
+        """Validate any values set for a plugin that is not selected, without recording their origins."""
+        if any(path[:2] == (kind, name) for path in self._given):
+            origins = dict(self._origins)
+            self._table((kind, name), self._registry.plugin(kind, name).settings)
+            self._origins = origins
+
     def _plugin_tree(self, kind: str) -> Tree:
-        """Return the known keys of a table such as `[storage]`; None stands for an unusable plugin's table."""
+        """Return the known keys of a table such as `[storage]`; None stands for an unusable plugin's table.
+
+        Warns if an unusable plugin is configured, and raises PluginError if an unknown one is.
+        """
         tree = tree_of(PLUGIN_SECTIONS[kind])
         in_file = self._file.table.get(kind, {}) if self._file else {}
         in_environment = self._environment.tables(kind)
+        # The first row with a name counts, so rows of a known kind and usable rows come first.
         for row in sorted(self._registry.rows, key=lambda row: (row.kind == "plugin", row.status != "ok")):
             if row.kind not in {kind, "plugin"} or row.name in tree:
                 continue
@@ -208,6 +219,11 @@ class Loader:
             if row.name in in_file or row.name in in_environment:
                 self._warnings.append(f"[{kind}.{row.name}] is ignored: {row.distribution}: {reason}")
 
+        self._refuse_unknown_plugins(kind, tree, in_file, in_environment)
+        return tree
+
+    def _refuse_unknown_plugins(self, kind: str, tree: Tree, in_file: Any, in_environment: Mapping[str, str]) -> None:
+        """Raise PluginError if the file or the environment has a table for a plugin that is not installed."""
         for name, value in in_file.items() if isinstance(in_file, dict) else ():
             if name not in tree and isinstance(value, dict):
                 raise PluginError(f"{self._at((kind, name))}: [{kind}.{name}]: {self._registry.unknown(kind, name)}")
@@ -215,7 +231,6 @@ class Loader:
         for name, source in in_environment.items():
             if not any(variable((key,)) == variable((name,)) for key in tree):
                 raise PluginError(f"environment {source}: {self._registry.unknown(kind, name)}")
-        return tree
 
     def _at(self, path: KeyPath) -> str:
         given = self._given.get(path)

@@ -149,6 +149,7 @@ class File:
             yield from self._walk((section,), self.table[section], tree)
 
     def _walk(self, path: KeyPath, table: Any, tree: Tree) -> Iterator[Given]:
+        """Yield the values in a table and its nested tables. Raises ConfigError for a key that `tree` lacks."""
         if not isinstance(table, dict):
             raise ConfigError(f"{self.at(path)}: {'.'.join(path)} is a table: write it as [{'.'.join(path)}]")
         for key, value in table.items():
@@ -192,14 +193,14 @@ class Environment:
     def values(self, section: str, tree: Tree) -> Iterator[Given]:
         """Yield the values that the environment sets in one section, those of `SHORT_VARIABLES` first."""
         known = {variable(path): (path, field) for path, field in _flat((section,), tree)}
-        skipped = tuple(variable((section, key)) + "__" for key, node in tree.items() if node is None)
+        unusable_prefixes = tuple(variable((section, key)) + "__" for key, node in tree.items() if node is None)
         for name, value in {**self._short, **self._ours}.items():
-            full = variable(tuple(SHORT_VARIABLES[name].split("."))) if name in SHORT_VARIABLES else name
-            if self._parts(full)[0] != section.upper() or full.startswith(skipped):
+            full_name = variable(tuple(SHORT_VARIABLES[name].split("."))) if name in SHORT_VARIABLES else name
+            if self._parts(full_name)[0] != section.upper() or full_name.startswith(unusable_prefixes):
                 continue
-            if full not in known:
+            if full_name not in known:
                 raise self._unknown(name, known)
-            path, field = known[full]
+            path, field = known[full_name]
             yield Given(path, field, value, f"environment {name}", True, Path.cwd())
 
     @staticmethod
@@ -208,6 +209,7 @@ class Environment:
 
     @staticmethod
     def _unknown(name: str, known: Mapping[str, Any] | list[str]) -> ConfigError:
+        """Build the error for an unknown environment variable, with the most helpful hint."""
         if _SERVICE_LINK.match(name):
             return ConfigError(
                 f"environment variable {name} is not a raftkv option. Kubernetes sets it for a service called "
@@ -259,8 +261,9 @@ def _remedy(text: str, error: str) -> str:
         return "; beside a table [plugins], write `plugins = [...]` as `files = [...]` in it"
     twice = re.match(r"Cannot declare .* twice \(at line (\d+)", error)
     if twice:
-        below = filter(None, map(_LINE.match, text.split("\n")[int(twice[1]) :]))
-        keys = ", ".join(takewhile(bool, (line["key"] for line in below)))
+        lines_below = text.split("\n")[int(twice[1]) :]
+        keys_and_tables = filter(None, map(_LINE.match, lines_below))
+        keys = ", ".join(takewhile(bool, (line["key"] for line in keys_and_tables)))  # up to the next table
         return f"; set {keys or 'its keys'} in the first table of that name, and remove the second"
     return '; quote strings ("node1"); write true and false in lower case' if "Invalid value" in error else ""
 

@@ -168,21 +168,25 @@ class Registry:
         )
 
     def _get(self, cls: type[Plugin], kind: str, name: str) -> Plugin:
+        """Return the descriptor of a usable plugin, or raise PluginError with the reason why there is none."""
         row = self.find(kind, name)
         if row is None:
             raise self.unknown(kind, name)
         if row.status == "ok" and isinstance(row.descriptor, cls):
             return row.descriptor
-        is_what = {"disabled": "is disabled", "conflict": "is ambiguous"}.get(row.status, "cannot be used")
+        problem = {"disabled": "is disabled", "conflict": "is ambiguous"}.get(row.status, "cannot be used")
         owner = f"{row.distribution} {row.version}".strip()
-        raise PluginError(f"{kind} {name!r} {is_what}: {owner}: {row.reason}")
+        raise PluginError(f"{kind} {name!r} {problem}: {owner}: {row.reason}")
 
     def _make_rows(self) -> list[PluginRow]:
         """Return a row for each registered plugin, and for each entry point that is disabled or outdated."""
         rows = []
         for entry in self.entry_points:
             base = PluginRow(
-                *("plugin", entry.name, entry.distribution, entry.version),
+                kind="plugin",
+                name=entry.name,
+                distribution=entry.distribution,
+                version=entry.version,
                 entry_point=entry.name,
                 package=entry.package,
             )
@@ -265,20 +269,24 @@ def _if_complete(row: PluginRow) -> PluginRow:
 
 def _with_conflicts(rows: list[PluginRow]) -> list[PluginRow]:
     """Mark plugins with the same kind and name as conflicting, until all but one are disabled."""
-    runs = [row for row in rows if (row.kind, row.name, row.status) == ("command", "run", "ok")]
-    if len(runs) > 1:  # plugins could use this name before RaftKV did, so their command replaces ours
-        rows = [row for row in rows if row not in runs or row.package != "raftkv_transport_http_falcon"]
+    run_commands = [row for row in rows if (row.kind, row.name, row.status) == ("command", "run", "ok")]
+    if len(run_commands) > 1:  # plugins could use this name before RaftKV did, so their command replaces ours
+        rows = [row for row in rows if row not in run_commands or row.package != "raftkv_transport_http_falcon"]
 
     result = []
     for row in rows:
         rivals = [other for other in rows if (other.kind, other.name, other.status) == (row.kind, row.name, "ok")]
         if row.status == "ok" and len(rivals) > 1:
-            owners = " and ".join(sorted(f"{rival.distribution} {rival.version}".strip() for rival in rivals))
-            words = {rival.distribution for rival in rivals}
-            choice = sorted(words - {CORE} if len(words) > 1 else {rival.entry_point for rival in rivals})
-            reason = f"registered by {owners}; disable one: [plugins] disabled = [{choice[-1]!r}]"
-            result.append(replace(row, status="conflict", reason=reason))
+            result.append(replace(row, status="conflict", reason=_describe_conflict(rivals)))
         else:
             result.append(row)
 
     return result
+
+
+def _describe_conflict(rivals: list[PluginRow]) -> str:
+    """Name the owners of conflicting plugins, and suggest what to disable; never RaftKV's whole distribution."""
+    owners = " and ".join(sorted(f"{rival.distribution} {rival.version}".strip() for rival in rivals))
+    distributions = {rival.distribution for rival in rivals}
+    candidates = distributions - {CORE} if len(distributions) > 1 else {rival.entry_point for rival in rivals}
+    return f"registered by {owners}; disable one: [plugins] disabled = [{max(candidates)!r}]"

@@ -25,6 +25,7 @@ def encode_operation(operation: TypedOperation, idempotency_key: bytes | None = 
 
 
 def encode_command(op: Op, idempotency_key: bytes | None, *arguments: Any) -> bytes:
+    """Pack a command, and mark it if its key may hold a sequence number. Raises InvalidRequest."""
     if idempotency_key is not None:
         check_idempotency_key(idempotency_key)
     encoded: bytes = _pack((int(op), idempotency_key, *arguments))

@@ -176,9 +176,10 @@ def txn(
     transaction upgrades the store to data format version 5.
     """
     _check_txn_parts(compares, then, otherwise)
-    used = {operation[0] for operation in (*then, *otherwise)}
-    if not is_strict and used <= LeasedTxn.allowed and max(map(len, compares), default=4) == 4:
-        op = Op.TXN if used <= Txn.allowed else Op.TXN_LEASED
+    used_opcodes = {operation[0] for operation in (*then, *otherwise)}
+    # A compare of one key has four fields; a fifth, the end of a range, needs a `WideTxn`.
+    if not is_strict and used_opcodes <= LeasedTxn.allowed and max(map(len, compares), default=4) == 4:
+        op = Op.TXN if used_opcodes <= Txn.allowed else Op.TXN_LEASED
         return encode_command(op, idempotency_key, compares, then, otherwise)
     WideTxn.parse((compares, then, otherwise))  # enforces the limits across all nesting levels
     return encode_command(Op.TXN_STRICT if is_strict else Op.TXN_WIDE, idempotency_key, compares, then, otherwise)

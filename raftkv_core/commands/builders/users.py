@@ -47,7 +47,8 @@ def name_add(
     arguments = name, read, write, admin, metrics, subject, digest, now_s
     if not (backup or expires_s):
         return encode_operation(users.NameAdd(*arguments))
-    return encode_operation((users.NameAddBackup if backup else users.NameAddUntil)(*arguments, expires_s))
+    kind = users.NameAddBackup if backup else users.NameAddUntil
+    return encode_operation(kind(*arguments, expires_s))
 
 
 def name_add_exchanged(name: str, *, digest: bytes, now_s: int, expires_s: int, issuer: str, person: str) -> bytes:
