@@ -63,7 +63,10 @@ class LeafSizes:
     """
 
     def __init__(self, file: int, page_bytes: int) -> None:
-        """Map the data file read-only. Raises OSError."""
+        """Map the data file read-only, with one view for each field of a page header. Raises OSError.
+
+        Each view steps a whole page at a time, so it is indexed by page number. See `_PAGE` for the layout.
+        """
         self.file_bytes = os.fstat(file).st_size // page_bytes * page_bytes
         view = memoryview(mmap.mmap(file, self.file_bytes, access=mmap.ACCESS_READ))
         self._numbers = view.cast("Q")[:: page_bytes // 8]
@@ -74,15 +77,15 @@ class LeafSizes:
 
     def sum_keys(self, numbers: list[int]) -> int:
         """Return the total key count of the given leaf pages. Raises StorageDamaged if a page header is invalid."""
-        pick = itemgetter(*numbers, numbers[0])  # with a single number, it would return no tuple
+        # `pick` reads one header field of all pages. It repeats a page, as for one item it would return no tuple.
+        pick = itemgetter(*numbers, numbers[0])
         with suppress(IndexError):
-            if [*pick(self._numbers)[:-1]] == numbers and all(
-                each & _KINDS == _LEAF for each in {*pick(self._flags)}
-            ):
+            has_right_numbers = [*pick(self._numbers)[:-1]] == numbers
+            if has_right_numbers and all(each & _KINDS == _LEAF for each in {*pick(self._flags)}):
                 ends = pick(self._ends)[:-1]
                 is_in_page = min(ends) >= _ONE_KEY_END and max(ends) < self._page_bytes // 2
                 if is_in_page and all(map(le, ends, pick(self._nodes_at))):
-                    return int(sum(ends) - _PAGE.size * len(ends)) // 2
+                    return int(sum(ends) - _PAGE.size * len(ends)) // 2  # each key has a two-byte offset
         raise _corruption_error(f"a B-tree leaf near page {numbers[0]} has an invalid header")
 
 
@@ -108,15 +111,15 @@ class BTreeReader:
                 for node in nodes:
                     size, flags, key_bytes = _NODE.unpack_from(page, node)
                     key_at = node + _NODE.size
-                    at = key_at + key_bytes
+                    value_at = key_at + key_bytes
                     if flags & _OVERFLOW_FLAG:
-                        (number,) = _PAGE_NUMBER.unpack_from(page, at)
-                        first = self._page(number, _PAGE.size + min(size, self._head_bytes))
-                        head = TruncatedValue(first[_PAGE.size :])
+                        (number,) = _PAGE_NUMBER.unpack_from(page, value_at)
+                        overflow_page = self._page(number, _PAGE.size + min(size, self._head_bytes))
+                        head = TruncatedValue(overflow_page[_PAGE.size :])
                         head.full_bytes = size
-                        yield page[key_at:at], head
+                        yield page[key_at:value_at], head
                     else:
-                        yield page[key_at:at], page[at : at + size]
+                        yield page[key_at:value_at], page[value_at : value_at + size]
         except struct.error as error:
             raise _corruption_error(error) from error
 
@@ -146,12 +149,14 @@ class BTreeReader:
         if not nodes:
             raise _corruption_error(f"the B-tree branch at page {number} has an invalid header")
         children = [*chain.from_iterable(map(_CHILD.unpack_from, repeat(page), nodes))]
+
+        # Only the first and the last child can be partly outside the range.
         if start is not None:
             yield from self._count(children.pop(0), depth - 1, start, None if children else end, sum_keys)
         if end is not None and children:
             yield from self._count(children.pop(), depth - 1, None, end, sum_keys)
 
-        if depth == 2 and children:
+        if depth == 2 and children:  # whole leaves remain, and their headers tell their key counts
             keys = sum_keys(children)
             if keys is not None:
                 yield keys
@@ -179,7 +184,7 @@ class BTreeReader:
         for node in nodes:
             low, high, _key_bytes = _NODE.unpack_from(page, node)
             yield from self._leaves(high << 32 | low, depth - 1, bound, reverse)
-            bound = None
+            bound = None  # the following children lie wholly past the bound
 
     def _nodes(self, number: int, depth: int) -> tuple[bytes, tuple[int, ...]]:
         """Read and validate a leaf (depth 1) or branch page; return it with its node offsets.

@@ -92,6 +92,7 @@ class Database:
     # ---------------------------------------------------------------- transactions
 
     def read(self) -> LmdbRead:
+        """Begin a read transaction, and track it in `reads`."""
         with self.lock:
             if self._refuses_reads:
                 raise StorageError(_CLOSED)
@@ -100,7 +101,7 @@ class Database:
 
             try:
                 txn = self._env.begin()
-            except lmdb.Error:
+            except lmdb.Error:  # rare: try again the slower way, which handles a resized map and dead readers
                 with storage_errors("beginning a read transaction"):
                     txn = self._begin()
 
@@ -178,6 +179,7 @@ class Database:
                 read.check_open()
 
     def _read_file(self, read: LmdbRead, size: int, offset: int) -> bytes:
+        """Read bytes of the data file for the transaction `read`. Raises StorageError if that has ended."""
         try:
             return read_at(self._file, size, offset)
         except OSError as error:

@@ -58,7 +58,10 @@ _TOO_LARGE_FOR_THE_SYSTEM: Final = (errno.ENOMEM, errno.EOVERFLOW, errno.EFBIG)
 
 
 def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = False) -> lmdb.Environment:
-    """Open the environment in `folder`, which must exist. Raises StorageError."""
+    """Open the environment in `folder`, which must exist. Raises StorageError.
+
+    If the system refuses the map's size, halve it until the file would barely fit.
+    """
     map_size = _map_size(folder, settings)
     while True:
         try:
@@ -75,12 +78,14 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
                 lib_version=_LIB_VERSIONS[settings.engine],
             )
         except lmdb.Error as error:
-            if error.code not in _TOO_LARGE_FOR_THE_SYSTEM or map_size // 2 < _file_bytes(folder) + (1 << 20):
-                if error.code == errno.ENOMEM and _file_bytes(folder) and can_map(map_size + _UNWRITTEN_BYTES_MAX):
-                    raise _too_short(folder) from error  # LMDB maps as much as the header says
-                raise to_storage_error(error, f"opening {folder}") from error
+            if error.code in _TOO_LARGE_FOR_THE_SYSTEM and map_size // 2 >= _file_bytes(folder) + (1 << 20):
+                map_size //= 2
+                continue
 
-        map_size //= 2
+            # LMDB maps as much as the file's header says. If our own size would fit, the header claims too much.
+            if error.code == errno.ENOMEM and _file_bytes(folder) and can_map(map_size + _UNWRITTEN_BYTES_MAX):
+                raise _too_short(folder) from error
+            raise to_storage_error(error, f"opening {folder}") from error
 
 
 def extend_short_file(env: lmdb.Environment, folder: Path) -> None:

@@ -209,6 +209,7 @@ class _LmdbRestore(Restore):
         return self._require_database().read()
 
     def activate(self) -> None:
+        """Make the restored store the live one. The old store is closed once its last reader has finished."""
         storage = self._storage
         self._require_database().close()
         live = Database(storage._generations.finish(), storage._settings)

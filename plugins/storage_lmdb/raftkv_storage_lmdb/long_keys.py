@@ -38,12 +38,12 @@ def split(table: str, key: bytes) -> tuple[list[_Row], bytes]:
     The first branch is stored in `table`, and all other rows in LMDB's unnamed table.
     """
     branches = []
-    above = table.encode() + b"\0"
+    table_prefix = table.encode() + b"\0"
     while len(key) >= BRANCH_BYTES:
         branch = key[:BRANCH_BYTES]
-        head = _TRIE_PREFIX + blake2b(above + branch, digest_size=POINTER_BYTES - len(_TRIE_PREFIX)).digest()
+        head = _TRIE_PREFIX + blake2b(table_prefix + branch, digest_size=POINTER_BYTES - len(_TRIE_PREFIX)).digest()
         branches.append((branch, head))
-        above = b""
+        table_prefix = b""  # deeper branches begin with the previous head, which already depends on the table
         key = head + key[BRANCH_BYTES:]
     return branches, key
 
@@ -78,14 +78,15 @@ def walk(
     first = start[:BRANCH_BYTES]
     stop = _ABOVE_ALL_KEYS if end is None else end
     with txn.cursor(db) as cursor:
-        for row in btree.rows(stop if reverse else first, reverse) if btree else _seek(cursor, first, stop, reverse):
+        rows = btree.rows(stop if reverse else first, reverse) if btree else _seek(cursor, first, stop, reverse)
+        for row in rows:
             if not first <= row[0] < stop:
                 return
-            if len(row[1]) != POINTER_BYTES:
+            if len(row[1]) != POINTER_BYTES:  # an ordinary row
                 yield row
-            elif len(row[0]) < BRANCH_BYTES:
+            elif len(row[0]) < BRANCH_BYTES:  # the value points to chunks
                 yield row[0], reassemble(txn, row[1])
-            else:
+            else:  # a branch: the rest of its keys follow `head` in the unnamed table
                 branch, head = row
                 low = start[BRANCH_BYTES:] if branch == first else b""
                 high = end[BRANCH_BYTES:] if end is not None and end.startswith(branch) else None

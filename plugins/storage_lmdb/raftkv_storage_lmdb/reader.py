@@ -35,6 +35,7 @@ class LmdbReader(StorageReader):
     """
 
     def __init__(self, directory: Path, settings: LmdbSettings) -> None:
+        """Pin the current generation, and open its database or share the one that this process has open."""
         self._held = HeldGeneration(directory, name="lmdb", engine=settings.engine)
         self.generation: Final = self._held.number
         folder = self._held.folder

@@ -34,6 +34,7 @@ never shrinks, and the log needs space, too."""
 _PAGE_HEADER_BYTES: Final = 64
 """An upper bound on the size of a page header, for all versions of LMDB."""
 _PAGE_NUMBER_BYTES: Final = 8
+_META_PAGES: Final = 2
 
 
 @dataclass(slots=True)
@@ -89,8 +90,9 @@ def measure(env: lmdb.Environment, txn: lmdb.Transaction[Any], tables: Iterable[
     stats = [txn.stat(), *(txn.stat(table) for table in tables)]
     size_bytes = stats[0]["psize"]
     end = env.info()["last_pgno"] + 1
-    used = 2 + sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
-    used += -(-max(0, end - used) * _PAGE_NUMBER_BYTES // size_bytes)
+    used = _META_PAGES + sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
+    free_list_bytes = max(0, end - used) * _PAGE_NUMBER_BYTES
+    used += -(-free_list_bytes // size_bytes)  # rounded up to whole pages
     rows = sum(stat["entries"] for stat in stats[1:])
     return Pages(size_bytes, end, used, rows, max(stat["depth"] for stat in stats))
 

@@ -112,6 +112,7 @@ class LmdbRead(_BaseTransaction):
         """Why the transaction is no longer usable; empty while it is open."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
+        """Return a key's value, following a long key to its leaf row and a pointer to its chunks."""
         db = self._tables[table]
         txn = self.txn
         try:
@@ -139,6 +140,7 @@ class LmdbRead(_BaseTransaction):
             return self.get_many(table, keys)
 
     def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        """List keys without reading values. If a long key's branch is among them, fall back on a full scan."""
         if limit > LONG_SCAN_ROWS:
             self._owner.read_ahead.begin()
         txn = self.txn
@@ -212,6 +214,7 @@ class LmdbRead(_BaseTransaction):
                         self._owner.read_ahead.begin()
                     yield row
 
+                # The scan is long: keep read-ahead on, by renewing it after every `LONG_SCAN_ROWS` rows.
                 for row in rows:
                     if btree is None:
                         self._owner.read_ahead.begin()
@@ -223,7 +226,7 @@ class LmdbRead(_BaseTransaction):
             except lmdb.Error as error:
                 self._raise_unless_renewed(txn, error)
 
-            if row is not None:
+            if row is not None:  # the map was resized: resume after the last row that was yielded
                 start, end = _range_after(row[0], start, end, reverse)
 
     def close(self) -> None:
@@ -379,7 +382,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             except lmdb.MapFullError as error:
                 if not self._owner.can_grow():
                     raise
-                error.__traceback__ = None
+                error.__traceback__ = None  # it refers to the transaction; see `_abort`
             self._abort()
             self._txn = self._owner.grow_and_begin()
             to_do = self._written
@@ -399,20 +402,22 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
     # ---------------------------------------------------------------- long keys
 
     def _put_long(self, table: str, rows: list[tuple[bytes, bytes]]) -> None:
-        first: dict[bytes, bytes] = {}
-        further: dict[bytes, bytes] = {}
+        """Write rows with long keys: any missing branches of the trie (`long_keys.py`), then the leaves."""
+        top_branches: dict[bytes, bytes] = {}
+        deeper_branches: dict[bytes, bytes] = {}
         leaves = []
         for key, value in rows:
             branches, leaf = split(table, key)
-            first.update(branches[:1])
-            further.update(branches[1:])
+            top_branches.update(branches[:1])
+            deeper_branches.update(branches[1:])
             leaves.append((leaf, value))
 
-        self._put(self._tables[table], [*first.items()], overwrite=False)
-        self._put(None, [*further.items()], overwrite=False)
+        self._put(self._tables[table], [*top_branches.items()], overwrite=False)
+        self._put(None, [*deeper_branches.items()], overwrite=False)
         self._put_values(None, leaves, [len(value) for _leaf, value in leaves])
 
     def _delete_long(self, table: str, key: bytes) -> bool:
+        """Delete a long key's leaf row and its unused branches; return whether the key existed."""
         branches, leaf = split(table, key)
         if self._has_chunks:
             self._delete_chunks(None, [leaf])
@@ -439,7 +444,8 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             if not fits:
                 self._budget.growth_bytes -= len(value) + self._budget.chunk_bytes
                 fits = self._budget.growth_bytes >= 0
-            fitting.append((key, value if fits and not is_pointer(value) else self._put_chunks(value)))
+            stored = value if fits and not is_pointer(value) else self._put_chunks(value)
+            fitting.append((key, stored))
         return fitting
 
     def _put_chunks(self, value: bytes) -> bytes:
