@@ -78,8 +78,8 @@ class BootstrapCheck:
         clock = engine.context.clock
         me = engine.me
         self._initial_members = {member.node_id: member.address for member in members}
-        waiting = {member.node_id: "" for member in members if member.node_id != me}
-        if not waiting:
+        waiting = {member.node_id: "" for member in members if member.node_id != me}  # each with its last error
+        if not waiting:  # the only member: an existing cluster that knows this node would dial it meanwhile
             await clock.sleep(LISTEN_S)
             peer = engine.peers.handshaker.contacted_by
             if peer:
@@ -133,7 +133,7 @@ class BootstrapCheck:
         """
         engine = self._engine
         me = engine.me
-        mine = engine.context.identity.directory_id
+        my_directory = engine.context.identity.directory_id
         if not status.begun:
             if status.members and status.members != self._initial_members:
                 raise IdentityMismatch(
@@ -145,7 +145,7 @@ class BootstrapCheck:
                 self.directories[node_id] = status.directories[node_id]
             return True
 
-        if me in status.members and status.directories.get(me, mine) == mine:
+        if me in status.members and status.directories.get(me, my_directory) == my_directory:
             return False
         if me in status.members:
             raise IdentityMismatch(f"cannot bootstrap: according to {node_id}, {lost_disk_message(me)}")

@@ -63,7 +63,7 @@ class Throttle:
         """Increase every peer's catch-up allowance in proportion to `size_bytes` of new writes."""
         burst_begin = self._clock.monotonic() - self._burst_s
         for peer, bucket in list(self.buckets.items()):
-            if bucket.free_at < burst_begin:
+            if bucket.free_at < burst_begin:  # nothing was sent lately, so the peer is no longer catching up
                 del self.buckets[peer]
             else:
                 earned_bytes = bucket.earned_bytes + WRITE_RATE_FACTOR * size_bytes

@@ -49,13 +49,15 @@ class CloneDetector:
     async def check(self, hello: Hello, challenged_at: float) -> str:
         """Return the reason to reject a connecting peer as a second instance (clone) of a running member, or ""."""
         link = self._peers.links.get(hello.node_id)
-        if link is not None and (hello.node_id, hello.process) in self._rollback.suspects:  # refused later
+        if link is not None and (hello.node_id, hello.process) in self._rollback.suspects:
+            # The log check will refuse this process, so only record it for `findings`.
             self._record_refusal(hello, link.addresses[0], challenged_at)
         if link is None or not link.connected:
             return await self._check_address(hello)
         if not link.reaches_other_process(hello):
             return ""
 
+        # Two processes claim to be the member. The real one is the one that responds at its address now.
         address, process = await self._locate(link.node_id, link.directory_id, link.addresses)
         if link.process != process:  # the member has restarted, or is back at its address
             link.reconnect()

@@ -55,7 +55,7 @@ class ConfChanger:
             if leader != engine.me:
                 answer = await self._forward(leader, what, node_id, address, deadline)
             elif await self._transfer_before_removal(what, node_id, deadline):
-                continue
+                continue  # the new leader removes this node
             else:
                 await self._change_as_leader(what, node_id, address, deadline)
                 return
@@ -66,9 +66,11 @@ class ConfChanger:
             await engine.context.clock.sleep(RETRY_INTERVAL_S)  # this node may not know the new leader yet
 
     async def _forward(self, leader: str, what: str, node_id: str, address: str, deadline: float) -> Answer:
+        """Send a change to the leader, and return its response. Raises OutcomeUnknown if there is none."""
         engine = self._engine
         left_s = deadline - engine.context.clock.monotonic()
-        left_ms = max(1, int(max(left_s / 2, left_s - RESPONSE_MARGIN_S) * 1_000))
+        leader_timeout_s = max(left_s / 2, left_s - RESPONSE_MARGIN_S)
+        left_ms = max(1, int(leader_timeout_s * 1_000))
         answer = await engine.call(leader, lambda number: Change(number, what, node_id, address, left_ms), deadline)
         if answer is None:
             raise OutcomeUnknown(
@@ -77,7 +79,7 @@ class ConfChanger:
         return answer
 
     async def _transfer_before_removal(self, what: str, node_id: str, deadline: float) -> bool:
-        """Transfer leadership if the leader itself is to be removed, so that its successor removes it."""
+        """Transfer leadership if the leader itself is to be removed; return whether it was transferred."""
         engine = self._engine
         if what != REMOVE or node_id != engine.me or len(engine.membership.latest) == 1:
             return False
@@ -166,18 +168,7 @@ class ConfChanger:
             await self._check_override(link)
 
             with self._exclusive():
-                while True:
-                    began = engine.context.clock.monotonic()
-                    caught_up = await self._wait_for_catch_up(
-                        link, partial(self._has_index, node_id, raft.commit, term), deadline
-                    )
-                    if not caught_up or not engine.leads_in(term):
-                        raise Unavailable(
-                            f"{node_id} at {address} did not catch up in time; {link.refusal or 'retry'}"
-                        )
-                    if engine.context.clock.monotonic() - began <= CATCH_UP_ROUND_S:
-                        break
-
+                await self._catch_up_in_rounds(link, address, term, deadline)
                 directories = {**engine.membership.directories, node_id: link.directory_id}
                 await self._commit({**engine.membership.latest, node_id: address}, directories, deadline)
         finally:
@@ -186,6 +177,18 @@ class ConfChanger:
             engine.report_alone()
             if node_id not in engine.membership.latest:
                 engine.peers.drop(node_id)
+
+    async def _catch_up_in_rounds(self, link: Link, address: str, term: int, deadline: float) -> None:
+        """Wait for a new member to reach the commit index, again and again, until it does so quickly."""
+        engine = self._engine
+        while True:
+            began = engine.context.clock.monotonic()
+            has_commit = partial(self._has_index, link.node_id, engine.raft.commit, term)
+            caught_up = await self._wait_for_catch_up(link, has_commit, deadline)
+            if not caught_up or not engine.leads_in(term):
+                raise Unavailable(f"{link.node_id} at {address} did not catch up in time; {link.refusal or 'retry'}")
+            if engine.context.clock.monotonic() - began <= CATCH_UP_ROUND_S:
+                return
 
     async def _check_override(self, link: Link) -> None:
         """Reject a new member if `cluster.members` overrides its address with one at which it cannot be reached."""
@@ -217,15 +220,15 @@ class ConfChanger:
         """Handle a request to add an existing member: succeed only if the same node responds at its address."""
         engine = self._engine
         link = engine.link(node_id)
-        is_there = address in (engine.membership.latest[node_id], *engine.addresses(node_id))
-        if is_there:
+        is_known_address = address in (engine.membership.latest[node_id], *engine.addresses(node_id))
+        if is_known_address:
             await engine.until(lambda: link.connected or link.lost_disk, deadline)
             if link.connected:
                 return
 
         if link.lost_disk:
             raise InvalidRequest(link.refusal, code="member_exists")
-        if is_there:
+        if is_known_address:
             raise Unavailable(f"{node_id} is a member already, but is unreachable: {link.refusal or 'no answer'}")
         raise _address_error(node_id, link.address)
 
@@ -282,12 +285,12 @@ class ConfChanger:
         try:
             engine.rounds.give_up_lease()
             while engine.leads_in(term) and engine.context.clock.monotonic() < deadline:
-                target = node_id or max(others, key=lambda peer: (peer not in asked, engine.raft.match(peer), peer))
+                target = node_id or self._choose_successor(others, asked)
                 await engine.until(partial(self._has_whole_log, target, term), deadline)
                 if engine.leads_in(term) and self._has_whole_log(target, term):
                     engine.replicator.transfer_term = term
                     engine.send(target, Takeover(term))
-                    asked.add(target)  # members that did not take over come last in the next try
+                    asked.add(target)
                     await engine.until(
                         lambda: not engine.leads_in(term), min(deadline, engine.deadline(RETRY_INTERVAL_S))
                     )
@@ -303,6 +306,10 @@ class ConfChanger:
         finally:
             engine.transferring = False
             engine.wake()
+
+    def _choose_successor(self, others: list[str], asked: set[str]) -> str:
+        """Return the member with the most entries, preferring those that were not yet asked to take over."""
+        return max(others, key=lambda peer: (peer not in asked, self._engine.raft.match(peer), peer))
 
     async def _wait_for_successor(self, node_id: str, deadline: float) -> None:
         """Raise Unavailable unless a member responds and has the current log. Writes continue meanwhile."""

@@ -60,7 +60,7 @@ class DialAddresses:
         listed = self.configured.get(node_id, stored)
         unlisted = advertised
         meeting = self.meetings.get(node_id)
-        if stored is not None and meeting:
+        if stored is not None and meeting:  # once a member was reached, what it advertises is no longer trusted
             unlisted = meeting.address if meeting.listed == listed else None
         if unlisted == stored:
             unlisted = None
@@ -81,7 +81,8 @@ class DialAddresses:
         """
         listed = self.listed(self._me)
         advertised = self._context.advertise
-        if advertised != listed and self.meetings.get(self._me) != (listed, advertised) and is_dialable(advertised):
+        was_confirmed = self.meetings.get(self._me) == (listed, advertised)
+        if advertised != listed and not was_confirmed and is_dialable(advertised):
             self.unverified_address = listed
 
     def confirm_own_address(self) -> None:
@@ -101,6 +102,7 @@ class DialAddresses:
         )
 
     def findings(self) -> Iterator[Finding]:
+        """Yield a finding if this node, or a peer that it reached, runs at another address than its listed one."""
         if self.unverified_address:
             yield self.wrong_address()
         for node_id, (listed, address) in self.meetings.items():

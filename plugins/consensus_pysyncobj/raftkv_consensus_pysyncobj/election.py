@@ -274,11 +274,15 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
         return max(self._SyncObj__raftElectionDeadline, self.heard_at + self._timeout_s)
 
     def tick(self) -> None:
+        """Handle an expired election timeout: ask for pre-votes, or let PySyncObj campaign if they were granted.
+
+        Resetting the timer before `_onTick` is what keeps PySyncObj from starting an election.
+        """
         now = self._enter()
         if now <= self.deadline:
             return  # PySyncObj would have nothing to do
 
-        self._SyncObj__raftLeader = None  # it is silent; PySyncObj would forget it only as a candidate
+        self._SyncObj__raftLeader = None  # the leader is silent; PySyncObj would forget it only as a candidate
         if not self.voter:
             self.reset_timer()
         elif self._cleared_to_lead_in != self.term + 1:

@@ -158,18 +158,20 @@ class Handshaker:
         proof = self.proof(
             "hello", challenge, nonce, me.node_id, node_id, kind, me.directory_id, epoch, previous=previous
         )
-        mine = PROTOCOL, me.cluster_name, me.cluster_id, me.node_id, self.context.advertise
+
+        sender = PROTOCOL, me.cluster_name, me.cluster_id, me.node_id, self.context.advertise
         mark = self._known_marks().get(node_id)
-        hello = Hello(*mine, node_id, kind, me.directory_id, epoch, nonce, proof, self._introduce(nonce, mark))
+        hello = Hello(*sender, node_id, kind, me.directory_id, epoch, nonce, proof, self._introduce(nonce, mark))
         connection.send_bytes(_encode(hello))
+
         welcome = _WELCOME.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
-        if welcome.refused and welcome.introduction is None:
+        if welcome.refused and welcome.introduction is None:  # a refusal with one is about the logs; see below
             error = OtherSecret if welcome.refused.startswith(SECRETS_DIFFER) else PeerError
             raise error(f"{node_id} refused: {welcome.refused}")
 
         directory = welcome.directory_id
-        proof = self.proof("welcome", nonce, challenge, node_id, me.node_id, directory, previous=previous)
-        if not hmac.compare_digest(welcome.proof, proof):
+        expected_proof = self.proof("welcome", nonce, challenge, node_id, me.node_id, directory, previous=previous)
+        if not hmac.compare_digest(welcome.proof, expected_proof):
             raise PeerError(f"{node_id} does not know the cluster's secret")
         if kind != "ask" and self.has_other_directory(node_id, directory):
             raise OtherDirectory(lost_disk_message(node_id))
@@ -228,28 +230,22 @@ class Handshaker:
 
         hello = _HELLO.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         signed = hello.nonce, hello.node_id, hello.to, hello.kind, hello.directory_id, hello.history_id
-        previous = bool(self.previous_secret) and hmac.compare_digest(
+        uses_previous = bool(self.previous_secret) and hmac.compare_digest(
             hello.proof, self.proof("hello", challenge, *signed, previous=True)
         )
 
-        refused = ""
-        if not (previous or hmac.compare_digest(hello.proof, self.proof("hello", challenge, *signed))):
+        if uses_previous or hmac.compare_digest(hello.proof, self.proof("hello", challenge, *signed)):
+            refused = self._describe_mismatch(hello)
+        else:
             refused = f"{SECRETS_DIFFER}: use the same secret_file on every node"
-        elif hello.protocol != PROTOCOL:
-            refused = f"expected peer protocol {PROTOCOL}, got {hello.protocol}: run one release on every node"
-        elif hello.cluster != me.cluster_name:
-            refused = f"cluster mismatch: this is cluster {me.cluster_name!r}"
-        elif hello.cluster_id and me.cluster_id and hello.cluster_id != me.cluster_id:
-            refused = f"cluster mismatch: this is cluster {me.cluster_id}"
-        elif hello.to != me.node_id:
-            refused = f"this is node {me.node_id}"  # released peers match this text
-        elif hello.kind != "ask":
+        if not refused and hello.kind != "ask":
             refused = self._refusal_reason(hello)
             if not refused and self.check_clone:
                 refused = await self.check_clone(hello, challenged_at)
 
+        # A peer that is refused only for its log still gets the proof and introduction, to check its own log.
         parts = hello.nonce, challenge, me.node_id, hello.node_id, me.directory_id
-        proof = b"" if refused else self.proof("welcome", *parts, previous=previous)
+        proof = b"" if refused else self.proof("welcome", *parts, previous=uses_previous)
         mark = marks.get(hello.node_id)
         introduction = None if refused else self._introduce(challenge, mark)
         if not refused and hello.kind != "ask" and self.rollback:
@@ -261,7 +257,21 @@ class Handshaker:
             raise PeerError(f"{hello.node_id or 'a peer'} was refused: {refused}")
         return hello
 
+    def _describe_mismatch(self, hello: Hello) -> str:
+        """Return how the peer expects another protocol, cluster or node than this one, or ""."""
+        me = self.context.identity
+        if hello.protocol != PROTOCOL:
+            return f"expected peer protocol {PROTOCOL}, got {hello.protocol}: run one release on every node"
+        if hello.cluster != me.cluster_name:
+            return f"cluster mismatch: this is cluster {me.cluster_name!r}"
+        if hello.cluster_id and me.cluster_id and hello.cluster_id != me.cluster_id:
+            return f"cluster mismatch: this is cluster {me.cluster_id}"
+        if hello.to != me.node_id:
+            return f"this is node {me.node_id}"  # released peers match this text
+        return ""
+
     def _refusal_reason(self, hello: Hello) -> str:
+        """Return why an authenticated peer may not send messages or snapshots, or "". May set `contacted_by`."""
         if self.closed_reason:
             if hello.history_id:
                 self.contacted_by = hello.node_id

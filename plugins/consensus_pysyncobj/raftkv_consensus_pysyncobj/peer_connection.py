@@ -119,6 +119,7 @@ class PeerConnection:
         self._unread += session.decrypt(b"")
 
     def _advance(self, session: TlsSession) -> bool:
+        """Feed the unread bytes to the TLS handshake and send its output; return whether it is complete."""
         received = bytes(self._unread)
         self._unread = bytearray()
         try:
@@ -131,7 +132,7 @@ class PeerConnection:
     async def _skip_challenge(self) -> None:
         """Discard the cleartext challenge that a listener may send before it sees that this side uses TLS."""
         await self._read_more(READ_BYTES)
-        if not self._unread[0]:
+        if not self._unread[0]:  # a short frame begins with a zero byte, and a TLS record never does
             await self.receive_bytes(CHALLENGE_BYTES_MAX)
 
     async def _read_more(self, bytes_max: int) -> None:

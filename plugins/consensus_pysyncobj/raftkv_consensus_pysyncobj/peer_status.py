@@ -43,7 +43,7 @@ class PeerStatus:
         engine = self._engine
         raft = engine.raft
         link = engine.peers.links.get(node_id)
-        mine = node_id == engine.me
+        is_me = node_id == engine.me
         role: Role | None = None
         if node_id not in engine.membership.committed:
             role = "learner"
@@ -52,14 +52,14 @@ class PeerStatus:
 
         match: int | None = None
         if engine.leads:
-            match = engine.log.synced_index if mine else raft.match(node_id)
+            match = engine.log.synced_index if is_me else raft.match(node_id)
 
         is_connected = link is not None and link.connected
         return MemberStatus(
             node_id,
             address,
             role,
-            reachable=mine or (is_connected and not self._is_silent(node_id)),
+            reachable=is_me or (is_connected and not self._is_silent(node_id)),
             match_index=match,
             lag=None if match is None else engine.log.last_index - match,
         )
@@ -119,7 +119,7 @@ class PeerStatus:
     def handle_request(self, peer: str, message: MembersAsked) -> None:
         """Respond to a peer's request for this node's status or, as the leader, for all members' statuses."""
         engine = self._engine
-        if message.id < 0:
+        if message.id < 0:  # a negative id asks for this node's description; see `description_of`
             engine.send(peer, Answer(message.id, 0, 0, "", DESCRIBED, engine.context.describe()))
             return
         refused = "" if engine.leads else f"{engine.me} is no longer the leader"

@@ -291,11 +291,12 @@ class PeerTransport:
         It is replaced if its address is not in `addresses`, or the preferred one changed.
         """
         link = self.links.get(node_id)
-        if link is not None and link.address in addresses and addresses[0] in (link.address, link.addresses[0]):
-            link.addresses = addresses
-            return link
         if link is not None:
+            if link.address in addresses and addresses[0] in (link.address, link.addresses[0]):
+                link.addresses = addresses
+                return link
             link.close()
+
         link = self.links[node_id] = Link(self, node_id, addresses)
         return link
 
@@ -369,6 +370,7 @@ class PeerTransport:
     async def _connect_with_either_secret(
         self, node_id: str, address: str, kind: Kind, *, encrypt: bool
     ) -> PeerConnection:
+        """Connect with the current cluster secret; if the peer refuses it, with the previous one."""
         try:
             return await self._connect(node_id, address, kind, encrypt=encrypt, previous=False)
         except OtherSecret:
@@ -471,6 +473,7 @@ class PeerTransport:
         return is_linked or not self.is_member(hello.node_id)
 
     async def _wait_for_dial_back(self, hello: Hello) -> None:
+        """Wait until this node's own link reaches the process that sent `hello`."""
         while not self._is_dialled_back(hello):
             link = self.links.get(hello.node_id)
             if link is not None and link.reaches_other_process(hello):
@@ -479,6 +482,7 @@ class PeerTransport:
             await self._linked.wait()
 
     async def _receive(self, connection: PeerConnection, hello: Hello) -> None:
+        """Dispatch a peer's messages until its connection ends, then raise the reason."""
         inbox = _Inbox(self, hello)
         self._inboxes.append(inbox)
         try:

@@ -122,6 +122,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         return await self.rollback.forget_witness(confirm)
 
     async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
+        """Start the log at `base`, and write its first entry: the initial membership."""
         log = self.log
         if log.last != base and log.last_index <= base.index:
             log.reset(base)
@@ -141,6 +142,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         await log.wait_flushed()
 
     async def start(self, machine: Machine) -> None:
+        """Load the membership, connect the parts of the engine, listen for peers, and start the timers."""
         self.machine = machine
         self.membership.reset(max(self.log.base, min(machine.applied, self.log.last)), machine.engine_state)
         self._scan_log()
@@ -185,8 +187,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.peers.on_inbound = self._on_inbound
         self.peers.on_snapshot = self.snapshots.receive
 
-        self._role = "follower"
-        # a sole member may use any address, and a new member has no clone
+        self._role = "follower"  # means "running": the election knows whether this node leads
+        # A sole member may use any address, and a member with only the first entry has no clone yet.
         if self.others() and self.log.last_index > 1:
             self.dial_addresses.check_own_address()
 
@@ -203,6 +205,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self._report_role()
 
     async def stop(self, *, transfer: bool, deadline_s: float) -> None:
+        """Transfer leadership if asked to, end all waits and requests, and close the connections and the log."""
         if transfer and self.leads and self.others():
             with suppress(RequestError):  # without a successor, the other members hold an election
                 await self.confchange.transfer(None, min(STEP_DOWN_TIMEOUT_S, deadline_s / 2))
@@ -323,9 +326,9 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.replicator.tick()
 
     def _advance(self) -> None:
-        """Apply committed entries and wake tasks whose condition holds, without waiting for the next engine step.
+        """Report any change of role, apply one batch of committed entries, and wake the tasks whose condition holds.
 
-        Whatever is left is done in that step.
+        A background task applies any further batches.
         """
         raft = self.raft
         if raft.election.state != self._reported:
@@ -337,6 +340,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self._check_waits()
 
     def _on_synced(self, _index: int) -> None:
+        """After a log sync, commit what the leader can; a follower schedules applying its synced entries."""
         if self.raft.leads:
             try:
                 self.replicator.advance_commit()  # acknowledgements that were ahead of this disk count now
@@ -418,7 +422,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         return await forward(self, leader, entry, deadline)
 
     def place(self, entry: bytes) -> Position | None:
-        if self._role != "follower" or not self.raft.leads or self.transferring:
+        """Append an entry at once if this node leads; otherwise return None, and `submit` handles it."""
+        if self._role != "follower" or not self.raft.leads or self.transferring:  # "follower" here means running
             return None
         try:
             check_entry(entry)
@@ -432,6 +437,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
     # ---------------------------------------------------------------- called by the peer transport
 
     def _received(self, peer: str, message: Message) -> None:
+        """Handle a peer's message, then apply what it committed: at once as the leader, else in the next step."""
         if self._role == "stopped":
             return
         try:
@@ -463,10 +469,10 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.rollback.record_link(peer, link.address, link.process)
             self.record_meeting(link)
 
-        if not connected and peer == self.raft.election.leader:
-            self._hurry_election(peer)
         if not connected:
-            self.rollback.collect()  # before the term ends
+            if peer == self.raft.election.leader:
+                self._hurry_election(peer)
+            self.rollback.collect()  # update the marks now: they can only be derived within the current term
             for asked, future in self._pending.values():
                 if asked == peer and not future.done():
                     future.set_result(None)
@@ -481,6 +487,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         """
         rivals = sorted(self.membership.latest.keys() - {leader})
         if self.me in rivals:
+            # Each rival gets a slot of the timeout's range, and campaigns just after its slot begins.
             self.raft.election.shorten_timeout((rivals.index(self.me) + 0.1) / (len(rivals) + 1))
             self.context.spawn(self._tick_within(self.settings.election_max_ms / 1_000), "early election")
 

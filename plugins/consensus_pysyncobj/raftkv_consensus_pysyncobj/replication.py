@@ -157,7 +157,7 @@ class Replicator(Votes):
         if append.marks:
             self._rollback.merge(peer, append.marks)
 
-        if self.installing:
+        if self.installing:  # only a sign of life: no entries are accepted while a snapshot is installed
             self._send(peer, Ack(append.term, append.round, False, 0))
             return
 
@@ -194,9 +194,10 @@ class Replicator(Votes):
         log = self._log
         raft = self.raft
         prev = append.prev_index
-        known = 0
+        already_present = 0
         committed = max(raft.commit, raft.earlier_commit)
-        if prev > log.last_index or (prev >= log.base.index and log.term_at(prev) != append.prev_term):
+        lacks_prev = prev > log.last_index or (prev >= log.base.index and log.term_at(prev) != append.prev_term)
+        if lacks_prev:
             if prev <= committed:
                 self._rollback.refuse_divergence(peer, prev)
             else:
@@ -206,9 +207,9 @@ class Replicator(Votes):
         for index, term, _kind, _data in append.entries:
             if index > log.base.index and log.term_at(index) != term:
                 break
-            known += 1
+            already_present += 1
 
-        new = append.entries[known:]
+        new = append.entries[already_present:]
         if new and new[0].index <= committed:
             self._rollback.refuse_divergence(peer, new[0].index)
             return None
@@ -229,8 +230,8 @@ class Replicator(Votes):
         if prev > log.last_index:
             return log.last_index + 1
         index = prev
-        other = log.term_at(prev)
-        while index - 1 > max(self.raft.commit, log.base.index) and log.term_at(index - 1) == other:
+        conflicting_term = log.term_at(prev)
+        while index - 1 > max(self.raft.commit, log.base.index) and log.term_at(index - 1) == conflicting_term:
             index -= 1
         return index
 
@@ -303,7 +304,7 @@ class Replicator(Votes):
             raft.on_config(entry)
 
         if raft.followers:
-            if self.throttle.buckets:
+            if self.throttle.buckets:  # a member is catching up, and new writes add to its allowance
                 self.throttle.written(len(data))
             self.unsent = True
             self._changed()
@@ -323,6 +324,7 @@ class Replicator(Votes):
         for peer, follower in raft.followers.items():
             if not follower.connected:
                 continue
+            # Flow control can only hold back a follower that has unacknowledged entries or is behind.
             if (follower.inflight_bytes or follower.next <= raft.commit) and self._must_wait(follower):
                 self.lagging.add(peer)  # serve it once it may be sent more
                 self._send(peer, self._probe(follower) or Beat(raft.term, raft.round))
@@ -354,7 +356,7 @@ class Replicator(Votes):
             if not self._must_wait(follower):
                 self.lagging.discard(peer)
                 append, size = self._build_append(follower.next)
-                if follower.connected and (append is None or size):
+                if follower.connected and (append is None or size):  # it needs a snapshot, or entries
                     self._send_append(follower, append, size)
 
     def _build_append(self, first: int) -> tuple[Append | None, int]:
@@ -384,7 +386,7 @@ class Replicator(Votes):
             follower.next = last_index + 1
             follower.inflight.append((last_index, size))
             follower.inflight_bytes += size
-            if append.prev_index < self.raft.commit:
+            if append.prev_index < self.raft.commit:  # committed entries count as catch-up traffic
                 self.throttle.sent(peer, size)
             if last_index < self._log.last_index:
                 self.lagging.add(peer)
@@ -425,12 +427,12 @@ class Replicator(Votes):
             voters = self.raft.voters
             commit = self.raft.commit
             cutoff = self._context.clock.monotonic() - self._election_max_s
-            current = [
+            others_up_to_date = [
                 each
                 for each in voters
                 if each.node_id != peer and each.acknowledged_at > cutoff and each.next > commit
             ]
-            if len(current) < (len(voters) + 1) // 2:
+            if len(others_up_to_date) < (len(voters) + 1) // 2:
                 return 0.0
 
         return wait_s
@@ -461,7 +463,7 @@ class Replicator(Votes):
                 follower.inflight_bytes -= size
             if ack.index > raft.commit:
                 self.advance_commit()
-        elif ack.index:
+        elif ack.index:  # a rejection, with the index to resend from; without an index, only a sign of life
             follower.rewind(ack.index)
 
         if follower.next <= self._log.last_index and (ack.matched or ack.index):

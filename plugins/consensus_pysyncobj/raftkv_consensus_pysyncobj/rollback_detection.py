@@ -157,8 +157,8 @@ class RollbackDetector:
         members = self._engine.membership.latest
         if not members:  # they were lost with the store
             return ["the other members"]
-        unmet = members.keys() - self._verified
-        return sorted(unmet if "" in self._forgotten else unmet.intersection(self._forgotten))
+        not_reached = members.keys() - self._verified
+        return sorted(not_reached if "" in self._forgotten else not_reached.intersection(self._forgotten))
 
     # ---------------------------------------------------------------- learning
 
@@ -255,7 +255,7 @@ class RollbackDetector:
         self._raft.synced.pop(node_id, None)  # an earlier process may have reported it, with other settings
         process = peer.process if peer else b""
         loss = self._check_own(peer.mark) if peer else ""
-        if address == self._engine.dial_addresses.listed(node_id):
+        if address == self._engine.dial_addresses.listed(node_id):  # the real member, so its report is trusted
             self.suspects.discard((node_id, process))
             if loss:
                 self._stop_on_report(node_id, loss)
@@ -267,7 +267,7 @@ class RollbackDetector:
             )
 
         refusal = self._check_peer(node_id, directory_id, mark, peer) or loss
-        if not refusal and self._processes.get(node_id) != process:
+        if not refusal and self._processes.get(node_id) != process:  # a new process, which is yet to be dialled
             self._processes[node_id] = process
             self._addresses.pop(node_id, None)
         return refusal
@@ -286,7 +286,7 @@ class RollbackDetector:
             if mark.is_synced and peer.syncs:
                 self._refused[node_id] = _refusal_finding(node_id, mark)
                 return _describe_loss(node_id, mark)
-            self._marks.pop(node_id, None)
+            self._marks.pop(node_id, None)  # `log.sync = false` permits the loss
 
         self._directories[node_id] = directory_id, peer.syncs
         self._refused.pop(node_id, None)
@@ -297,7 +297,7 @@ class RollbackDetector:
         log = self._log
         if mark is None or mark.directory_id != self._context.identity.directory_id:
             return ""
-        if mark.index < log.base.index or log.term_at(mark.index) == mark.term:
+        if mark.index < log.base.index or log.term_at(mark.index) == mark.term:  # trimmed, or present
             return ""
         if mark.is_synced and self._context.syncs:
             return (

@@ -143,7 +143,7 @@ class RaftNode(ABC):
         if self._role in ("starting", "stopped"):
             raise Unavailable(f"the node is {self._role}; retry")
         while (leader := self._reachable_leader()) is None:  # a message may unset the leader before this task runs
-            # A refusal at the next heartbeat could be too late: the node would have reported the write as unknown.
+            # Wake at the deadline. By the next heartbeat, the node could have reported the write as unknown.
             timer = self._loop.call_later(deadline - self.context.clock.monotonic() + TIMER_SLACK_S, self.wake)
             try:
                 if not await self.until(lambda: self._reachable_leader() is not None, deadline):

@@ -105,11 +105,11 @@ class SnapshotTransfer:
         engine = self._engine
         await engine.context.clock.sleep(RETRY_INTERVAL_S)
         backoff_s = min(2 * self._backoffs_s.pop(peer, RETRY_INTERVAL_S / 2), RETRY_INTERVAL_MAX_S)
-        label = self._sent_indexes.get(peer, 0)
+        snapshot_index = self._sent_indexes.get(peer, 0)
 
         def is_over() -> bool:
             follower = engine.raft.followers.get(peer) if engine.leads else None
-            return follower is None or not follower.connected or follower.acknowledged >= max(1, label)
+            return follower is None or not follower.connected or follower.acknowledged >= max(1, snapshot_index)
 
         if not await engine.until(is_over, engine.deadline(backoff_s - RETRY_INTERVAL_S)):
             self._backoffs_s[peer] = backoff_s
@@ -126,6 +126,8 @@ class SnapshotTransfer:
                     engine.resume_trim()  # release the entries retained for an earlier snapshot that failed
                 engine.context.logger.info("sending snapshot to peer", peer=peer, bytes=snapshot.length_bytes)
                 connection.send_bytes(msgspec.msgpack.encode(_Header(term, snapshot.length_bytes)))
+
+                # Only this share of the bytes counts against the rate limit, to stay within `THROTTLED_MAX_S`.
                 counted = min(1.0, THROTTLED_MAX_S * engine.settings.catch_up_rate_bytes / snapshot.length_bytes)
                 async for chunk in snapshot.chunks():
                     for start in range(0, len(chunk), FRAME_BYTES):
@@ -135,7 +137,7 @@ class SnapshotTransfer:
                         connection.send_bytes(frame)
                         await connection.drain()
 
-                connection.send_bytes(b"")
+                connection.send_bytes(b"")  # marks the end
                 await connection.drain()
             finally:
                 await snapshot.close()
@@ -152,12 +154,15 @@ class SnapshotTransfer:
         entries after it: without them it would need another one, and under load would never catch up."""
         engine = self._engine
         trimmable = index
-        for peer, label in list(self._sent_indexes.items()):
+        for peer, snapshot_index in list(self._sent_indexes.items()):
             if peer in self._sending or self._is_catching_up(peer):
-                trimmable = min(trimmable, max(label, engine.raft.match(peer)))
+                trimmable = min(trimmable, max(snapshot_index, engine.raft.match(peer)))
             else:
                 del self._sent_indexes[peer]
-        return min(self._retain_for_lagging(index), max(trimmable, engine.log.index_behind(self.budget.copy_bytes)))
+
+        for_lagging = self._retain_for_lagging(index)
+        for_snapshots = max(trimmable, engine.log.index_behind(self.budget.copy_bytes))  # within the budget
+        return min(for_lagging, for_snapshots)
 
     def _retain_for_lagging(self, index: int) -> int:
         """Lower the trim `index` within the budget, so that a member that is down or behind needs no snapshot.
@@ -175,7 +180,7 @@ class SnapshotTransfer:
         for peer in engine.others():
             link = engine.peers.links.get(peer)
             match = engine.raft.match(peer) if engine.leads else 0
-            if match >= max(1, log.base.index):
+            if match >= max(1, log.base.index):  # its position is known, and the log still reaches back to it
                 lowest = min(lowest, match)
             elif not match and (engine.leads or link is None or not link.connected):  # it may need any entry
                 lowest = 0
@@ -249,6 +254,7 @@ class SnapshotTransfer:
             await engine.log.wait_flushed()
 
     def _installed(self, position: Position) -> None:
+        """Continue after an installed snapshot. If the log lacks the entry at its position, restart the log there."""
         engine = self._engine
         log = engine.log
         if position.index >= log.base.index and log.term_at(position.index) != position.term:

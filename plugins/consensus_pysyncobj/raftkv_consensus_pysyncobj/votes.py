@@ -106,6 +106,7 @@ class Votes(ABC):
         self._count_prevote(self._me)
 
     def _on_prevote(self, peer: str, request: PreVote) -> None:
+        """Grant a pre-vote if this node has no leader, may vote, and has no newer log than the candidate."""
         raft = self.raft
         if request.term <= raft.term:
             self._send(peer, Newer(raft.term))
@@ -124,6 +125,7 @@ class Votes(ABC):
             self._campaign(self._prevote_term, takeover=False)
 
     def _campaign(self, term: int, *, takeover: bool) -> None:
+        """Start an election in `term`. `takeover` says whether it is part of a leadership transfer."""
         self._takeover = takeover
         self.elections += 1
         if not takeover:
@@ -161,6 +163,7 @@ class Votes(ABC):
         self._election.on_vote_request(peer, request)
 
     def _on_vote(self, peer: str, vote: Vote) -> None:
+        """Count a vote for this node's current candidacy, once for each voting member."""
         raft = self.raft
         if (
             vote.term == raft.term
