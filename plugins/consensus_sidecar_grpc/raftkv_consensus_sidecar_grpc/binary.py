@@ -60,8 +60,8 @@ def find_program(program_file: str) -> Path:
                 f"[consensus.sidecar] program_file {path} does not exist; leave it empty to use the program that "
                 "came with the package"
             )
-        first = "" if _SOURCES is None else "; the first start of a node builds it, with Go"
-        raise ConfigError(f"the sidecar binary {path} is missing{first}. {REMEDY}")
+        build_hint = "" if _SOURCES is None else "; the first start of a node builds it, with Go"
+        raise ConfigError(f"the sidecar binary {path} is missing{build_hint}. {REMEDY}")
 
     if not os.access(path, os.X_OK):
         raise ConfigError(f"the sidecar binary {path} is not executable: chmod +x {path}")

@@ -96,6 +96,7 @@ class FrameSocket(asyncio.Protocol):
         self._timer = None if due == inf else self._loop.call_at(due, self._fail_overdue)
 
     def _fail_overdue(self) -> None:
+        """Fail the calls whose deadline has passed, and set the timer for the next deadline."""
         next_due = inf
         for number, deadline in self._deadlines.items():
             if deadline <= self._timer_due:
@@ -113,6 +114,7 @@ class FrameSocket(asyncio.Protocol):
     # ---------------------------------------------------------------- receiving
 
     def data_received(self, data: bytes) -> None:
+        """Dispatch each complete frame, and keep the rest for the next call. An invalid frame closes the socket."""
         received = self._received
         start = 0
         received += data
@@ -154,12 +156,13 @@ class FrameSocket(asyncio.Protocol):
         task.add_done_callback(self._handler_tasks.discard)
 
     async def _serve(self, kind: int, number: int, message: bytes) -> None:
+        """Run the handler for one request, and send its response or failure."""
         try:
             self._send(pb.FRAME_ANSWER, number, await self._handler(kind, message))
         except DecodeError:
             self.close()
         except CallFailed as error:
-            if error.code is not None:
+            if error.code is not None:  # without a code, the connection is closed
                 self._send(pb.FRAME_FAILURE, number, pb.Failure(code=error.code.value[0], reason=str(error)))
 
     # ---------------------------------------------------------------- lifecycle

@@ -140,6 +140,7 @@ class FsmService(StateMachineServicer):
         return await self._serve(context, make)
 
     async def Snapshot(self, _request: pb.SnapshotRequest, context: Context) -> None:
+        """Stream a snapshot of the store to the sidecar, which sends it to a peer."""
         machine = await self._authorize(context)
         stream = parts(machine)
         try:
@@ -186,7 +187,7 @@ class FsmService(StateMachineServicer):
                 await machine.wait_for_room()
                 missing = _missing_entries(machine, entries)
 
-            if missing and self.session_id:
+            if missing and self.session_id:  # `close` clears the session id, and nothing may be applied after that
                 before = machine.applied
                 for entry in missing:
                     if entry.kind == EntryKind.CONFIG:
@@ -200,6 +201,7 @@ class FsmService(StateMachineServicer):
             return node_state(machine)
 
     async def _restore(self, machine: Machine, requests: AsyncIterator[pb.RestoreRequest]) -> pb.NodeState:
+        """Install a snapshot that the sidecar streams, and return the store's new position."""
         before = machine.applied
         try:
             await self.wait_for_install()  # an earlier sidecar's snapshot may still be installing

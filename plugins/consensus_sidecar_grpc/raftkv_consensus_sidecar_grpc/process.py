@@ -130,9 +130,9 @@ class Child:
                 self._forward_log_line(text)
 
     def _forward_log_line(self, text: str) -> None:
-        """Forward a sidecar log line.
+        """Forward a sidecar log line, and remember any reason for its exit or for a refused connection.
 
-        A non-JSON line comes from a panic, and is the exit reason unless a better follows.
+        A non-JSON line comes from a panic, and is the exit reason unless a better one follows.
         """
         try:
             fields = msgspec.json.decode(text, type=dict[str, Any])
@@ -142,8 +142,9 @@ class Child:
             return
 
         message = str(fields.pop("msg", ""))
-        why = str(fields.get(_REFUSAL_FIELDS.get(message, ""), ""))
-        if " refused: " in why or "certificate" in why:  # false if nothing listens there
+        refusal_field = _REFUSAL_FIELDS.get(message, "")
+        why = str(fields.get(refusal_field, ""))
+        if " refused: " in why or "certificate" in why:  # a failed handshake, as opposed to a closed port
             self.refusal = why
 
         level = _LEVELS.get(str(fields.pop("level", "INFO")), "info")

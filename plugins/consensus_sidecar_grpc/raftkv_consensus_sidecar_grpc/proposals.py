@@ -43,10 +43,11 @@ class Proposals:
         request = pb.SubmitRequest(entries=[entry], timeout_ms=timeout_ms(timeout_s), until_ns=until_ns)
         self.sent += 1
         try:
-            (result,) = (await session.call_framed(pb.FRAME_SUBMIT, request, pb.SubmitResponse, timeout_s)).results
+            response = await session.call_framed(pb.FRAME_SUBMIT, request, pb.SubmitResponse, timeout_s)
         except CallFailed as error:
             raise (Unavailable if error.refused else OutcomeUnknown)(str(error)) from error
 
+        (result,) = response.results
         if result.outcome == pb.OUTCOME_NOT_APPLIED:
             raise Unavailable(result.reason, retryable=result.retryable)
         if not result.position.term:

@@ -228,8 +228,12 @@ class SidecarConsensus(Consensus):
         This counts missed statuses instead of time: if this process was suspended, statuses are waiting to be read.
         """
         self._missed_statuses = 0
-        while not (await asyncio.wait((session.child.ended,), timeout=STATUS_INTERVAL_S))[0]:
-            self._missed_statuses += 1
+        while True:
+            exited, _running = await asyncio.wait((session.child.ended,), timeout=STATUS_INTERVAL_S)
+            if exited:
+                return
+
+            self._missed_statuses += 1  # each status resets it
             if (
                 self._missed_statuses == MISSED_STATUSES_MAX
                 and self.supervisor.serving is session
@@ -400,6 +404,7 @@ class SidecarConsensus(Consensus):
         return bytes(response.data)
 
     async def try_connections(self, context: ConsensusContext, settings: SidecarSettings) -> Mapping[str, str] | None:
+        """Dial the other members with a dry run of a second sidecar, which needs no session or sockets."""
         membership = self._status.membership
         members = [*members_of(membership), *observers_of(membership)] or context.members
         others = {each.node_id: each.address for each in members if each.node_id != context.identity.node_id}
@@ -457,7 +462,9 @@ class SidecarConsensus(Consensus):
             self.context.spawn(self._trim(session, pb.TrimRequest(index=index)), "trim")
 
     def set_log_budget(self, budget: LogBudget) -> None:
+        """Send the sidecar its log budget, unless it already has about the same one."""
         session = self.supervisor.serving
+        # `keep_entries` and `keep_bytes`, unless they are -1, cap the budget's first two fields.
         away = (given if own < 0 else min(own, given) for own, given in zip(self._keep, budget, strict=False))
         budget = LogBudget(*map(_round_down, (*away, budget.copy_bytes)))
         if session is not None and self._budget != (session, budget):

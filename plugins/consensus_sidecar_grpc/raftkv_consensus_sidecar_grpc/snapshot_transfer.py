@@ -73,10 +73,13 @@ async def install(
             raise StreamInvalid(f"the snapshot transfer was interrupted {left} bytes before its end; send it again")
         await _put(chunks, None, installing)
     except BaseException as error:
-        gone = StreamInvalid("the snapshot was interrupted") if isinstance(error, asyncio.CancelledError) else error
-        while not chunks.empty():  # `put` could wait for a full queue, and the call may be cancelled meanwhile
+        failure = (
+            StreamInvalid("the snapshot was interrupted") if isinstance(error, asyncio.CancelledError) else error
+        )
+        # Abort the installing task with the error. Empty the queue first, so that nothing here waits for a slot.
+        while not chunks.empty():
             chunks.get_nowait()
-        chunks.put_nowait(gone)
+        chunks.put_nowait(failure)
         await asyncio.wait((installing,))
         raise
 

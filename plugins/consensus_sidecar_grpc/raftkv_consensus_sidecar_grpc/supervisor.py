@@ -137,13 +137,13 @@ class Supervisor:
         machine = self._fsm_service.machine
         assert machine is not None
         await self._fsm_service.wait_for_install()
-        reported = self._refusal
-        if reported is not None:  # before it could campaign
-            await self._refuse_to_lead(session, reported)
+        earlier_refusal = self._refusal
+        if earlier_refusal is not None:  # send it before the sidecar can campaign
+            await self._refuse_to_lead(session, earlier_refusal)
 
         await session.call(session.stub.Start, pb.StartRequest(state=node_state(machine)), None)
         self.serving = session
-        if self._refusal is not None and reported is None:  # the refusal came during the start
+        if self._refusal is not None and earlier_refusal is None:  # the refusal came during the start
             await self._refuse_to_lead(session, self._refusal)
         self._context.spawn(self._watch(session), "watch")
 
@@ -173,6 +173,7 @@ class Supervisor:
         context = self._context
         machine = self._fsm_service.machine
         if self._sockets is None:
+            # Only for the first sidecar: start the node's server, which all later ones use too.
             self._sockets = Sockets(context.directory, self._settings)
             await self._fsm_service.listen(self._sockets.node)
             self._sockets.protect()
