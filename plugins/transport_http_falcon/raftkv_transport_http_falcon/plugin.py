@@ -126,8 +126,8 @@ class HttpSettings(ListenerSettings, kw_only=True):
 def _listeners(settings: HttpSettings) -> Sequence[Listener]:
     """Describe the clients' listener, and the management listener if there is one."""
     is_encrypted = bool(settings.tls_cert_file)
-    both_ask = settings.access == "names" or bool(settings.tls_client_ca_file)
-    asks = both_ask or bool(settings.token_file)
+    both_require_credential = settings.access == "names" or bool(settings.tls_client_ca_file)
+    asks = both_require_credential or bool(settings.token_file)
     clients = Listener(
         "http",
         settings.bind,
@@ -140,7 +140,7 @@ def _listeners(settings: HttpSettings) -> Sequence[Listener]:
     if not settings.management_bind:
         return [clients]
 
-    asks = both_ask or bool(settings.management_token_file)
+    asks = both_require_credential or bool(settings.management_token_file)
     management = Listener(
         "management",
         settings.management_bind,

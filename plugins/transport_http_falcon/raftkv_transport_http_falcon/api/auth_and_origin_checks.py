@@ -92,6 +92,7 @@ class AccessControl:
             raise Unauthorized(f"{error}; send the header Authorization: Bearer TOKEN") from None
 
     def _check_host(self, host: bytes) -> None:
+        """Raise Problem 421 unless the Host header is an address or a known name; cache accepted hosts."""
         name = _host_name(host.decode("latin-1").strip(" \t"))
         if name and not (_is_address(name) or name in self._hosts or name.endswith(".localhost")):
             raise Problem(
@@ -104,6 +105,7 @@ class AccessControl:
             self._good_hosts.add(host)
 
     def _check_site(self, fields: Mapping[bytes, bytes]) -> None:
+        """Raise Problem 403 if Sec-Fetch-Site or Origin shows that another site made the request."""
         site = fields.get(b"sec-fetch-site", b"same-origin")
         origin = fields.get(b"origin")
         authority = None if origin is None else origin.rpartition(b"://")[2].strip(b" \t").lower()

@@ -27,7 +27,7 @@ def count_failure(node: Store, req: Request, problem: Problem, *, is_early: bool
     """Count an error response, unless its caller is to blame. With `is_early`, the route's handler has not run."""
     if not problem.is_server_error or req.path in _PROBE_PATHS:
         return
-    if not is_early and problem.retryable and _has_short_timeout(req):
+    if not is_early and problem.retryable and _has_short_timeout(req):  # the caller allowed too little time
         return
 
     req.scope[CONNECTION].shared.metrics.count_server_error()

@@ -98,11 +98,11 @@ def _describe_operation(path: str, method: str, operation: Operation) -> dict[st
             answer["content"][CONTENT_TYPE] = {"schema": _schema(Problem)}
 
     parameters: list[dict[str, Any]] = [{"$ref": f"#/components/parameters/{name}"} for name in operation.parameters]
-    named = _NAMED.search(path)
-    if named:
-        text = {"schema": {"type": "string", "minLength": 1}}
-        about = _parameter(named[1]) if named[1] in PARAMETERS else text
-        parameters.append({**about, "name": named[1], "in": "path", "required": True})
+    path_parameter = _NAMED.search(path)
+    if path_parameter:
+        any_text = {"schema": {"type": "string", "minLength": 1}}
+        about = _parameter(path_parameter[1]) if path_parameter[1] in PARAMETERS else any_text
+        parameters.append({**about, "name": path_parameter[1], "in": "path", "required": True})
 
     described: dict[str, Any] = {
         "summary": _strip_links(operation.what),

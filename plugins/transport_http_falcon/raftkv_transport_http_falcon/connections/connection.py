@@ -111,6 +111,7 @@ class ServerConnection(asyncio.Protocol):
     # called by the transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Set up input, output and the request parser, and refuse the connection if there are too many."""
         self.transport = cast(asyncio.Transport, transport)
         self._is_tls = transport.get_extra_info("sslcontext") is not None
         self._input = Input(self.transport, self.data_received)
@@ -143,6 +144,7 @@ class ServerConnection(asyncio.Protocol):
             self._refuse(Problem(503, "too_many_connections", detail, retryable=True))
 
     def connection_lost(self, _error: Exception | None) -> None:
+        """Release the connection's buffers and body budget, and abandon its running and queued requests."""
         self.is_lost = True
         self._input.discard()
         self.output.discard()
@@ -163,6 +165,7 @@ class ServerConnection(asyncio.Protocol):
         self._reader.close()
 
     def data_received(self, data: bytes) -> None:
+        """Parse received bytes, a large read in several steps. A closing connection discards them, up to a limit."""
         if self._reader.phase == DISCARDING:
             self._discarded_bytes += len(data)
             if self._discarded_bytes > _LINGER_BYTES:
@@ -201,6 +204,7 @@ class ServerConnection(asyncio.Protocol):
         self.output.pause()
 
     def resume_writing(self) -> None:
+        """Continue once the client has read enough output: with the next queued request, or with reading."""
         self.output.resume()
         if self.output.is_full:
             return
@@ -228,6 +232,7 @@ class ServerConnection(asyncio.Protocol):
             self.write(_CONTINUE)
 
     def admit(self, scope: Scope) -> bool:
+        """Check a request's access and its user's share of body memory; return whether the body will be read."""
         try:
             is_read = self._application.admit(scope)
             used = self.shared.bodies_bytes
@@ -259,9 +264,10 @@ class ServerConnection(asyncio.Protocol):
         return 0 if other is self else other._reader.reserved + (other._exchange.reserved if other._exchange else 0)
 
     def take(self, scope: Scope, body: bytes, *, keep_alive: bool, reserved: int) -> None:
+        """Start a parsed request at once, or queue it behind earlier ones. Raises Problem for an abandoned write."""
         if self._is_stale or (scope["method"] not in SAFE and self.loop.time() > self._checked_until):
             self._check_fresh(scope, reserved)
-            keep_alive &= not self._is_stale
+            keep_alive &= not self._is_stale  # a stale connection serves this read, and then closes
 
         scope[BODY] = body
         exchange = Exchange(self, scope, keep_alive=keep_alive, reserved=reserved)
@@ -329,6 +335,7 @@ class ServerConnection(asyncio.Protocol):
         await self._drain_waiter
 
     def finished(self, exchange: Exchange) -> None:
+        """After a complete response, close the connection, start the next queued request, or become idle."""
         self._exchange = None
         self.shared.bodies_bytes -= exchange.reserved
         streamed_body = self._reader.streamed_body
@@ -344,6 +351,7 @@ class ServerConnection(asyncio.Protocol):
             self._reader.deadline = self.loop.time() + self._limits.keepalive_s
 
     def fail(self, exchange: Exchange) -> None:
+        """End a request whose handler failed: send error 500, or cut off a stream that has begun."""
         if self.is_lost:
             return
         if exchange.state == Exchange.STREAMING:
@@ -378,7 +386,7 @@ class ServerConnection(asyncio.Protocol):
             return
 
         following = self._queue.popleft()
-        if isinstance(following, bytes):
+        if isinstance(following, bytes):  # an error response that `_refuse` has queued
             self._send_last(following)
             return
 

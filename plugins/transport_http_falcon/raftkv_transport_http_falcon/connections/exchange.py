@@ -291,6 +291,7 @@ class Exchange:
             await self._connection.drained()
 
     def end_stream(self, status: int) -> None:
+        """Mark the end of a streamed body, with the last chunk or, in HTTP/1.0, by allowing a normal close."""
         connection = self._connection
         if connection.is_lost:
             return

@@ -65,6 +65,7 @@ class ConnectionManager(WorkerState):
         self.metrics.count_refused_handshake(is_management=is_management)
 
     def _sweep(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Enforce all connections' deadlines, refresh the Date header and metrics, and schedule the next sweep."""
         now = loop.time()
         self.renew_date()
         for connection in list(self.connections):

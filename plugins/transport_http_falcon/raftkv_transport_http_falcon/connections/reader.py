@@ -175,6 +175,7 @@ class Reader:
             if not self.deadline:
                 self.deadline = self._loop.time() + self._limits.header_timeout_s
         elif self.phase == BODY and self.streamed_body is None:
+            # Check access once, before a large body is buffered. If it is not needed, start the request without it.
             if not self._wire_bytes and (self.reserved or self._chunked) and not self._receiver.admit(self._scope):
                 self.drop_body()
                 self._stream_body()
@@ -219,7 +220,8 @@ class Reader:
         it, or b"" if there is nothing to parse now. Raises Problem if the request is invalid."""
         if isinstance(error, httptools.HttpParserUpgrade):
             head = head_without_upgrade(self.method.encode(), self._target, self._scope["http_version"], self._fields)
-            return head + data[error.args[0] :]
+            end_of_head = error.args[0]
+            return head + data[end_of_head:]
 
         if isinstance(error, httptools.HttpParserCallbackError):
             cause = error.__context__
@@ -255,6 +257,7 @@ class Reader:
             if found is None:
                 break
 
+            # Feed all that precedes the line with this byte, and then the line itself: data[start:end].
             start = data.rfind(b"\n", end, found.start()) + 1 or end
             try:
                 parser.feed_data(data[end:start])
@@ -315,6 +318,7 @@ class Reader:
         self._target += part
 
     def on_header(self, name: bytes, value: bytes) -> None:
+        """Record a header, and interpret those that affect parsing: Host, the body's framing, and Expect."""
         if self.phase != HEAD:
             return  # a trailer; its size counts as part of the body
         name = name.lower()
@@ -330,12 +334,13 @@ class Reader:
             if value.rstrip(b" ").lower() != b"chunked":
                 raise Problem(501, "transfer_encoding", "the only supported Transfer-Encoding is chunked")
             self._chunked = True
-        elif value.strip(b" \t").lower() == b"100-continue":
+        elif value.strip(b" \t").lower() == b"100-continue":  # the remaining special header is Expect
             self._expect = self._parser.get_http_version() == "1.1"
         else:
             raise Problem(417, "expectation_failed", "the Expect header supports only 100-continue")
 
     def on_headers_complete(self) -> None:
+        """Validate the request's head, build its ASGI scope, and prepare for its body. Raises Problem."""
         limits = self._limits
         if len(self._fields) > limits.headers_max or self._head_bytes + self._read_bytes > limits.header_bytes_max:
             self._check_head()
@@ -352,7 +357,7 @@ class Reader:
                 "CONNECT is not supported: this server is not a proxy",
                 headers={"allow": "GET, PUT, DELETE, POST"},
             )
-        if self._hosts != 1 and (self._hosts or version == "1.1"):
+        if self._hosts != 1 and (self._hosts or version == "1.1"):  # HTTP/1.0 may omit it
             raise Problem(400, "bad_host", "a request must have exactly one Host header")
         if self._chunked and version == "1.0":
             raise Problem(400, "malformed_request", "Transfer-Encoding is not allowed in HTTP/1.0")
@@ -402,6 +407,7 @@ class Reader:
             raise self._header_too_large()
 
     def _stream_body(self) -> None:
+        """Start the request now, and pass its body on while it arrives."""
         timeout_s = self._limits.body_timeout_s
         self.streamed_body = StreamedBody(self._receiver, self._loop, timeout_s=timeout_s, expected=self._expect)
         self._scope[STREAMED_BODY] = self.streamed_body
@@ -443,6 +449,7 @@ class Reader:
         self.reserved += size
 
     def on_message_complete(self) -> None:
+        """End a streamed body, or hand the complete request and its memory reservation to the receiver."""
         if self._upgrading:
             return  # it is parsed again without the Upgrade header
         if self.streamed_body is not None:
@@ -474,9 +481,8 @@ class Reader:
 
     def _body_too_large(self) -> Problem:
         is_value = self._scope["method"] == "PUT" and self._scope["raw_path"].startswith(KEY_PATH)
-        if (
-            is_value and max(self._content_length, len(self._body)) > LARGE_VALUE_BYTES_MAX
-        ):  # otherwise the excess is overhead
+        # If the value itself is small enough, the excess is the overhead of chunked encoding.
+        if is_value and max(self._content_length, len(self._body)) > LARGE_VALUE_BYTES_MAX:
             return Problem(413, "value_too_large", f"a value must have at most {LARGE_VALUE_BYTES_MAX} bytes")
         return Problem(413, "body_too_large", f"a request body must have at most {self._limits.body_bytes_max} bytes")
 

@@ -124,6 +124,7 @@ def _id_of_client(scope: dict[str, Any]) -> str:
 
 
 def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
+    """Parse an IP address that may have a port or a zone; None if it is invalid."""
     with_port = _WITH_PORT.fullmatch(text)
     if with_port:
         text = with_port[1] or with_port[2]

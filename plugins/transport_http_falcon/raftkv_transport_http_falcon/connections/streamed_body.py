@@ -70,6 +70,7 @@ class StreamedBody:
         self._reader: asyncio.Future[None] | None = None
 
     def feed(self, part: bytes) -> None:
+        """Buffer received data. Enough progress restarts the timeout, and a full buffer pauses reading."""
         if self.is_over:
             return
         self._parts.append(part)

@@ -77,6 +77,7 @@ class JoinResource(_ChangeResource):
     )
 
     async def _change(self, req: Request, query: Query, resp: Response) -> None:
+        """Check the joining node's cluster and size limits, then add it as a voter or an observer."""
         observer_id = query.text("observerID")
         address = query.text("peerAddress")
         node_id = observer_id or query.text("peerID")
@@ -118,13 +119,13 @@ async def _check_sizes(req: Request, node_id: str) -> None:
     older releases send neither header, and are assumed to have the default limits.
     """
     sizes = (await req.store.status())["sizes"]
-    for what, usual_bytes in (("key", KEY_BYTES_MAX), ("value", VALUE_BYTES_MAX)):
+    for what, default_bytes in (("key", KEY_BYTES_MAX), ("value", VALUE_BYTES_MAX)):
         header = req.fields.get(f"raftkv-{what}-bytes".encode(), b"")
-        held_bytes = int(header) if header.isdigit() and len(header) < 20 else usual_bytes
+        max_bytes = int(header) if header.isdigit() and len(header) < 20 else default_bytes
         needed_bytes = sizes[f"{what}_bytes"]
-        if held_bytes < needed_bytes:
+        if max_bytes < needed_bytes:
             raise InvalidRequest(
-                f"this cluster accepts {what}s of {needed_bytes} bytes, but {node_id} supports at most {held_bytes}: "
+                f"this cluster accepts {what}s of {needed_bytes} bytes, but {node_id} supports at most {max_bytes}: "
                 "upgrade it and its storage plugin, or give it the storage lmdb"
             )
 

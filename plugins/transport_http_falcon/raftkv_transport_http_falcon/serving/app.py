@@ -83,7 +83,7 @@ class App(falcon.asgi.App[Request, Response]):
             except Exception as error:
                 if not await self._handle_exception(request, response, error, parameters):
                     raise
-                if isinstance(error, RateLimited) and error.hold_s:
+                if isinstance(error, RateLimited) and error.hold_s:  # delay the refusal, to slow the client down
                     exchange.free_body()
                     await asyncio.sleep(error.hold_s)
 
@@ -115,7 +115,7 @@ class App(falcon.asgi.App[Request, Response]):
             if not self._has_middleware:
                 self.router.count_failure(request, problem, is_early=True)
                 raise
-            scope[REFUSAL] = problem.with_traceback(None)
+            scope[REFUSAL] = problem.with_traceback(None)  # raised later, so that middleware sees the refusal
             return False
 
     async def _on_error(self, req: Request, resp: Response, error: Exception, _parameters: Any) -> None:

@@ -66,6 +66,7 @@ class _Channel:
         return {"type": "http.disconnect"}
 
     async def send(self, message: Message) -> None:
+        """Pass an ASGI message on to the exchange: the head, a whole body, or one chunk of a stream."""
         exchange = self._exchange
         if message["type"] == "http.response.start":
             self._start(message)
@@ -79,12 +80,14 @@ class _Channel:
             exchange.end_stream(self.status)
 
     def _start(self, message: Message) -> None:
+        """Keep the response's status and headers. A stream sends them now, any other response with its body."""
         headers = self._headers
         self.status = message["status"]
         for raw_name, value in message["headers"]:
             if b"\r" in raw_name or b"\r" in value:  # some clients end a line there; the exchange finds line feeds
                 raise ValueError("a response header contains a line break")
             name = raw_name.decode("latin-1")
+            # The exchange computes the length itself, except for HEAD, whose body it never sees.
             if name != "content-length" or self._exchange.scope["method"] == "HEAD":
                 headers[_RepeatedHeaderName(name) if name in headers else name] = value.decode("latin-1")
 

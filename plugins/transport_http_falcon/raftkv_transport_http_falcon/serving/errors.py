@@ -40,7 +40,10 @@ def set_problem(req: Request, resp: Response, problem: Problem) -> None:
 
 
 async def add_unknown_outcome(req: Request, resp: Response) -> None:
-    """Turn an error response into a problem with the outcome `unknown`. Keep its headers, and its fields or text."""
+    """Mark an error response that middleware sent after a write as having an unknown outcome.
+
+    It becomes a problem document that keeps the response's headers, and its JSON fields or text.
+    """
     body = await resp.render_body() or b""
     problem = to_problem(req, falcon.HTTPError(resp.status_code))
     if problem.status in (408, 429, 502, 503, 504) and b'"outcome"' not in body:

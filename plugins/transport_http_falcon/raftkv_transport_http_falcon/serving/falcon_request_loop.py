@@ -50,6 +50,7 @@ class FalconLoop(falcon.asgi.App[Request, Response]):
         self._routes = router
 
     async def __call__(self, scope: Scope, receive: Any, send: Any) -> None:  # type: ignore[override]
+        """Run Falcon's request loop with a `_Call` that tracks the request's authorization and writes."""
         if scope["type"] != "http":
             await super().__call__(scope, receive, send)
             return
@@ -148,6 +149,7 @@ class _Call:
         self.handler = handler
 
     async def _find_route(self, req: Request) -> tuple[Handler, dict[str, Any]]:
+        """Route and authorize the current path, waiting for any sign-in; make `req.store` count writes."""
         raw_path = req.scope["raw_path"] if req.path == self._original_path else _encode_rewritten(req.path)
         while True:
             try:
@@ -162,9 +164,10 @@ class _Call:
         return found
 
     async def respond(self, req: Request, resp: Response, /, **parameters: Any) -> None:
+        """Run the route's responder, and record whether it produced a success, which needs no further check."""
         assert self.handler is not None
         self.has_responder_run = True
-        headers = dict(resp.fields)
+        headers_before = dict(resp.fields)
         respond = self._respond_for_plugin if self.handler.is_plugin else self._respond_for_api
         try:
             await respond(self.handler, req, resp, parameters)
@@ -177,7 +180,7 @@ class _Call:
             raise falcon.HTTPStatus(CLIENT_CLOSED) from None
         except (Problem, RequestError) as error:
             if error.code in ("unauthorized", "forbidden", "names_unconfirmed"):  # its headers may describe data
-                _reset_headers(resp, headers)
+                _reset_headers(resp, headers_before)
             raise
         finally:
             self._streams += resp.stream, resp.sse
@@ -252,6 +255,10 @@ class _Call:
             self._hold_s = error.hold_s
 
     async def send(self, message: Message) -> None:
+        """Pass on an ASGI message. Before the head, count failures and delay a rate-limited response.
+
+        Before each chunk of a stream, check again that the caller still has access.
+        """
         if self._is_cancelled:
             raise asyncio.CancelledError
         if message["type"] == "http.response.start":

@@ -65,6 +65,7 @@ class InProcessHttp(InProcessTransport):
         self._is_serving = False
 
     async def start(self) -> None:
+        """Set up the routes and the connection manager, and with `listens` start accepting connections."""
         site = self._site
         service = self._site.service
         await site.open()

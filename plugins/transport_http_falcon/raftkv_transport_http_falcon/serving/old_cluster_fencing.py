@@ -26,16 +26,16 @@ async def announce(store: Store, shared: WorkerState) -> None:
 
     They tell clients which cluster (epoch) this one has replaced in a recovery, and whether this member is degraded.
     """
-    known = b""
+    announced_epoch = b""
     while True:
         shared.set_header("raftkv-impaired", store.leader_monitor().impairment)
         epoch = store.standing().history_id
-        if epoch != known:
+        if epoch != announced_epoch:
             with suppress(RequestError):  # the next iteration retries
                 former = (await store.status()).get("succeeds")
                 if former:
                     shared.set_header("raftkv-succeeds", former)
-                known = epoch
+                announced_epoch = epoch
         await asyncio.sleep(POLL_INTERVAL_S)
 
 

@@ -52,6 +52,7 @@ def _begin_write(method: Callable[..., Awaitable[Any]], /, *arguments: Any, **op
 
 
 async def _finish_write(write: Awaitable[Any], scope: Scope) -> Any:
+    """Await a write, and take it off the request's count if it was certainly not applied."""
     try:
         result = await write
     except RequestError as error:

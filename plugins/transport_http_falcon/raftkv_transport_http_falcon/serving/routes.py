@@ -225,17 +225,19 @@ class Router:
         if before.encode() in (self._with_rest if brace else self._exact):
             raise ValueError(f"the URL path {route.path} is already used by another route")
 
-        about = self._number(f"{route.listener}:{route.path}"), route.path, resource
+        route_fields = self._number(f"{route.listener}:{route.path}"), route.path, resource
         responders = cast("dict[str, Responder]", map_http_methods(resource))
         set_default_responders(responders, asgi=True)  # type: ignore[arg-type]
-        # No resource supports CONNECT, so its responder returns 405.
+
+        # First the handlers for undeclared methods. No resource supports CONNECT, so its responder returns 405.
         refuse = route.otherwise or responders["CONNECT"]
         options = route.otherwise or responders["OPTIONS"]
         right: Right = "open" if all(each.right == "open" for each in operations.values()) else "any"
-        methods = _Methods({method: Handler(refuse, right, False, {}, *about) for method in SAFE})
+        methods = _Methods({method: Handler(refuse, right, False, {}, *route_fields) for method in SAFE})
         methods.otherwise = replace(methods["GET"], changes=True)
         methods["OPTIONS"] = replace(methods["GET"], responder=options)
-        is_own = route in ROUTES
+
+        is_own = route in ROUTES  # as opposed to another plugin's
         for method, operation in operations.items():
             responder = responders[method]
             if is_own and operation.changes and any(MSGPACK in answer.content for answer in operation.answers):
@@ -243,7 +245,7 @@ class Router:
             if is_own and operation.changes and "If-Match" not in operation.parameters:
                 responder = _without_conditions(responder)
             methods[method] = Handler(
-                responder, operation.right, operation.changes, operation.limits, *about, is_plugin=not is_own
+                responder, operation.right, operation.changes, operation.limits, *route_fields, is_plugin=not is_own
             )
 
         self._paths[route.path] = operations
@@ -256,7 +258,9 @@ class Router:
         """Serve a plugin's files, and the redirects to them. Raises OSError, or ValueError if their path is taken."""
         path = files.path.encode()
         taken = (*self._exact, *self._with_rest)
-        if any((other + b"/").startswith(path) for other in taken) or path.startswith((*self._with_rest,)):
+        would_hide_route = any((other + b"/").startswith(path) for other in taken)
+        is_below_route = path.startswith((*self._with_rest,))
+        if would_hide_route or is_below_route:
             raise ValueError(f"the URL path {files.path} is already used by another route")
 
         number = self._number(f"http:{files.path}")

@@ -126,9 +126,8 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
 
     def _before_count(self, arbiter: Arbiter, count: int, _before: int | None) -> None:
         """Adjust the sockets to a new number of workers, after SIGTTIN, SIGTTOU or SIGHUP."""
-        if (
-            arbiter.LISTENERS and self.settings.worker_count > 1
-        ):  # a single socket was bound without SO_REUSEPORT, and cannot get a second one
+        # A single worker's socket was bound without SO_REUSEPORT, and cannot get a second one.
+        if arbiter.LISTENERS and self.settings.worker_count > 1:
             clients, management = self._split(arbiter.LISTENERS)
             adjust(clients, count, _sockets_in_use(arbiter, count))
             arbiter.LISTENERS[:] = [*clients, *management]

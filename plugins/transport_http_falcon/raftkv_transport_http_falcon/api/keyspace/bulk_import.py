@@ -88,6 +88,7 @@ class ImportResource(Resource):
             raise Problem(400, "bad_parameter", "Raftkv-Only-Changes must be true, or be left out")
 
         timeout_s = req.timeout_s
+        # Each rate-limited user has its own slots. All others share the slots named "".
         name, most = (req.store.name, _LIMITED_IMPORTS_MAX) if req.store.is_limited else ("", _IMPORTS_MAX)
         if self._running[name] >= most:
             raise Problem(429, "overloaded", f"{most} imports are already running here; try again", retryable=True)
@@ -98,11 +99,12 @@ class ImportResource(Resource):
             body = req.scope.get(STREAMED_BODY) or WholeBody(req.body())
             await load.run(_puts(body, self._service.settings.body_bytes_max))
         finally:
-            self._running -= Counter([name])
+            self._running -= Counter([name])  # also drops the name when its count reaches 0
 
-        if not load.written:
+        if not load.written:  # no write has given a revision, so read the current one
             await req.store.wait_for_rate("reads")
-            load.revision = (await req.store.get_many([]))[1].revision
+            _records, info = await req.store.get_many([])
+            load.revision = info.revision
 
         resp.set_header("raftkv-revision", str(load.revision))
         others = {name: count for name, count in (("skipped", load.skipped), ("unchanged", load.unchanged)) if count}
@@ -124,7 +126,8 @@ class _Import:
         self._running: asyncio.Task[None] | None = None
 
     async def run(self, puts: AsyncIterator[tuple[int, int, Operation | _Leased | Problem]]) -> None:
-        size = 0
+        """Collect the parsed lines into batches, and write them. Raises Problem at the first line that fails."""
+        waiting_bytes = 0
         async for line, line_bytes, put in puts:
             if isinstance(put, Problem):
                 await self._finish()
@@ -142,17 +145,18 @@ class _Import:
                 raise self._problem_at_line(from_error(error), line) from None
 
             self._waiting.append((line, put))
-            size += line_bytes
-            if self._may_be_one_transaction(size):
+            waiting_bytes += line_bytes
+            if self._may_be_one_transaction(waiting_bytes):
                 continue
 
-            if len(self._waiting) >= _BATCH_PUTS or size >= _BATCH_BYTES:
+            if len(self._waiting) >= _BATCH_PUTS or waiting_bytes >= _BATCH_BYTES:
                 await self._begin(_BATCH_PUTS)
-                size = 0
+                waiting_bytes = 0
 
         await self._finish()
 
     def _may_be_one_transaction(self, size: int) -> bool:
+        """Return whether to keep collecting lines: an import of only changes is atomic if it fits."""
         fits = len(self._waiting) <= TXN_OPERATIONS_MAX and size <= COMMAND_BYTES_MAX
         return self._only_changes and self._running is None and fits
 
@@ -199,19 +203,19 @@ class _Import:
         """
         query = commands.txn([], [commands.op_get(key) for key in {key for _op, key, *_ in puts}])
         _succeeded, results = raise_for_status(await self._store.query(query, timeout_s=self._timeout_s)).payload
-        last: dict[bytes, Operation] = {}
+        current: dict[bytes, Operation] = {}  # each key's current state, as the put that would produce it
         for key, row in chain.from_iterable(results):
             record = decode_record(row)
             content_type = (record.attributes or {}).get(CONTENT_TYPE)
             attributes = {CONTENT_TYPE: content_type} if content_type else None
             if not record.lease:  # a put would detach the lease
-                last[key] = commands.op_put(key, record.value, attributes=attributes)
+                current[key] = commands.op_put(key, record.value, attributes=attributes)
 
         changes = []
         for put in puts:
             _op, key, *_ = put
-            if last.get(key) != put:
-                last[key] = put
+            if current.get(key) != put:
+                current[key] = put
                 changes.append(put)
 
         return changes

@@ -32,6 +32,7 @@ class CounterResource(Resource):
         *("add", "timeout_s", "Idempotency-Key"),
     )
     async def on_post(self, req: Request, resp: Response, key: bytes) -> None:
+        """Add the parameter `add` to the counter, and respond with the new total as text."""
         query = req.query()
         delta = query.get("add") or b"1"
         if not _NUMBER.fullmatch(delta):

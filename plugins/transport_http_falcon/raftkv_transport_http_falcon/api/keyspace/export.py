@@ -58,7 +58,7 @@ class ExportResource(Resource):
         req.store.require_range("read", start, end)  # all of it, not only the part after `after`
         after = query.get("after")
         if after is not None:
-            start, end = continued(start, end, after, reverse=False) or (after, after)
+            start, end = continued(start, end, after, reverse=False) or (after, after)  # else an empty range
 
         read = partial(read_page, req.store.range, bytes_max=self._service.settings.page_bytes_max)
         first = await read_newest(read, start, end, limit=_PAGE_ROWS, **options)

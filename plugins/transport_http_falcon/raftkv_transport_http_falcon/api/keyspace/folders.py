@@ -87,7 +87,7 @@ class Folders:
         folders: list[bytes] = []
         last: bytes | None = None
         info: ReadInfo | None = None  # from the first read, which is the one with the requested freshness
-        wanted = 1
+        wanted = 1  # rows for the next read: doubles while keys are outside folders, and restarts after a folder
 
         while True:
             is_full = len(rows) + len(folders) >= limit or bytes_max <= 0
@@ -100,15 +100,15 @@ class Folders:
                 reverse=reverse,
                 **options,
             )
-            if info is None:
+            if info is None:  # make all later reads see the revision of the first
                 info = page.info
                 options.setdefault("revision", info.revision)
                 options.update(level="stale", min_revision=info.revision)
 
-            if is_full or not page.rows:
+            if is_full or not page.rows:  # a full page has peeked once more, to learn whether more keys follow
                 return Range(rows, bool(page.rows), None, info), folders
 
-            wanted = min(2 * wanted, _ROWS_MAX)  # keys directly below the prefix are often neighbours
+            wanted = min(2 * wanted, _ROWS_MAX)
             for key, record in page.rows:
                 folder = self.of(key)
                 if folder is not None:
@@ -116,7 +116,7 @@ class Folders:
                     last = folder
                     wanted = 1
                     bytes_max -= len(folder)
-                    break
+                    break  # the next read skips the rest of the folder
 
                 if only_peeks and not keys_only:
                     break  # read it again, with its value

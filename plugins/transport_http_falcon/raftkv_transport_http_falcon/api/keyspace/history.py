@@ -66,6 +66,7 @@ class RevisionResource(Resource):
         right="any",
     )
     async def on_get(self, req: Request, resp: Response) -> None:
+        """Respond with the revision at `time`; if a wrong clock makes it ambiguous, with the best guess."""
         query = req.query()
         time_ms = _parse_time(query.text("time"))
         find_revision = partial(req.store.revision_at, time_ms, timeout_s=query.seconds("timeout_s"))

@@ -60,6 +60,7 @@ class KeyResource(Resource):
         errors={404, 412},
     )
     async def on_get(self, req: Request, resp: Response, key: bytes) -> None:
+        """Respond with a key's value as the body and its metadata as headers, honouring ETag conditions."""
         query = req.scope["query_string"]
         options, wants_left = _get_options(query) if query else (_NO_OPTIONS, False)
         left_ms = None
@@ -99,12 +100,12 @@ class KeyResource(Resource):
         self, req: Request, key: bytes, options: Mapping[str, Any]
     ) -> tuple[Record | None, ReadInfo, int | None]:
         """Read a key and its lease's remaining TTL in milliseconds. The reader need not own the lease."""
-        ended = 0
+        missing_lease = 0
         for _ in range(_TTL_READ_ATTEMPTS):
             record, info = await req.store.get(key, **options)
             if record is None or not record.lease:
                 return record, info, None
-            if record.lease == ended:
+            if record.lease == missing_lease:  # the key still has the lease that was not found, so it is expiring
                 return record, info, 0
 
             found, _info = await self._service.node.leases(
@@ -112,7 +113,7 @@ class KeyResource(Resource):
             )
             if found and found[0].lease == record.lease:
                 return record, info, found[0].left_ms
-            ended = record.lease  # a put between the two reads may have given the key a new one
+            missing_lease = record.lease  # a put between the two reads may have given the key a new one
 
         raise Unavailable("the key's lease kept changing while its TTL was read; try again")
 
@@ -124,23 +125,26 @@ class KeyResource(Resource):
         errors={412},
     )
     async def on_put(self, req: Request, resp: Response, key: bytes) -> None:
+        """Set a key to the request's body, with any lease or TTL, and only if any ETag conditions hold."""
         fields = req.fields
-        timeout_s, lease = _put_options(req) if req.scope["query_string"] else (None, _NO_OPTIONS)
+        timeout_s, lease_options = _put_options(req) if req.scope["query_string"] else (None, _NO_OPTIONS)
         value = req.body()
         attributes = _attributes(fields[b"content-type"]) if b"content-type" in fields else None
         idempotency_key = fields.get(b"idempotency-key")
         if b"if-match" in fields or b"if-none-match" in fields:
-            operation = commands.op_put(key, value, attributes=attributes, **lease)
+            operation = commands.op_put(key, value, attributes=attributes, **lease_options)
             outcome, _ = await self._propose_if(req, key, operation, timeout_s)
         else:
-            command = commands.put(key, value, attributes=attributes, idempotency_key=idempotency_key, **lease)
+            command = commands.put(
+                key, value, attributes=attributes, idempotency_key=idempotency_key, **lease_options
+            )
             outcome = await req.propose(command, timeout_s=timeout_s)
 
         revision = str(outcome.revision)
         resp.status = 204
         resp.fields.update({"etag": f'"{revision}"', "raftkv-revision": revision})
-        if lease:
-            resp.set_header("raftkv-lease", lease_id(lease["lease"]))
+        if lease_options:
+            resp.set_header("raftkv-lease", lease_id(lease_options["lease"]))
         if outcome.replayed:
             resp.set_header("raftkv-replayed", "true")
 
@@ -151,6 +155,7 @@ class KeyResource(Resource):
         errors={412},
     )
     async def on_delete(self, req: Request, resp: Response, key: bytes) -> None:
+        """Delete a key, only if any ETag conditions hold."""
         timeout_s = req.timeout_s
         if b"if-match" in req.fields or b"if-none-match" in req.fields:
             outcome, results = await self._propose_if(req, key, commands.op_delete(key), timeout_s)
@@ -173,7 +178,7 @@ class KeyResource(Resource):
         """Apply an operation if the request's conditions hold. Returns the outcome and results. Raises Problem
         412."""
         compares = _conditions(req, key)
-        if compares is None:
+        if compares is None:  # the condition can never hold
             req.store.require("write", key)
             raise _precondition_failed(req, await _read_current(req, key))
 
@@ -220,14 +225,14 @@ def _get_options(text: bytes) -> tuple[Mapping[str, Any], bool]:
 
 def _put_options(req: Request) -> tuple[float | None, dict[str, Any]]:
     """Parse a PUT's timeout and lease arguments: an existing `lease`, or a new one for `ttl_s`."""
-    read = req.query()
-    timeout_s = read.seconds("timeout_s")
-    ttl_ms = read_ttl_ms(read)
-    if ttl_ms and "lease" in read:
+    query = req.query()
+    timeout_s = query.seconds("timeout_s")
+    ttl_ms = read_ttl_ms(query)
+    if ttl_ms and "lease" in query:
         raise Problem(400, "bad_parameter", "give either lease or ttl_s, not both")
     if ttl_ms:
         return timeout_s, {"lease": req.lease_ids()(), "ttl_ms": ttl_ms}
-    return timeout_s, ({"lease": read_lease(read.text("lease"))} if "lease" in read else {})
+    return timeout_s, ({"lease": read_lease(query.text("lease"))} if "lease" in query else {})
 
 
 def _attributes(content_type: bytes) -> dict[str, str] | None:

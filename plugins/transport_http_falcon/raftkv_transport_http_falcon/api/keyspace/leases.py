@@ -74,6 +74,7 @@ class LeasesResource(Resource):
         after = read_lease(query.text("after")) if "after" in query else 0
         limit = query.number("limit") or 100
         timeout_s = query.seconds("timeout_s")
+        # One lease beyond the limit shows whether there is a next page.
         found, info = await req.store.leases(after + 1, limit=limit + 1, timeout_s=timeout_s)
         answer: dict[str, Any] = {"leases": [_row(lease) for lease in found[:limit]]}
         if len(found) > limit:
@@ -134,6 +135,7 @@ class KeepaliveResource(Resource):
 
     @writes("renew several leases", document(schemas.Kept), "timeout_s", body={JSON: schemas.Alive, MSGPACK: None})
     async def on_post(self, req: Request, resp: Response) -> None:
+        """Renew the leases listed in the body, in as many commands as needed, and respond with their TTLs."""
         timeout_s = req.timeout_s
         body = await read_document(req)
         names = body.get("leases") if isinstance(body, dict) and len(body) == 1 else None

@@ -41,6 +41,7 @@ class LocksResource(Resource):
         *("prefix.name", "after", "limit.names"),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
+        """List a page of locks. Each is a folder of keys, so list the folders first, then read each one's claims."""
         query = req.query()
         root = self.ONE.KIND + b"/"
         start = root + escape_name(query.get("prefix") or b"")
@@ -55,7 +56,7 @@ class LocksResource(Resource):
             return
 
         bytes_max = self._service.settings.page_bytes_max
-        page, found = await read_newest(
+        page, lock_folders = await read_newest(
             folders.read,
             req.store.range,
             *rest,
@@ -70,14 +71,14 @@ class LocksResource(Resource):
         bytes_left = bytes_max
         more = page.more
         last_keys = [key for key, _record in page.rows[-1:]]
-        last = max(last_keys + found[-1:], default=root)
+        last = max(last_keys + lock_folders[-1:], default=root)
         read = partial(req.store.range, level="stale", min_revision=page.info.revision, bytes_max=PIECE_BYTES)
-        for folder in found:
+        for folder in lock_folders:
             name = name_of(self.ONE.KIND, folder)
             if name is None:
                 continue
 
-            claims = await read(folder, above_prefix(folder), limit=QUICK_ROWS)
+            claims = await read(folder, above_prefix(folder), limit=QUICK_ROWS)  # most locks have few claims
             if claims.more:
                 claims = await read(folder, above_prefix(folder), limit=CLAIMS_MAX)
 
@@ -85,14 +86,14 @@ class LocksResource(Resource):
             rows_left -= len(claims.rows)
             bytes_left -= sum(len(key) + len(record.value) for key, record in claims.rows)
             is_full = rows_left <= 0 or bytes_left <= 0
-            if is_full and folder != last:
+            if is_full and folder != last:  # end the page early; the next one continues after this lock
                 last = folder
                 more = True
                 break
             await asyncio.sleep(0)  # a fast read does not yield to other requests
 
-        following = urlencode({**dict(query), "after": last[len(root) :]}, quote_via=quote)
-        link = {"next": f"/v1/{self.ONE.KIND.decode()}?{following}"} if more else {}
+        next_query = urlencode({**dict(query), "after": last[len(root) :]}, quote_via=quote)
+        link = {"next": f"/v1/{self.ONE.KIND.decode()}?{next_query}"} if more else {}
         held = [(name, folder, claims) for name, folder, claims in names if claims.rows]
         await respond_with(req, resp, held, lambda: {"names": [self._describe(*each) for each in held], **link})
 

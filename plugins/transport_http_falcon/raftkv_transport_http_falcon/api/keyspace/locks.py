@@ -51,6 +51,7 @@ class LockResource(Resource):
         errors={409},
     )
     async def on_get(self, req: Request, resp: Response, name: bytes) -> None:
+        """Respond with the holders and waiters; with `wait_s`, first wait for another holder than `after`."""
         query = req.query()
         text = _name(name)
         wait_s = query.seconds("wait_s")
@@ -73,6 +74,7 @@ class LockResource(Resource):
 
     @writes("acquire it", document(schemas.Won), *_CLAIM, "shared", "Idempotency-Key")
     async def on_post(self, req: Request, resp: Response, name: bytes) -> None:
+        """Acquire the lock with a new lease, waiting up to `wait_s`, and respond with the granted claim."""
         req.scope[LONG_POLL] = True
         query = req.query()
         text = _name(name)

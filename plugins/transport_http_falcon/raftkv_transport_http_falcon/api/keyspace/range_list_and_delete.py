@@ -51,6 +51,7 @@ class RangeResource(Resource):
         *(*RANGE, "limit", "after", "keys_only", "count", "reverse", "delimiter", *READ),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
+        """Respond with one page of a key range, and a link to the next. With `delimiter`, group keys into folders."""
         settings = self._service.settings
         query = req.query()
         options = read_options(query)
@@ -63,31 +64,31 @@ class RangeResource(Resource):
         folders = Folders.from_query(query)
         after = query.get("after")
         if after is not None:
-            beyond = continued if folders is None else folders.continued
-            start, end = beyond(start, end, after, reverse=reverse) or (after, after)
+            range_after = continued if folders is None else folders.continued
+            start, end = range_after(start, end, after, reverse=reverse) or (after, after)
 
         options.update(limit=limit, keys_only=keys_only, reverse=reverse)
         read = req.store.range
         bytes_max = settings.page_bytes_max
-        found: list[bytes] = []
+        found_folders: list[bytes] = []
         if folders is None:
             page = await read_newest(
                 read_page, read, start, end, count=query.flag("count"), bytes_max=bytes_max, **options
             )
         else:
-            page, found = await read_newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
+            page, found_folders = await read_newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
 
         binary = wants_msgpack(req)
         as_of = options.get("revision", page.info.revision)
         answer: dict[str, Any] = {"more": page.more}
         if folders is not None:
-            answer["folders"] = [key_row(folder, binary=binary) for folder in found]
+            answer["folders"] = [key_row(folder, binary=binary) for folder in found_folders]
         if page.count is not None:
             answer["count"] = page.count
 
-        ends = [key for key, _record in page.rows[-1:]] + found[-1:]
-        if page.more and ends:
-            last = min(ends) if reverse else max(ends)
+        last_key_and_folder = [key for key, _record in page.rows[-1:]] + found_folders[-1:]
+        if page.more and last_key_and_folder:
+            last = min(last_key_and_folder) if reverse else max(last_key_and_folder)
             put_bytes(answer, "after", last, binary=binary)
             answer["next"] = _next_link(query, last, as_of)
 
@@ -128,6 +129,7 @@ class RangeResource(Resource):
         errors={410},
     )
     async def on_delete(self, req: Request, resp: Response) -> None:
+        """Delete a key range in one command. With `limit`, delete only its first keys, and report if more remain."""
         query = req.query()
         start, end = read_range(query)
         if not start and end is None and not query.flag("all"):
@@ -139,7 +141,7 @@ class RangeResource(Resource):
         limit = query.number("limit", maximum=max(rows_max, _CLIENTS_LIMIT))
         idempotency_key = req.fields.get(b"idempotency-key")
         part: dict[str, Any] = {}
-        if limit is not None:
+        if limit is not None:  # read the first keys, to find where this part of the range ends
             if idempotency_key is not None:
                 detail = "Idempotency-Key cannot be combined with limit: a repeated request removes the next part"
                 raise Problem(400, "bad_parameter", detail)

@@ -38,6 +38,7 @@ class RevertResource(Resource):
 
     @reads("[show what a revert would change](#revert)", document(schemas.Difference), *_PARAMETERS)
     async def on_get(self, req: Request, resp: Response) -> None:
+        """Respond with the changes that reverting one part would make, and the history capacity that they need."""
         binary = wants_msgpack(req)
         part = await _read_part(req)
 
@@ -49,7 +50,7 @@ class RevertResource(Resource):
             ]
             leased = [key_row(key, binary=binary) for key in part.leased]
             needed_bytes = part.count_history_bytes()
-            needed_bytes += -needed_bytes % _HISTORY_STEP_BYTES
+            needed_bytes += -needed_bytes % _HISTORY_STEP_BYTES  # round up
             room_revisions, room_bytes = part.room
             return {
                 "revision": part.revision,
@@ -71,6 +72,7 @@ class RevertResource(Resource):
         errors={410, 412},
     )
     async def on_post(self, req: Request, resp: Response) -> None:
+        """Apply one part of a previewed revert. Raises Problem 412 if its keys have changed since the preview."""
         query = req.query()
         start, end = _prefix_range(req)
         req.store.require_range("write", start, end)
@@ -94,7 +96,8 @@ class RevertResource(Resource):
         outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
             raise _outcome_lost_error()
-        if not outcome.payload[0]:
+        succeeded = outcome.payload[0]
+        if not succeeded:
             raise _conflict_error(part, "a key with this prefix")
 
         resp.set_header("raftkv-revision", str(outcome.revision))
@@ -126,7 +129,8 @@ async def _read_part(req: Request) -> RevertPart:
         raise Problem(400, "bad_parameter", "`start` must begin with `prefix`; follow the link in `next`")
 
     timeout_s = query.seconds("timeout_s")
-    newest = (await req.store.range(start, end, limit=0, timeout_s=timeout_s)).info.revision
+    empty_page = await req.store.range(start, end, limit=0, timeout_s=timeout_s)
+    newest = empty_page.info.revision
     revision = newest if revision is None else revision
     if not to <= revision <= newest:
         detail = f"revision {max(to, revision)} is in the future; the newest is {min(newest, revision)}"

@@ -41,6 +41,7 @@ class SearchResource(Resource):
         *("contains", "prefix", "values", "folder", "after", "limit.some", "timeout_s"),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
+        """Scan a bounded number of keys for the text `contains`; respond with the matches and where to continue."""
         query = req.query()
         binary = wants_msgpack(req)
         start, end = read_range(query)
@@ -66,15 +67,15 @@ class SearchResource(Resource):
             page = await req.store.range(
                 *rest, limit=_READ_KEYS, bytes_max=_READ_BYTES, keys_only=not in_values, timeout_s=timeout_s
             )
-            for last, record in page.rows:
+            for last, record in page.rows:  # `last` is always the last key searched, after which to continue
                 searched += 1
                 if wanted in _folded(last[len(folder) :]) or (in_values and wanted in _folded(record.value)):
                     found.append((last, record))
                     if len(found) == limit:
                         break
 
-            is_over = not page.rows or (not page.more and last == page.rows[-1][0])
-            rest = None if is_over or last is None else continued(start, end, last, reverse=False)
+            is_range_exhausted = not page.rows or (not page.more and last == page.rows[-1][0])
+            rest = None if is_range_exhausted or last is None else continued(start, end, last, reverse=False)
             await asyncio.sleep(0)
 
         answer: dict[str, Any] = {

@@ -74,6 +74,7 @@ class TransactionResource(Resource):
         body={JSON: schemas.Transaction, MSGPACK: None},
     )
     async def on_post(self, req: Request, resp: Response) -> None:
+        """Execute the transaction in the body, as a read if it writes nothing, and respond with its results."""
         timeout_s = req.timeout_s
         binary = wants_msgpack(req)
         command, then, otherwise = await _read_transaction(req)
@@ -156,11 +157,13 @@ class _FieldReader:
         return choices[word]
 
     def number(self, name: str, default: int | None = None, *, minimum: int = 0, is_lease: bool = False) -> int:
+        """Read a 64-bit integer field; with `is_lease`, also accept a lease id in hexadecimal."""
         number = self._take(name, default)
         if is_lease and isinstance(number, str):
             return read_lease(number)
         if isinstance(number, bool) or not isinstance(number, int) or not minimum <= number < 1 << 63:
-            raise self._field_error(name, f"an integer from {minimum and '-2^63'} to 2^63 - 1")
+            lowest = "-2^63" if minimum else "0"
+            raise self._field_error(name, f"an integer from {lowest} to 2^63 - 1")
         return number
 
     def milliseconds(self, name: str) -> int:
@@ -186,6 +189,7 @@ class _FieldReader:
         return octets
 
     def optional_octets(self, name: str) -> bytes | None:
+        """Read bytes from either the field `name` or `name_base64`; None if both are absent."""
         plain = self._take(name, None)
         encoded = self._take(f"{name}_base64", None)
         if encoded is None:
@@ -226,6 +230,7 @@ def _compare(table: _FieldReader) -> Compare:
 
 
 def _put(table: _FieldReader, new_lease_id: LeaseIdGenerator) -> Operation:
+    """Build a put operation from the fields of a request's object."""
     content_type = table.text("content_type")
     lease, ttl_ms = _lease(table, new_lease_id)
     return commands.op_put(
@@ -309,6 +314,7 @@ def _operation(table: _FieldReader, new_lease_id: LeaseIdGenerator) -> Operation
 
 
 def _result(operation: Operation, result: Any, *, binary: bool) -> dict[str, Any]:
+    """Convert the state machine's result of one operation to its entry in the response."""
     op = operation[0]
     if op == _PUT:
         return _DONE

@@ -23,6 +23,7 @@ from falcon.asgi import Response
 
 from raftkv_core.errors import InvalidRequest, NotApplied, RequestError
 from raftkv_core.interfaces.transport import ChangesPage, LeaderMonitor, Store
+from raftkv_server.auth import LimitedStore
 from raftkv_transport_http_falcon.api.failure_counts import count_watch_error
 from raftkv_transport_http_falcon.api.handler_context import Resource, Service
 from raftkv_transport_http_falcon.api.messages import schemas
@@ -57,6 +58,7 @@ class WatchResource(Resource):
         *(*RANGE, "after.revision", "previous", "Last-Event-ID"),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
+        """Start the stream of events. For an EventSource, report a temporary error as an event, not a status."""
         try:
             await self._begin(req, resp)
         except NotApplied as error:
@@ -80,12 +82,12 @@ class WatchResource(Resource):
         await req.scope[CONNECTION].require_room_to_wait()
         if after is None:
             after = await _current_revision(req.store, start, end)
-        if store.is_limited:  # the watch itself begins after the status is sent
-            (await store.open_watch())()
+        if store.is_limited:  # the watch itself begins after the status is sent, too late to refuse it
+            await _check_watch_limit(store)
 
         # Read the first page now, while an error can still become a status.
         first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT, is_early=True)
-        if first.revision <= after:
+        if first.revision <= after:  # nothing new, which may only be because this node is cut off
             store.leader_monitor().raise_if_cut_off()
 
         await _reject_future_revision(req.store, start, end, after, first)
@@ -110,6 +112,7 @@ class ChangesResource(Resource):
         *(*RANGE, "after.revision", "previous", "limit.some", "wait_s"),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
+        """Respond with the next page of changes after a revision; with `wait_s`, wait until there are some."""
         query = req.query()
         start, end = read_range(query)
         limit = query.number("limit") or _CHANGES_LIMIT
@@ -122,7 +125,7 @@ class ChangesResource(Resource):
 
         # reject an excess watch before its reads force an early storage commit
         if store.is_limited and wait_s is not None:
-            (await store.open_watch())()
+            await _check_watch_limit(store)
         if after is None:
             after = await _current_revision(store, start, end)
 
@@ -149,6 +152,12 @@ class ChangesResource(Resource):
         resp.set_header("raftkv-revision", str(page.revision))
         resp.set_header("raftkv-epoch", store.standing().history_id.hex())
         await respond_with(req, resp, page, lambda: {"revision": page.revision, "changes": [*rows]})
+
+
+async def _check_watch_limit(store: LimitedStore) -> None:
+    """Raise if the caller may not open another watch, by opening one and closing it at once."""
+    close = await store.open_watch()
+    close()
 
 
 def _limited(page: ChangesPage, limit: int) -> ChangesPage:
@@ -178,7 +187,7 @@ async def _reject_future_revision(
     if page.revision > after:
         return
     try:
-        if await store.raise_floor(after) >= after:
+        if await store.raise_floor(after) >= after:  # this node has applied the revision
             return
         current = await _current_revision(store, start, end)
     except NotApplied:

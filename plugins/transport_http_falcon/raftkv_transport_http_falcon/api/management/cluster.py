@@ -71,6 +71,7 @@ class MembersAdminResource(MembersResource):
 
     @manages("[add a member](#members)", "node_id", "address", "replaces", "role")
     async def on_post(self, req: Request, resp: Response) -> None:
+        """Add a member, replace one (`replaces`), or change a member's role (`role` without an address)."""
         query = req.query()
         node_id = query.text("node_id")
         address = query.text("address")
@@ -294,10 +295,12 @@ async def _quorum_error_without(node_id: str, store: Store) -> str:
     found = _voters(await _members(store))
     left = [each for each in found if each["node_id"] != node_id]
     unreachable = [each["node_id"] for each in left if each["reachable"] is False]
-    if not left or len(left) == len(found) or len(left) - len(unreachable) > len(left) // 2:
+    is_voter = len(left) < len(found)
+    reachable_count = len(left) - len(unreachable)
+    if not left or not is_voter or reachable_count > len(left) // 2:
         return ""
     return (
-        f"without {node_id}, {len(left) - len(unreachable)} of {len(left)} members would be reached, too few for a "
+        f"without {node_id}, {reachable_count} of {len(left)} members would be reached, too few for a "
         f"majority (unreachable: {', '.join(unreachable)})"
     )
 

@@ -61,10 +61,12 @@ class CompactResource(Resource):
         right="admin",
     )
     async def on_post(self, req: Request, resp: Response) -> None:
+        """Compact the history up to `revision`, by default the current one."""
         revision = req.query().number("revision")
         timeout_s = req.timeout_s
         if revision is None:
-            revision = (await req.store.get_many([], timeout_s=timeout_s))[1].revision
+            _records, info = await req.store.get_many([], timeout_s=timeout_s)
+            revision = info.revision
 
         outcome = await req.store.propose(commands.compact(revision), timeout_s=timeout_s)
         if outcome.status != Status.COMPACTED:

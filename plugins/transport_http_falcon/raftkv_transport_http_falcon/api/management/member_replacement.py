@@ -29,7 +29,7 @@ def plan_join(members: Members, node_id: str, address: str, role: str) -> Join |
     has_begun = any(each["node_id"] == node_id for each in members)
     if not has_begun:
         for other, count in _count_by_address(members).items():
-            if count > 1 and other != address:
+            if count > 1 and other != address:  # two members at one address: a replacement is in progress
                 return Wait(other)
     predecessors = {each["node_id"] for each in members if each["address"] == address} - {node_id}
     return Join(predecessors, is_observer(members, node_id, role, predecessors))

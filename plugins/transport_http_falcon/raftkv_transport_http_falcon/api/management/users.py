@@ -221,9 +221,10 @@ def _parts(req: Request) -> dict[str, Any]:
             selected = query.flag(name) if name in _FLAGS else _text(value)
             if not selected:
                 raise Problem(400, "bad_parameter", f"parameter {name} is empty or false; set it, or leave it out")
+            argument = "token_id" if name == "id" else name
             if name in ("read", "write"):
-                parts[name].append(selected)
-            elif parts.setdefault("token_id" if name == "id" else name, selected) != selected:
+                parts[argument].append(selected)
+            elif parts.setdefault(argument, selected) != selected:
                 raise Problem(400, "repeated_parameter", f"the parameter {name!r} is given twice")
 
     return parts

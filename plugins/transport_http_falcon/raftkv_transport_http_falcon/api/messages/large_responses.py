@@ -78,7 +78,7 @@ async def in_parts(
             paused_at = size
             await pause()
         if size >= PART_BYTES:
-            part = [b"".join(part)]
+            part = [b"".join(part)]  # popped below, so that no local keeps the chunk while the client reads it
             size = 0
             paused_at = 0
             yield part.pop()

@@ -138,7 +138,7 @@ def limits_of(parameters: Iterable[str]) -> Limits:
     """Return the (minimum, maximum) of each query parameter in `parameters`, skipping headers."""
     found = {}
     for name in parameters:
-        if "-" not in name:
+        if "-" not in name:  # only the names of headers have a dash
             meta = next((each for each in get_args(PARAMETERS[name][0]) if isinstance(each, Meta)), Meta())
             found[name.partition(".")[0]] = (meta.ge, meta.le)
     return found

@@ -27,8 +27,7 @@ def read_range(query: Query) -> tuple[bytes, bytes | None]:
 
 def _check_bounds(start: bytes, end: bytes | None) -> None:
     for bound in (start, end or b""):
-        commands.check_range(
-            bound.removesuffix(b"\0"), b""
-        )  # the range of the longest key alone ends a byte above it
+        # A bound may be the longest key plus a zero byte, which ends the range of just that key.
+        commands.check_range(bound.removesuffix(b"\0"), b"")
     if end is not None and end <= start:
         raise InvalidRequest("the range ends at or before its start", code="empty_range")

@@ -41,13 +41,18 @@ async def read_document(req: Request) -> Any:
 
 
 def decode_json(data: bytes) -> Any:
-    """Decode JSON. Raises ValueError, DecodeError, RecursionError, Problem."""
+    """Decode JSON, refusing duplicate fields and bodies with so many items that decoding would be slow.
+
+    Raises ValueError, DecodeError, RecursionError, Problem.
+    """
     if len(data) > _MAPS_MAX and any(data.count(mark) > maximum for mark, maximum in _MARKS_MAX.items()):
-        # Count again without strings, which may contain any number.
+        # The quick count included punctuation inside strings. Remove the strings, and count again.
         unescaped = data.replace(rb"\\", b"").replace(rb"\"", b"")
         _check_number(elements=unescaped.count(b'"') // 2)
-        bare = b"".join(unescaped.split(b'"')[::2])
-        _check_number(*map(bare.count, _MARKS_MAX))
+        outside_strings = b"".join(unescaped.split(b'"')[::2])
+        lists, maps, fields, elements = map(outside_strings.count, _MARKS_MAX)
+        _check_number(lists, maps, fields, elements)
+
     msgspec.json.decode(data)  # stricter than json, but accepts duplicate fields
     return _JSON.decode(data.decode())
 
@@ -58,8 +63,10 @@ def no_extension(code: int, _data: bytes) -> Any:
 
 
 def decode_msgpack(data: bytes, **limits: int) -> Any:
-    """Decode msgpack. `limits`: those of `msgpack.unpackb`. Raises ValueError, UnpackException, RecursionError,
-    Problem."""
+    """Decode msgpack, refusing extension types, duplicate fields and bodies with too many items.
+
+    `limits` are passed to `msgpack.unpackb`. Raises ValueError, UnpackException, RecursionError, Problem.
+    """
     lists = count(1)
     maps = count(1)
     fields = 0

@@ -84,6 +84,7 @@ class Events:
             yield self._event(change, with_previous)
 
     def _event(self, change: Change, with_previous: bool) -> bytes:
+        """Encode one change as an event, through a cache that evicts its oldest entries."""
         cache_key = change.revision, change.sub, with_previous
         cached = self._cache.get(cache_key)
         if cached is not None and cached[0] == change:  # it may be from before a restore
