@@ -114,7 +114,9 @@ class Administration:
         command = commands.name_limit(name, limits)
         known = (await self._read_table()).users.get(name) or User(0)  # first, as nothing may fail after the change
         unconfirmed = await self.change(command)
-        stored = {kind: most for kind, most in {**dict(known.limit_rows), **limits}.items() if most is not None}
+
+        merged = {**dict(known.limit_rows), **limits}
+        stored = {kind: most for kind, most in merged.items() if most is not None}
         return {"name": name, "limits": stored, "admin": known.admin, "unconfirmed": unconfirmed}
 
     async def add_role(self, role: str, *, read: Sequence[str] = (), write: Sequence[str] = ()) -> dict[str, Any]:
@@ -245,7 +247,8 @@ async def await_reachable(store: Store, number: int, timeout_s: float) -> list[s
             late = await store.names_unconfirmed(number, timeout_s=RETRY_INTERVAL_S)
             if not late or boottime() >= deadline:
                 return late
-            if {*late} <= {each.node_id for each in await store.members() if each.reachable is False}:
+            unreachable = {each.node_id for each in await store.members() if each.reachable is False}
+            if unreachable.issuperset(late):
                 return late
         except Unavailable:  # a busy node may miss so short a timeout
             if boottime() >= deadline:
@@ -261,6 +264,7 @@ def _permissions_of(role: str, read: Sequence[str], write: Sequence[str]) -> lis
 
 
 def _describe_role(name: str, role: Role) -> dict[str, Any]:
+    """Describe a role for JSON: key patterns under `read` and `write`, other ranges in words under `ranges`."""
     row: dict[str, Any] = {
         "role": name,
         "admin": name == ROOT_ROLE,

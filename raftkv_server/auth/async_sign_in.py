@@ -59,13 +59,15 @@ class WaitingSignIn:
         digest = digest_of(credential)
         now = boottime()
         result = self._accepted.get(digest) or self._others.get(digest) or _CachedResult()
-        has_capacity = len(self.asking) < PENDING_QUERIES_MAX * (2 if result.identity else 1)
+        pending_max = 2 * PENDING_QUERIES_MAX if result.identity else PENDING_QUERIES_MAX
+        has_capacity = len(self.asking) < pending_max
         if now >= result.ask_at and digest not in self.asking and has_capacity:
             self.asking[digest] = asyncio.ensure_future(self._query_plugin(credential, digest))
 
         if now < result.until:
             if result.error is not None:
-                raise result.error[0](result.error[1])
+                error_type, message = result.error
+                raise error_type(message)
             return result.identity
 
         if digest not in self.asking:
@@ -92,10 +94,10 @@ class WaitingSignIn:
 
         self._accepted.pop(digest, None)
         self._others.pop(digest, None)
-        kept = self._accepted if result.identity else self._others
-        if len(kept) >= CACHED_RESULTS_MAX:
-            del kept[next(iter(kept))]
-        kept[digest] = result
+        cache = self._accepted if result.identity else self._others
+        if len(cache) >= CACHED_RESULTS_MAX:
+            del cache[next(iter(cache))]  # the oldest
+        cache[digest] = result
 
     def _failure(self, digest: bytes, why: str) -> _CachedResult:
         """Return what to cache for a credential after the authentication plugin failed to verify it.

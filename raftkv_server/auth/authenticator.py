@@ -101,15 +101,17 @@ class Access:
         It admits anonymous clients unless there is a `token_file`, or `names` requires users. Raises ConfigError for
         an unusable file.
         """
-        kind = LimitedStore if token_file or names else OpenStore
-        limit = partial(kind, self._store, self._users, self._claims, meter=self._meter)
+        store_class = LimitedStore if token_file or names else OpenStore
+        make_store = partial(store_class, self._store, self._users, self._claims, meter=self._meter)
         file = TokenFile(Path(token_file), may_be_empty=names) if token_file else None
-        self._files += [file] if file else []
+        if file:
+            self._files.append(file)
+
         config = own_config()
         label = config.security.audit_admin_name if config else ""
         return Authenticator(
             self._users,
-            limit,
+            make_store,
             file,
             names=names,
             find=self._find,
@@ -189,7 +191,7 @@ class Authenticator:
             return self._anonymous_store.at(address)
         credential = token or subject
         store = self._callers.get(credential)
-        if store is not None and boottime() <= store.trust.until:
+        if store is not None and boottime() <= store.trust.until:  # cached, and still valid
             return store if store.name else store.at(address)
 
         try:

@@ -148,6 +148,7 @@ class LimitedStore:
         except KeyError:
             pass
 
+        # A full table is cleared once it is old enough. Until then, further addresses share this store.
         if len(self._by_address) >= ADDRESSES_MAX and boottime() > self._addresses_until:
             self._by_address.clear()
         if not address or len(self._by_address) >= ADDRESSES_MAX:
@@ -268,6 +269,7 @@ class LimitedStore:
     # ---------------------------------------------------------------- reads
 
     async def get(self, key: bytes, **options: Any) -> tuple[Record | None, ReadInfo]:
+        """Read a key, and charge extra reads for a large value. Permission is checked before and after."""
         self.require("read", key)
         found = await self._metered.get(key, **options)
         if found[0] is not None and (reads := len(found[0].value) // BYTES_PER_READ):
@@ -277,6 +279,7 @@ class LimitedStore:
         return found
 
     async def get_many(self, keys: Sequence[bytes], **options: Any) -> tuple[list[Record | None], ReadInfo]:
+        """Read keys, and charge extra reads for large values. Permission is checked before and after."""
         for key in keys:
             self.require("read", key)
         found = await self._metered.get_many(keys, **options)
@@ -295,6 +298,7 @@ class LimitedStore:
             return found
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        """Run a read-only transaction, and authorize it again if the caller's permissions changed meanwhile."""
         caller = self._current_caller()
         decoded = Command(command)
         self._check_query(caller, decoded)
@@ -308,6 +312,7 @@ class LimitedStore:
                 self._check_query(now, decoded)
 
     def _check_query(self, caller: Caller, command: Command) -> None:
+        """Raise Forbidden, and audit it, unless the caller may send this read-only transaction."""
         try:
             if not caller.is_admin:
                 check_command(caller, command)
@@ -376,6 +381,7 @@ class LimitedStore:
     async def _guarded(
         self, watch: Callable[..., Any], after: int, *, start: bytes = b"", end: bytes | None = None, **options: Any
     ) -> AsyncIterator[ChangesPage]:
+        """Yield the pages of `watch`, and interrupt it as soon as the caller may no longer read the range."""
         guard = self._guard("read", start, end)
         pages = cast(AsyncGenerator[ChangesPage, None], watch(after, start=start, end=end, **options))
         async with aclosing(pages):
@@ -422,6 +428,10 @@ class LimitedStore:
     # ---------------------------------------------------------------- writes
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:  # noqa: PLR0912 - hot path
+        """Authorize a command, and propose it in the caller's name; repeat that if its permissions changed meanwhile.
+
+        A permitted put of a caller without limits takes a fast path. All else goes through `_check_and_propose`.
+        """
         while True:
             if boottime() > self.trust.until:
                 await self._await_caller()
@@ -437,7 +447,7 @@ class LimitedStore:
                 elif caller.is_admin:
                     is_permitted_put = command.startswith(_PUT_HEADS)
                 else:
-                    key = key_of_put(command)
+                    key = key_of_put(command)  # the next line is `key in caller.writable`, without the call
                     is_permitted_put = bisect_right(caller.writable.bounds, key) % 2 == 1 if key else False
 
                 if is_permitted_put:  # fast path: it is decoded only if a write check covers it
@@ -590,6 +600,7 @@ class LimitedStore:
     async def _manage(
         self, request: Callable[[], Awaitable[ResultT]], right: Right = "admin", **event: Any
     ) -> ResultT:
+        """Run a management request that needs `right`, and record `event` with its outcome in the audit log."""
         self.require(right)
         outcome = "unknown"
         try:

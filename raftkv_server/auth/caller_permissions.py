@@ -122,6 +122,8 @@ class Caller:
         write = ("*",) if known.admin else known.write
         self._rules = {"read": sorted({*known.read, *write}), "write": sorted(write)}
         self._roles = {role: roles[role] for role in known.roles}
+
+        # A caller may also read the write checks' rules that govern the keys it may read.
         rules = [*self._rules["read"], *self._rules_of_roles("read")] if shown_rules else []
         shown = [folder + each for folder in shown_rules for rule in rules for each in _rule_and_parents(rule)]
         self.readable = Rules([*self._rules["read"], *shown], self._permissions("read"))
@@ -194,11 +196,19 @@ class Caller:
         message = f"{self.name} may not {right} "
         if end == start + b"\x00":
             return self.lacks(right, f"{message}{_quoted(start)}{place}", rule)
-        mine = [*self._rules[right], *(each.describe() for each in self._permissions(right))]
-        allowed = ", ".join(map(repr, mine[:_RULES_SHOWN])) + (" and more" if len(mine) > _RULES_SHOWN else "")
-        keys = f"all of {rule!r}"
-        if Rules([rule]).bounds != ([start] if end is None else [start, end]):
-            keys = f"all keys from {_quoted(start)} {'on' if end is None else 'to ' + _quoted(end)}"
+
+        own_rules = [*self._rules[right], *(each.describe() for each in self._permissions(right))]
+        allowed = ", ".join(map(repr, own_rules[:_RULES_SHOWN]))
+        if len(own_rules) > _RULES_SHOWN:
+            allowed += " and more"
+
+        is_exactly_rule = Rules([rule]).bounds == ([start] if end is None else [start, end])
+        if is_exactly_rule:
+            keys = f"all of {rule!r}"
+        elif end is None:
+            keys = f"all keys from {_quoted(start)} on"
+        else:
+            keys = f"all keys from {_quoted(start)} to {_quoted(end)}"
         return self.lacks(right, f"{message}{keys}{place}; it may {right} {allowed or 'no key'}", rule)
 
 

@@ -57,7 +57,7 @@ class Passwords:
 
     async def log_in(self, name: str, password: bytes, address: str) -> bytes | None:
         """Return a session token; None if the user has no password or `password` is wrong. Raises RequestError."""
-        while (caller := self._users.with_password(name)) is not None:
+        while (caller := self._users.with_password(name)) is not None:  # repeats if the password changes meanwhile
             secret = await self._check(caller, password, address)
             if secret is None:
                 return None

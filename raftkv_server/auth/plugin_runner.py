@@ -84,6 +84,8 @@ class SignIns:
                 identity: Any = self._waiting.get(name, sign_in).identify(credential)
                 if identity is None:
                     continue
+
+                # Bring the plugin's result within RaftKV's limits.
                 person = str(identity.person)[:PERSON_CHARACTERS_MAX].encode(errors="replace").decode()
                 expires_s = min(identity.expires_s, EXPIRES_MAX_S)
                 exchange_s = max(0, identity.exchange_s)
@@ -135,7 +137,7 @@ class SignIns:
         """Run a plugin's background task. After a failure, report a finding and restart it with backoff."""
         delay_s = RETRY_FIRST_S
         while True:
-            recovery = asyncio.ensure_future(self._recover(name))
+            recovery = asyncio.ensure_future(self._recover(name))  # clears the finding if `run` lasts long enough
             try:
                 await sign_in.run()
                 await recovery

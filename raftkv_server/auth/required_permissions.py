@@ -31,10 +31,14 @@ def key_of_put(command: bytes) -> bytes:
     """Return the key of a put without decoding it; b"" for other commands, and for keys over 255 bytes."""
     if command[:4] == _PLAIN_PUT_HEAD and len(command) > _PLAIN_KEY:
         return command[_PLAIN_KEY : _PLAIN_KEY + command[4]]
+
+    # Walk the msgpack: the array and opcode, the idempotency key, then the key. Short bytes are a tag, a length
+    # byte and the data.
     at = INNER_OFFSET if command[:INNER_OFFSET] == SEQUENCED_HEAD else 0
     try:
         if command[at : at + 2] != _PUT_HEAD or command[at + 2] not in (_NIL, _SHORT_BYTES):
             return b""
+        # Skip the put's head (2 bytes) and the idempotency key: nil (1), or short bytes (2 and their length).
         at += 3 if command[at + 2] == _NIL else 4 + command[at + 3]
         return command[at + 2 : at + 2 + command[at + 1]] if command[at] == _SHORT_BYTES else b""
     except IndexError:
@@ -50,13 +54,16 @@ def check_command(caller: Caller, command: Command) -> None:
             if right == "admin":
                 raise caller.lacks(right)
             rules = caller.readable if right == "read" else caller.writable
-            if not rules.cover(start, end) or not (right == "read" or rules.bounds):  # even for an empty range
-                raise caller.lacks_keys(right, start, end, path and f" ({path.lstrip('.')} of the transaction)")
+            is_write_by_reader = right != "read" and not rules.bounds  # refused even for an empty range
+            if not rules.cover(start, end) or is_write_by_reader:
+                place = f" ({path.lstrip('.')} of the transaction)" if path else ""
+                raise caller.lacks_keys(right, start, end, place)
     except MALFORMED as error:
         raise BadCommand(WRONG_TYPE) from error
 
 
 def _requirements(operation: TypedOperation, path: str) -> Iterator[_Requirement]:
+    """Yield each permission that an operation needs, with its key range and its path within a transaction."""
     if operation.sender in _NOT_FOR_USERS:
         yield "admin", b"", None, path
     elif isinstance(operation, Transaction):

@@ -63,8 +63,8 @@ def _plan_eviction(users: UserCache) -> bytes | None:
     if owner is None:
         return None
 
-    # At other processes, clients that have run since the migration hold the oldest tokens, and most others the
-    # newest.
+    # Other processes may still use some of them. The middle one is the safest: long-running clients hold the oldest
+    # tokens, and most others the newest.
     middle = spare[name][(len(spare[name]) - 1) // 2]
     return owner.head + commands.name_remove(name, token_id=middle.id)
 

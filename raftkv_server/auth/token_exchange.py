@@ -59,6 +59,8 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
 
     caller = users.signed_in(identity)
     salt = users.number % SALTS
+
+    # Return the token from an earlier exchange of this credential, trying those with the expected expiry first.
     for stored in sorted(caller.tokens, key=lambda each: each.expires_s != expires_s):
         # An expired credential gets no new token, so look for one from before a change of exchange_s too.
         if stored.expires_s > time() and (stored.expires_s == expires_s or has_expired):
@@ -68,7 +70,8 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
             await asyncio.sleep(0)
 
     require_unexpired(identity)
-    if sum(not 0 < each.expires_s <= time() for each in caller.tokens) >= TOKENS_MAX:
+    unexpired_count = sum(not 0 < each.expires_s <= time() for each in caller.tokens)
+    if unexpired_count >= TOKENS_MAX:
         raise Refused(
             f"{caller.name} has {TOKENS_MAX} tokens already; ask an admin to shorten their lifetime (exchange_s)",
             code="too_many_tokens",
@@ -76,8 +79,8 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
 
     now_s = int(time())
     status = await store.status()
-    is_mixed = status["format"] < _FORMAT and bool(status.get("members_to_upgrade"))
-    if is_mixed:  # the job may log in again at a member of 0.1.5
+    has_older_members = status["format"] < _FORMAT and bool(status.get("members_to_upgrade"))
+    if has_older_members:  # the job may log in again at a member of 0.1.5
         token = derive_token(credential, expires_s, identity.person)
     else:
         [token] = derive_tokens(credential, now_s, expires_s, identity.person, [salt])
@@ -92,7 +95,7 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
         return await exchange(store, users, credential, identity)
 
     number = raise_for_status(outcome).payload
-    if is_mixed:
+    if has_older_members:
         await await_reachable(store, number, OLDER_MEMBERS_TIMEOUT_S)
     elif users.number < number:  # or the next login here would store a second token
         await users.catch_up()

@@ -55,6 +55,7 @@ class TokenFile:
         return self._checked_at + self.CHECK_INTERVAL_S - monotonic()
 
     def _reload(self) -> None:
+        """Read the file again if it has changed. If it is unusable, accept no token until it is restored."""
         stamp = self._stamp()
         if stamp is not None and stamp == self._seen:
             return

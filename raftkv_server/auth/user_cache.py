@@ -223,7 +223,7 @@ class UserCache:
         """
         asked_at = boottime()
         async with self._catching_up:
-            if self._caught_up_at <= asked_at:
+            if self._caught_up_at <= asked_at:  # otherwise a request that began after this call has finished
                 began = boottime()
                 await self._store.get_many([])  # a read barrier
                 self._update(await self._store.names())

@@ -103,9 +103,9 @@ def backup(
     values included: protect the file like the data.
     """
     to_output = str(file) == "-"
-    exists = ConfigError(f"{file} exists; choose another file, or pass --force")
+    exists_error = ConfigError(f"{file} exists; choose another file, or pass --force")
     if file.exists() and not force and not to_output:
-        raise exists
+        raise exists_error
     if not url and os.environ.get("RAFTKV_URL", "").startswith("file:"):  # a cluster has another port for backups
         url = os.environ["RAFTKV_URL"]
     if not (config or url):
@@ -122,7 +122,7 @@ def backup(
 
                     made = download(url, token_file, ca_file, path, progress, stale=stale, replace=force)
         except FileExistsError:  # another backup finished first
-            raise exists from None
+            raise exists_error from None
 
         if to_output:  # only once it is complete
             with path.open("rb") as whole:

@@ -36,6 +36,7 @@ class _Receiver:
         self._done = self._length_bytes = 0
 
     def take(self, part: bytes) -> None:
+        """Write a chunk, report progress, and update the checksum with all but the last bytes (the trailer)."""
         try:
             self._file.write(part)
         except OSError as error:  # the transfer would take it for a broken connection
@@ -83,7 +84,7 @@ def download(
     with saving(to, replace=replace) as file:
         with reported(), _make_client(url, token_file, ca_file) as db:
             receiver = _Receiver(file, progress)
-            target = f"/v1/backup{'?stale=true' * stale}"
+            target = "/v1/backup?stale=true" if stale else "/v1/backup"
             db.transfer(Transfer(sink=receiver.take), target, {}, lambda _answer: None)
             receiver.check()
         file.flush()

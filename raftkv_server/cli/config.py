@@ -69,8 +69,8 @@ def new(
         values["storage.use"] = storage
 
     registry = installed_plugins()
-    shared = str(path) != "-" and consensus in consensus_engines(registry)
-    if shared:
+    needs_secret = str(path) != "-" and consensus in consensus_engines(registry)
+    if needs_secret:
         values["cluster.secret_file"] = SECRET_FILE
 
     text = render(registry, values, title=_TITLE.format(node=node_id))
@@ -83,7 +83,7 @@ def new(
     except FileExistsError:
         raise ConfigError(f"{path} exists; pass --force to overwrite it, with a new cluster id") from None
 
-    if shared and make_secret(path.parent / SECRET_FILE):
+    if needs_secret and make_secret(path.parent / SECRET_FILE):
         typer.echo(f"wrote {path.parent / SECRET_FILE}; copy it to every node of the cluster")
     typer.echo(f"wrote {path}; start the node with: raftkv serve {path}")
 

@@ -75,9 +75,9 @@ def render(registry: Registry, values: Mapping[str, Any], *, title: str = "") ->
             lines += [re.sub(r"^\[", "# [", line) for line in writer.table((section,), PLUGIN_SECTIONS[section])]
             continue
 
-        usual = registry.defaults(section)
+        defaults = registry.defaults(section)
         chosen = writer.values.setdefault(
-            f"{section}.use", usual[0] if section in {"storage", "consensus"} else usual
+            f"{section}.use", defaults[0] if section in {"storage", "consensus"} else defaults
         )
         lines += writer.table((section,), PLUGIN_SECTIONS[section])
         for name in [chosen] if isinstance(chosen, str) else chosen:
@@ -131,6 +131,7 @@ class _Writer:
         self.known: list[str] = []
 
     def table(self, path: tuple[str, ...], schema: type[msgspec.Struct]) -> Iterator[str]:
+        """Yield the lines of a table: its description, its header, its keys, and then its nested tables."""
         below = fields(schema)
         if not below and len(path) > 1:
             return
@@ -154,10 +155,12 @@ class _Writer:
             yield from self.table((*path, field.key), field.table)
 
     def _key(self, path: tuple[str, ...], field: Field) -> Iterator[str]:
+        """Yield a key's description, then its value if one is set, or else its default as a comment."""
         name = ".".join((*path, field.key))
         self.known.append(name)
         limits = hint(field)
-        yield from _comment(" ".join(filter(None, (_sentence(field.description), limits and f"({limits})"))))
+        comment_parts = _sentence(field.description), f"({limits})" if limits else ""
+        yield from _comment(" ".join(filter(None, comment_parts)))
         if name in self.values:
             yield f"{_key(field.key)} = {toml_value(_checked(name, field, self.values[name]))}"
         elif field.default is msgspec.NODEFAULT:

@@ -107,15 +107,15 @@ def _report_click(error: Any) -> int | None:
     if not hasattr(error, "format_message"):
         return None
 
-    usage = error.exit_code == ExitCode.CONFIGURATION
+    is_usage_error = error.exit_code == ExitCode.CONFIGURATION
     path = error.ctx.command_path if getattr(error, "ctx", None) else "raftkv"
     text = error.format_message()
     if name != "NoArgsIsHelpError":  # its text is the help itself
         text = f"{path}: {_with_hint(' '.join(text.split()), error)}"
-        text = f"{text}{'' if text[-1] in '.?' else '.'} Try '{path} --help'." if usage else text
+        text = f"{text}{'' if text[-1] in '.?' else '.'} Try '{path} --help'." if is_usage_error else text
 
     print(text, file=sys.stderr)  # noqa: T201
-    return ExitCode.CONFIGURATION if usage else ExitCode.ERROR
+    return ExitCode.CONFIGURATION if is_usage_error else ExitCode.ERROR
 
 
 def _with_hint(text: str, error: Any) -> str:

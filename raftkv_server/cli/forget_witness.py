@@ -68,6 +68,7 @@ def _open_parts(env: NodeEnvironment) -> OfflineParts:
 
 
 async def _forget(env: NodeEnvironment, *, yes: bool) -> Refusal | None:
+    """Have the engine dismiss its stored refusal, after confirmation and an entry in the audit log."""
     await select_store(env)
     opened = _open_parts(env)
 

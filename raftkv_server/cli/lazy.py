@@ -127,6 +127,7 @@ class LazyCommand(TyperCommand):
         self._distribution = distribution
 
     def make_context(self, info_name: str | None, args: list[str], parent: Any = None, **extra: Any) -> Any:
+        """Import the real command, and return its context, so that click runs it in place of this placeholder."""
         from raftkv_core.registry.loading import CORE, load_object  # noqa: PLC0415
         from raftkv_core.system import require_linux  # noqa: PLC0415
 
@@ -197,6 +198,7 @@ class LazyGroup(TyperGroup):
         return self.commands.get(cmd_name)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Find the command. For an unknown one, add a suggestion and any unusable plugins to click's error."""
         try:
             return super().resolve_command(ctx, args)
         except UsageError as error:

@@ -56,12 +56,12 @@ def migrate(
         options: Mapping[str, str] = {} if name is None else {"consensus.use": name}
         return load_config(config, options=options, registry=registry).config
 
-    now = config_for(None)
+    current = config_for(None)
     if not (to or erase):
         raise ConfigError("Missing option '--to': name the consensus engine, which may be the current one")
 
-    engine = to or now.consensus.name
-    configure_logging(now.logging, node=now.node.id)
+    engine = to or current.consensus.name
+    configure_logging(current.logging, node=current.node.id)
 
     def confirm(found: SealedNode) -> None:
         typer.echo(_describe(found, engine), err=True)
@@ -75,14 +75,15 @@ def migrate(
     changed = change_engine(config_for, engine, registry, get_logger("raftkv.migrate"), confirm, erase=erase)
     if erase and not changed:
         raise ConfigError(
-            f"{now.node.data_dir} is not sealed (closed to writes), so this run erased nothing. Unless an earlier "
-            "run did, start the nodes, run `raftkv seal`, stop them, and run this again"
+            f"{current.node.data_dir} is not sealed (closed to writes), so this run erased nothing. Unless an "
+            "earlier run did, start the nodes, run `raftkv seal`, stop them, and run this again"
         )
 
     what = f"now uses {engine!r}" if changed else f"already uses {engine!r} and is not sealed; nothing to do"
-    what += "; its log and its compacted history are erased" * erase
-    typer.echo(f"{now.node.data_dir}: {what}")
-    if now.consensus.name != engine:
+    if erase:
+        what += "; its log and its compacted history are erased"
+    typer.echo(f"{current.node.data_dir}: {what}")
+    if current.consensus.name != engine:
         typer.echo(f'Set [consensus] use = "{engine}" in {config} before you start the node.')
 
 

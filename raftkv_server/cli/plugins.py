@@ -108,6 +108,7 @@ def _defaults(plugin: StoragePlugin | ConsensusPlugin) -> object:
 
 
 def _print_table(rows: list[PluginRow]) -> None:
+    """Print the plugins as a table, and below it the reason for each unusable one."""
     from rich.console import Console  # noqa: PLC0415  (slow to import, and `--json` does not need it)
     from rich.table import Table  # noqa: PLC0415
     from rich.text import Text  # noqa: PLC0415

@@ -76,10 +76,16 @@ def recover(
 
 def _print_json(found: Survivor | None) -> None:
     """Print the node's data summary as JSON; `null` if this run only completed an interrupted recovery."""
-    facts = found and {
-        **{name: getattr(found, name) for name in ("node_id", "history_id", "revision", "keys")},
-        **{"log_index": found.last.index, "log_term": found.last.term},
-    }
+    facts = None
+    if found is not None:
+        facts = {
+            "node_id": found.node_id,
+            "history_id": found.history_id,
+            "revision": found.revision,
+            "keys": found.keys,
+            "log_index": found.last.index,
+            "log_term": found.last.term,
+        }
     typer.echo(json.dumps(facts))
 
 

@@ -54,6 +54,7 @@ def salvage(
 
 
 def _read(found: Salvage, config: Config, registry: Registry, data: DataDirectory) -> Iterator[tuple[bytes, Record]]:
+    """Yield the readable keys from the store's files or snapshot file, also if it was set aside for repair."""
     is_durable = is_storage_durable(config, registry)
     files = RepairFiles(data, is_durable=is_durable)
     folder = files.damaged if files.is_set_aside else files.store
@@ -66,6 +67,7 @@ def _read(found: Salvage, config: Config, registry: Registry, data: DataDirector
 
 
 def _encode_line(key: bytes, record: Record) -> bytes:
+    """Encode a key as a line for `raftkv import`. Bytes that are not printable text become base64."""
     row: dict[str, Any] = {}
     for name, data in (("key", key), ("value", record.value)):
         text = data.decode(errors="surrogateescape")

@@ -56,14 +56,14 @@ def serve(
     resolution = load_config(path or config_file, registry=registry)
     config = resolution.config
     origin = msgspec.json.encode(Origin.of(config, path or config_file, resolution.warnings)).decode()
-    is_loaded = preload(config)
+    is_preloaded = preload(config)
     log = LineLogger(config.logging, node=config.node.id)
     make_nonblocking(partial(log, "warning"))
     for warning in resolution.warnings:
         log("warning", warning)
 
     with closing(prepare(config, registry)) as prepared:
-        forks = is_loaded and not is_fork_unsafe(prepared.own_fds)
+        forks = is_preloaded and not is_fork_unsafe(prepared.own_fds)
         launch = replace(prepared, environ={**prepared.environ, ORIGIN: origin}, forks=forks)
         status = run(NodeSupervisor(launch, log)) if wait_for_addresses(config, registry, log) else 0
     raise typer.Exit(status)

@@ -53,6 +53,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
     metrics = SharedMetrics(settings.figures(), count)
 
     async def serve(number: int) -> None:
+        """Serve as worker `number` on its own socket, until SIGTERM."""
         stop = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
         store = await connect()
@@ -60,7 +61,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
         transport.listener = sockets[number]
         transport.figures = metrics
         await transport.start()
-        if not number and not getattr(transport, "enforces_security", False):
+        if number == 0 and not getattr(transport, "enforces_security", False):  # one worker reports it for all
             _reporting = asyncio.create_task(_report_unverified(store, settings, transport))  # noqa: RUF006
 
         tune_gc()
@@ -69,6 +70,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
         await store.close()
 
     def work(number: int) -> None:
+        """Set up a forked worker: keep only its own socket, and run its event loop."""
         start_heartbeat(f"worker of {name}", is_worker=True)
         metrics.enter(number)
         for other in sockets[:number] + sockets[number + 1 :]:

@@ -131,8 +131,9 @@ class Acceptor:
 
             free = self.connections_max - len(self._connections) - len(self.opening)
             batch = min(ACCEPT_BATCH_MAX, max(free, FULL_BATCH_MAX))
+            count = min(self._free_slots(), batch) or batch  # without free slots, accept in order to evict or refuse
             try:
-                for _ in range(min(self._free_slots(), batch) or batch):
+                for _ in range(count):
                     self._admit(listener.accept()[0])
             except (BlockingIOError, ConnectionError):  # the backlog is empty, or a client has given up
                 continue
@@ -144,6 +145,7 @@ class Acceptor:
         return max(0, self._open_max - len(self._connections) - len(self.opening))
 
     def _admit(self, client: socket.socket) -> None:
+        """Start opening an accepted connection. A full worker evicts others to make room, or else closes it."""
         opening = len(self.opening)
         while len(self._connections) + opening >= self.connections_max and self._make_room(opening):
             self._count_refused()
@@ -191,6 +193,7 @@ class Acceptor:
             client.shutdown(socket.SHUT_WR)
 
     def _opened(self, task: asyncio.Task[None]) -> None:
+        """Stop tracking a connection whose setup has ended, and close it if the setup failed."""
         client = self.opening.pop(task)
         if task.cancelled():
             client.close()

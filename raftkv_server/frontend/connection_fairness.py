@@ -80,10 +80,14 @@ class Shares(Generic[ConnectionT]):
         Nothing is closed if there are at least as many unauthenticated connections as that user has. These include
         the `opening` connections that are still being set up, for example in a TLS handshake.
         """
-        most = max(self._held.values(), key=len, default={})
-        if len(most) <= max(1, opening + len(self._connections) - len(self._owners)):
+        largest_share = max(self._held.values(), key=len, default={})
+        unauthenticated = opening + len(self._connections) - len(self._owners)
+        if len(largest_share) <= max(1, unauthenticated):
             return False
-        min(islice(reversed(most), CANDIDATES_MAX), key=lambda each: each.activity).abort()
+
+        newest = islice(reversed(largest_share), CANDIDATES_MAX)
+        least_active = min(newest, key=lambda each: each.activity)
+        least_active.abort()
         return True
 
     async def require_room_to_wait(self, connection: ConnectionT, connections_max: int) -> None:
@@ -98,7 +102,8 @@ class Shares(Generic[ConnectionT]):
 
         own = len(self._held[share])
         total = sum(map(len, self._held.values()))
-        if own > 1 and own * len(self._held) >= total:
+        has_average_or_more = own * len(self._held) >= total
+        if own > 1 and has_average_or_more:
             await asyncio.sleep(HOLD_S)
             raise _refusal(share, "connections_max")
 

@@ -39,6 +39,7 @@ class Input:
         self._is_paused = False
 
     def feed(self, data: bytes) -> None:
+        """Parse `data` in steps. When paused or out of time, keep the rest and stop reading until it is parsed."""
         data = self._rest + data
         self._rest = b""
         at = 0
@@ -59,6 +60,7 @@ class Input:
             self._transport.pause_reading()
 
     def resume(self) -> None:
+        """Continue after `pause`: first with any unparsed input, and only then with reading."""
         was_paused = self._is_paused
         self._is_paused = False
         if was_paused and self._rest:
@@ -154,7 +156,7 @@ class Output(Account):
         self._undelivered_bytes = buffered + queued_bytes(self._transport)
         if self._stalled_since is None:
             self._stalled_since = now
-        elif self._undelivered_bytes not in (0, before):
+        elif self._undelivered_bytes not in (0, before):  # any change means that the client has read something
             self._stalled_since = now
             self.read_at = monotonic()
         return now - self._stalled_since

@@ -169,10 +169,14 @@ class Pages:
             self.is_over = True
             return []
 
-        in_thread = self._revision is not None  # then a count costs no second trip to a thread
-        size = ROWS_MAX if in_thread else QUICK_ROWS  # most ranges fit, and need no thread
+        # A read at a given revision runs in a thread. Otherwise try a small page, which needs none and often fits.
+        in_thread = self._revision is not None
+        size = ROWS_MAX if in_thread else QUICK_ROWS
         left = sys.maxsize if self._limit is None else self._limit - self.count
-        page = await self._read(min(size, left), count=in_thread and left <= size and self._total is None)
+
+        # If the limit ends with this page, count the rest in the same trip to the thread.
+        counts_rest = in_thread and left <= size and self._total is None
+        page = await self._read(min(size, left), count=counts_rest)
         if page.count is not None:
             self._total = self.count + page.count
 
@@ -188,6 +192,7 @@ class Pages:
         return (await self._read(0, count=True)).count or 0
 
     async def _read(self, limit: int, *, count: bool = False) -> Range:
+        """Read up to `limit` rows from the current position. The first read fixes the revision for all later ones."""
         read = partial(self._store.range, columns=True) if self._columns and limit > QUICK_ROWS else self._store.range
         page = await read(
             self._start,

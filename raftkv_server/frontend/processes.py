@@ -60,7 +60,7 @@ def run(
             beat()
             refresh()
             for number, worker in enumerate(workers):
-                status = max(status, worker.exitcode or 0)
+                status = max(status, worker.exitcode or 0)  # a killed worker has a negative code, and is replaced
                 if worker.exitcode is not None and not (status or signals.stops):
                     _logger.error("a worker exited with status %d", worker.exitcode, extra={"check": "crashes"})
                     time.sleep(RESTART_DELAY_S)

@@ -62,9 +62,8 @@ def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
 
     yield from _limited_names(status.get("limited_names", ()))
     for path, number in _numbers(status):
-        kind = (
-            CounterMetricFamily if path.endswith("_total") else GaugeMetricFamily
-        )  # Prometheus expects this suffix on counters
+        # Prometheus expects the suffix `_total` on counters.
+        kind = CounterMetricFamily if path.endswith("_total") else GaugeMetricFamily
         yield kind(f"raftkv_node_{path}", f"{path} of /v1/status", number)
 
 
@@ -122,9 +121,8 @@ def _limited_names(names: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
 
     yield limits
     for field in [field for field in names[0] if field not in ("name", "limits")]:
-        family = (CounterMetricFamily if field.endswith("_total") else GaugeMetricFamily)(
-            f"raftkv_name_{field}", f"{field} of a user with a limit", labels=["name"]
-        )
+        family_class = CounterMetricFamily if field.endswith("_total") else GaugeMetricFamily
+        family = family_class(f"raftkv_name_{field}", f"{field} of a user with a limit", labels=["name"])
         for each in names:
             family.add_metric([each["name"]], each[field])
         yield family

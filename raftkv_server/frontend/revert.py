@@ -147,6 +147,7 @@ async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
             part.more = True
             break
 
+        # A run of leased keys forms a gap, which ends at the next key without a lease.
         if is_leased:
             if differs:
                 part.leased.append(key)
@@ -263,9 +264,12 @@ def _ranges_between_gaps(part: RevertPart, untouched: list[tuple[bytes, int]]) -
     """
     if not part.gaps:
         return [(part.start, part.end)]
+
+    # Each changed key is in the command twice: in its compare, and in its write.
     left_bytes = COMMAND_BYTES_MAX - 2 * KEY_BYTES_MAX - sum(len(key) + _ENCODING_BYTES for key, _mod in untouched)
     left_bytes -= sum(2 * (len(key) + _ENCODING_BYTES) + _size(old) for key, _now, old in part.changes)
-    bounds = [part.start, *chain.from_iterable(part.gaps), part.end]
+
+    bounds = [part.start, *chain.from_iterable(part.gaps), part.end]  # in pairs, the ranges between the gaps
     ranges = []
     for start, end in zip(bounds[::2], bounds[1::2], strict=True):
         if start is not None and start != end:

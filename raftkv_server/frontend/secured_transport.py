@@ -44,6 +44,7 @@ class SecuredTransport(InProcessTransport):
         self._tasks: list[asyncio.Task[None]] = []
 
     async def _start_accepting(self, connect: Callable[[bool], Any], *, protocol_refuses: bool) -> None:
+        """Listen, load the users if needed, and start the acceptor and the background tasks. See `Acceptor`."""
         settings = self.settings
         loop = asyncio.get_running_loop()
         self._acceptor = Acceptor(
@@ -68,6 +69,7 @@ class SecuredTransport(InProcessTransport):
         self._tasks = [loop.create_task(self._check_deadlines()), loop.create_task(self._report_metrics())]
 
     async def _authenticate_client(self, client: Any, token: bytes) -> LimitedStore:
+        """Return the caller's store, waiting for any sign-in, and count the connection for that user."""
         while True:
             try:
                 store = self._authenticator.enter(token, client.subject, client.address)

@@ -111,25 +111,26 @@ class Backlog:
         pieces = self._pieces
         unread = self._account.unread
         length = len(data)
-        own = length
+        private_bytes = length
         if length >= PIECE_BYTES and unread.held_bytes + length > unread.bytes_max * SHARED_ABOVE:
-            own %= PIECE_BYTES  # split from the end: responses to different clients begin differently
+            # Share whole chunks, counted from the end, because responses to different clients begin differently.
+            private_bytes %= PIECE_BYTES
 
         if pieces and isinstance(pieces[-1], bytearray):
-            pieces[-1] += data[:own]
-        elif own:
-            pieces.append(bytearray(data[:own]))
+            pieces[-1] += data[:private_bytes]
+        elif private_bytes:
+            pieces.append(bytearray(data[:private_bytes]))
 
-        if own < length:
-            pieces += [unread.share(data[at : at + PIECE_BYTES]) for at in range(own, length, PIECE_BYTES)]
+        if private_bytes < length:
+            pieces += [unread.share(data[at : at + PIECE_BYTES]) for at in range(private_bytes, length, PIECE_BYTES)]
         self.size += length
-        self._account.count(length, own)
+        self._account.count(length, private_bytes)
 
     def take(self, bytes_max: int) -> bytearray:
         """Dequeue and return between 1 and `bytes_max` bytes of response data. The queue must not be empty."""
         first = self._pieces.popleft()
         unshared = 0
-        if isinstance(first, bytes):
+        if isinstance(first, bytes):  # a shared chunk: continue with a private copy, which counts for this account
             self._account.unread.release(first)
             unshared = len(first)
             first = bytearray(first)

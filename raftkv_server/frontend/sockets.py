@@ -32,9 +32,8 @@ def listen(name: str, bind: str, count: int = 1) -> list[socket.socket]:
     address = Address.parse(bind)
     host = "0.0.0.0" if address.host in {"", "*"} else address.host  # noqa: S104 - requested by the configuration
     try:
-        family, _, _, _, at = socket.getaddrinfo(
-            host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )[0]
+        resolved = socket.getaddrinfo(host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        family, _, _, _, at = resolved[0]
         if count == 1:
             return [socket.create_server(at[:2], family=family, backlog=BACKLOG)]
 

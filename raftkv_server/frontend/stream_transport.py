@@ -161,6 +161,7 @@ class StreamTransport(SecuredTransport):
         await self._start_accepting(connection, protocol_refuses=True)
 
     async def stop(self, deadline_s: float) -> None:
+        """Stop accepting, close idle connections and watches, and give running requests `deadline_s` to finish."""
         self._stopping = True
         await self._acceptor.stop()
         busy = [client.task for client in self._clients if client.busy]

@@ -33,9 +33,11 @@ class ReportingContext:
         self._session: ssl.SSLObject | None = None
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, **options: Any) -> ssl.SSLObject:
+        """Create the TLS session, with a `do_handshake` that reports failures instead of raising them."""
         session = self._session = self._context.wrap_bio(incoming, outgoing, **options)
 
         def do_handshake() -> None:
+            """Advance the handshake. After a failure, report it once, and from then on discard the client's input."""
             if self._report is not None:
                 try:
                     ssl.SSLObject.do_handshake(session)

@@ -102,6 +102,7 @@ class CheckRules:
                 self._poll_timer = task.get_loop().call_later(TRUST_S, self._begin_reading)
 
     async def _read(self) -> None:
+        """Reload each plugin's rules if their keys or revisions have changed, and renew the cache's validity."""
         began = boottime()
         for name, check in self._checks.items():
             prefix = check.rules_prefix
@@ -117,6 +118,7 @@ class CheckRules:
         self.renew_at = began + TRUST_S * RENEW_AFTER
 
     def _use(self, name: str, check: WriteCheck, rules: Mapping[bytes, bytes]) -> None:
+        """Give a plugin its rules. If it fails, mark it as broken, and work out which keys to refuse meanwhile."""
         try:
             check.use_rules(rules)
             self.keys[name] = _prefixes_of(name, check)
@@ -139,6 +141,7 @@ class CheckRules:
             await self._store.tell_findings(f"write_check.{name}", findings)
 
     async def _rows(self, prefix: bytes, *, keys_only: bool) -> list[tuple[bytes, Record]]:
+        """Return all rows under a rules prefix, from one revision."""
         end = prefix[:-1] + b"0"  # the byte after the slash
         page = await self._store.range(prefix, end, limit=QUICK_ROWS, keys_only=keys_only)  # needs no thread
         rows = [*page.rows]
@@ -150,6 +153,7 @@ class CheckRules:
         return rows
 
     def _shortest_prefixes(self) -> list[bytes]:
+        """Return the prefixes of all checked keys and rules, sorted, without those that a shorter one covers."""
         found = [
             each for name, check in self._checks.items() for each in (*self.keys[name], check.rules_prefix or _NO_KEY)
         ]

@@ -100,6 +100,7 @@ class WriteChecks:
         key = key_of_put(command[inner:])
         rules = self._rules
         prefixes = rules.prefixes
+        # The prefixes are sorted and none contains another, so only the last one up to the key can match it.
         if key and not key.startswith(prefixes[bisect_right(prefixes, key) - 1]) and boottime() < rules.renew_at:
             return self._send(command, timeout_s=timeout_s)
         return self.submit(Command(command[inner:], command[:inner]), timeout_s)
@@ -111,6 +112,8 @@ class WriteChecks:
         user = user_of(split_user(command.head)[0])
         sent = command.head + command.data
         writes, rule_writes = self._writes_of(command)
+
+        # Changes of the checks' own rules have extra conditions, and must reach all workers before they return.
         refusal = None
         changes_rules = False
         for name, its_writes in rule_writes.items():
@@ -122,10 +125,13 @@ class WriteChecks:
 
         if writes and refusal is None:
             refusal = await self._refuse_writes(user, writes, began, timeout_s)
+
+        # etcd's transport makes an empty store's first revision with a key that it deletes again. Let that pass.
         if refusal is not None and not (is_put_then_delete(command.operation) and await self._is_empty()):
             return await self._refuse(refusal, sent, command.idempotency_key, timeout_s)
 
-        spent_s = int((boottime() - began) * 10) / 10  # only commands with equal timeouts are sent together
+        # Round down to tenths of a second, because only commands with equal timeouts are sent together.
+        spent_s = int((boottime() - began) * 10) / 10
         outcome = await self._send(sent, timeout_s=timeout_s - spent_s)
         if outcome.status == Status.OK and changes_rules:
             await self._rules.spread()
@@ -229,8 +235,8 @@ class WriteChecks:
             return Unavailable("cannot confirm yet that all members run the write check; retry")
 
         voters = [each for each, role in members.items() if role not in ("observer", "learner")]
-        asked = [each for each in members if (puts and each in voters) or statuses.get(each)]
-        lacking = [each for each in asked if name not in statuses.get(each, {}).get("write_checks", ())]
+        required = [each for each in members if (puts and each in voters) or statuses.get(each)]
+        lacking = [each for each in required if name not in statuses.get(each, {}).get("write_checks", ())]
         if lacking:
             return Refused(
                 f"the rules of the check {name!r} can change only while every member runs that check; these do not, "
@@ -291,7 +297,7 @@ class WriteChecks:
             if value is None:
                 return _refusal(name, key, put.unchecked_reason)
             if name in self._rules.broken and self._holds_only_rules(key, key + b"\0"):
-                continue
+                continue  # so that an admin can correct the broken rule
             refusal = await self._run_check(name, key, partial(check.check, user, key, value), deadline)
             if refusal:
                 return refusal

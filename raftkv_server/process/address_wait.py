@@ -81,4 +81,5 @@ def missing_addresses(config: Config, registry: Registry) -> Iterator[str]:
             continue
         error = bind_error(Address(address.host, 0))
         if error is not None and error.errno == errno.EADDRNOTAVAIL:
-            yield f"{bind} ({f'transport.{transport}, {what}' if transport else 'node.raft_bind'})"
+            setting = f"transport.{transport}, {what}" if transport else "node.raft_bind"
+            yield f"{bind} ({setting})"

@@ -36,6 +36,7 @@ class Owner(NamedTuple):
                 self._chown(name, folder)
 
     def _chown(self, name: str, folder: int | None = None) -> None:
+        """Give one of root's files or directories to this user, unless it is a link or has other hard links."""
         with suppress(FileNotFoundError):
             descriptor = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder)
             try:
@@ -59,6 +60,7 @@ def other_owner(path: Path) -> Owner | None:
         top = existing
         existing = existing.parent
     found = existing.stat()
-    if not found.st_uid or (top != existing and found.st_mode & stat.S_IWOTH):
+    is_shared_parent = top != existing and found.st_mode & stat.S_IWOTH
+    if found.st_uid == 0 or is_shared_parent:
         return None
     return Owner(found.st_uid, found.st_gid, top)

@@ -130,7 +130,7 @@ class Fork:
     ) -> None:
         """Fork, and wait until the child has its own session and has closed the other descriptors. Raises OSError."""
         self.returncode: int | None = None
-        closed, open_until_detached = os.pipe()
+        closed, open_until_detached = os.pipe()  # reading `closed` returns once the child has closed its other end
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # until it has its own handlers
         try:
             with warnings.catch_warnings():
@@ -167,7 +167,7 @@ def _run(
             _reset_signals(mask)
             os.environ.clear()
             os.environ.update(environ)
-            _shown = _set_proc_strings(command, environ)
+            _shown = _set_proc_strings(command, environ)  # the name keeps the buffer alive
             _libc.prctl(_PR_SET_NAME, os.fsencode(Path(command[0]).name), 0, 0, 0)
             sys.orig_argv = list(command)
             sys.argv = list(command[command.index("-m") + 1 :])
@@ -231,8 +231,11 @@ def _set_proc_strings(command: Sequence[str] = (), environ: Mapping[str, str] | 
     start = ctypes.addressof(strings)
     middle = ctypes.addressof(strings) + len(arguments)
     bounds = (start, middle, middle, middle + len(variables)) if command else stat[48:52]
+
+    # `struct prctl_mm_map` has all of the process's addresses: code, data, heap, stack, arguments and environment.
+    # Only the last two change. If the heap has moved meanwhile, repeat the call with its new end.
     heap_end = None
-    while heap_end != (heap_end := _libc.sbrk(0)):  # the call sets this too, so it must be current
+    while heap_end != (heap_end := _libc.sbrk(0)):
         addresses = struct.pack("12QIi", *stat[26:28], *stat[45:48], heap_end, stat[28], *bounds, 0, 0, -1)
         if _libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP, addresses, len(addresses), 0):
             error = ctypes.get_errno()

@@ -151,8 +151,8 @@ class HeartbeatTable:
 
         silent = {}
         stuck = {}
-        for row, (old, (beats, kind, name)) in enumerate(zip(before, self._seen, strict=False)):
-            is_silent = beats == old[0]
+        for row, ((old_beats, _, _), (beats, kind, name)) in enumerate(zip(before, self._seen, strict=False)):
+            is_silent = beats == old_beats
             is_stuck = kind & _STUCK
             pid = self._owner(row) if is_silent or is_stuck else 0
             if pid:

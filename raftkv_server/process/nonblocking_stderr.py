@@ -80,6 +80,7 @@ class NonblockingWriter(io.TextIOBase):
             written.wait(END_S)
 
     def write(self, text: str) -> int:
+        """Queue `text` for the writer thread, which starts on first use. If the queue is full, drop and count it."""
         if self._waiting.qsize() >= PIECES_MAX:
             self._dropped += text.count("\n")
             return len(text)
@@ -112,7 +113,7 @@ class NonblockingWriter(io.TextIOBase):
                 self._reported = self._dropped
                 self._log("log lines were dropped, as stderr was not being read", lines=lines)
                 if isinstance(piece, Event):
-                    self._waiting.put(piece)  # after that line
+                    self._waiting.put(piece)  # the flush must also wait for the line that was just logged
             elif isinstance(piece, Event):
                 piece.set()
 

@@ -43,6 +43,7 @@ class Signals:
         self._terminals = _terminals()
 
     def __enter__(self) -> Signals:
+        """Install the handlers, and a pipe through which each signal wakes `wait`."""
         self._wake, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._old_wakeup = signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
         self._old = {number: signal.signal(number, self._on_stop) for number in (signal.SIGTERM, signal.SIGINT)}

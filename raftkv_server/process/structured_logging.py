@@ -99,6 +99,7 @@ def _incident_handler(process: str) -> logging.Handler:
 
     class Incidents(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
+            """Report the record as an incident if it names a known check, or is an error with a traceback."""
             fields = record.msg if isinstance(record.msg, dict) else vars(record)  # structlog's, or a library's
             is_fault = (
                 record.levelno >= logging.ERROR and fields.get("exc_info") and record.name not in _SELF_REPORTING
@@ -107,7 +108,8 @@ def _incident_handler(process: str) -> logging.Handler:
             if check in REMEDIES:
                 text = fields.get("event") or record.getMessage()
                 why = fields.get("reason") or fields.get("error")
-                report(check, f"its {process} process logged: {text}{f' ({why})' if why else ''}")
+                cause = f" ({why})" if why else ""
+                report(check, f"its {process} process logged: {text}{cause}")
 
     return Incidents(logging.WARNING)
 
@@ -189,6 +191,7 @@ class _ConsoleLine:
         self._colours = colours
 
     def __call__(self, _logger: object, _method: str, event: Event) -> str:
+        """Format an event as one line of time, level, message and fields, followed by any traceback."""
         level = str(event.pop("level"))
         exception = event.pop("exception", None)
         shown = f"[{level:<7}]"

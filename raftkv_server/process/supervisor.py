@@ -325,6 +325,7 @@ class NodeSupervisor:
                 self._start_transport(transport)
 
     def _start_transport(self, transport: _Transport) -> None:
+        """Start a transport or service, or adopt the process that was started early. A failure counts as an exit."""
         if transport.child is None and not self.launch.forks and self._stop_if_upgraded():
             return
         transport.start_at = self.clock()
@@ -349,10 +350,11 @@ class NodeSupervisor:
             if transport.child is None:
                 if self._serves and self.clock() >= transport.start_at:
                     self._start_transport(transport)
-            elif (code := transport.child.poll()) is not None:
+            elif (code := transport.child.poll()) is not None:  # it has exited
                 ended = HUNG if self._has_hung(transport.child) else _describe_exit(code)
                 transport.child = None
                 if self._serves:
+                    # A transport that fails to start exits soon and by itself; a negative code is a signal.
                     transport.has_served = transport.has_served or code < 0 or self._lived_long(transport)
                     self._on_transport_exit(transport, code, ended)
                 else:
@@ -398,6 +400,7 @@ class NodeSupervisor:
             self._stall = StallDetector()
 
     def _check_heartbeats(self) -> None:
+        """Send the supervisor's heartbeat, let the watchdog kill hung processes, and report those."""
         assert self.launch.heartbeats is not None
         self.launch.heartbeats.beat()
         feed_watchdog(is_wanted=self._watchdog is not None)
@@ -438,6 +441,7 @@ class NodeSupervisor:
         self._end_waiting()
 
     def _continue_stop(self) -> None:
+        """Advance a shutdown: stop the node once the transports have exited, and end once the node has."""
         if self.state is Phase.DRAINING and not self._transports:
             self.state = Phase.STOPPING
             self._wake_at = self.clock() + self.timeouts.node_stop

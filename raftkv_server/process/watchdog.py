@@ -102,6 +102,16 @@ class Watchdog:
             self._kill(process, suspect, now)
             return True
 
+        self._count_hung_time(process, suspect, activity, is_starting=is_starting)
+        timeout_s = self._table.timeout_s * suspect.factor
+        if process.kind == Kind.WORKER:
+            timeout_s /= 2
+        if suspect.hung_s >= timeout_s:
+            self._request_stack(process, suspect)
+        return False
+
+    def _count_hung_time(self, process: Silence, suspect: _Suspect, activity: Activity, *, is_starting: bool) -> None:
+        """Add the last interval to `suspect.hung_s`, or reset that if the process has made progress."""
         computed_s = activity.processor_s - suspect.last.processor_s
         suspect.last = activity
         if suspect.at_progress.resident_bytes - activity.resident_bytes >= FREED_BYTES:
@@ -113,16 +123,12 @@ class Watchdog:
         elif has_progressed or (is_starting and activity.is_runnable and computed_s):
             suspect.hung_s = 0.0
             suspect.at_progress = activity
-        else:
+        else:  # time spent waiting for a CPU does not count
             suspect.hung_s += min(computed_s, INTERVAL_S) if activity.is_runnable else INTERVAL_S
 
         if process.kind == Kind.WORKER and not is_starting:  # it has no long work, and an endless loop may log
             suspect.computed_s += min(computed_s, INTERVAL_S)
             suspect.hung_s = max(suspect.hung_s, suspect.computed_s)
-
-        if suspect.hung_s >= self._table.timeout_s * suspect.factor / (2 if process.kind == Kind.WORKER else 1):
-            self._request_stack(process, suspect)
-        return False
 
     def _request_stack(self, process: Silence, suspect: _Suspect) -> None:
         if not any(each.stack_requested and not each.was_killed for each in self._suspects.values()):
@@ -132,6 +138,7 @@ class Watchdog:
             os.kill(process.pid, STACK_SIGNAL)
 
     def _kill(self, process: Silence, suspect: _Suspect, now: float) -> None:
+        """Kill a hung process, log its stack, and give its successor a longer timeout."""
         stack = "" if process.row is None else self._table.read_stack(process.row)
         os.kill(process.pid, signal.SIGKILL)
         suspect.was_killed = True

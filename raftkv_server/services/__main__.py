@@ -25,6 +25,7 @@ _limit_exit: Final = partial(signal.alarm, SERVICE_STOP_S)
 
 
 async def main(name: str, ended: str = "") -> int:
+    """Run the service `name` once, and return the exit status. First report how its previous process `ended`."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
 

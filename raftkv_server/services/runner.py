@@ -45,6 +45,7 @@ class ServiceRunner:
     async def run(self, stop: asyncio.Event, ending: Callable[[], object]) -> bool:
         """Run until the service ends, `stop` is set, or the node loses the leadership that the service needs. Calls
         `ending` before it cancels the service. Returns False if the service failed."""
+        # Clear the findings and metrics that an earlier run has published.
         await self._report_findings(self._plugin.name, [])
         with suppress(RequestError):
             await self._store.tell_figures(self._plugin.name, {})
@@ -88,7 +89,10 @@ class ServiceRunner:
 
     async def _wait_for_leadership_loss(self, started: asyncio.Event) -> None:
         """Return when a running service has lost the leadership that it needs."""
-        await (started if self._plugin.leader_only else asyncio.Event()).wait()
+        if not self._plugin.leader_only:
+            await asyncio.Event().wait()  # for ever: the service needs no leadership
+
+        await started.wait()
         while await self._may_run(to_start=False):  # noqa: ASYNC110 - polls another process
             await asyncio.sleep(POLL_INTERVAL_S)
         _logger.info("the node is no longer the leader, so the service stops")

@@ -50,10 +50,10 @@ class TlsMonitor:
         self._logged_at: dict[str, float] = {}
         node = config.node
         engine = config.consensus.settings
-        own = _hosts([config.cluster.members.get(node.id) or node.raft_advertise or node.raft_bind])
+        member_hosts = _hosts([config.cluster.members.get(node.id) or node.raft_advertise or node.raft_bind])
         self._members = "none"
         if "replicated" in capabilities(config, registry):
-            has_tls = self._follow(self._engine, engine, MEMBER_KEYS, own)
+            has_tls = self._follow(self._engine, engine, MEMBER_KEYS, member_hosts)
             self._members = "tls" if has_tls else "clear"
             if engine.get("tls_accept_clear_text"):
                 self._members = "both"
@@ -61,8 +61,10 @@ class TlsMonitor:
         self._clients_have_tls = False
         bound = listeners(config, registry)
         for transport in config.transports:
-            its = [listener for name, listener in bound if name == transport.name]
-            hosts = _hosts(each.advertise for each in its) or _client_hosts([each.bind for each in its], own)
+            its_listeners = [listener for name, listener in bound if name == transport.name]
+            hosts = _hosts(each.advertise for each in its_listeners) or _client_hosts(
+                [each.bind for each in its_listeners], member_hosts
+            )
             if self._follow(f"transport.{transport.name}", transport.settings, LISTENER_KEYS, hosts):
                 self._clients_have_tls = True
 
@@ -141,8 +143,13 @@ class TlsMonitor:
             yield self._members_in_clear()
 
     def _members_in_clear(self) -> Finding:
-        can = MEMBER_KEYS.certificate in self._config.consensus.settings
-        remedy = f"set {', '.join(MEMBER_KEYS)} in [{self._engine}]" if can else "keep them on a private network"
+        """Build the finding for a cluster whose clients use TLS while its members do not."""
+        engine_supports_tls = MEMBER_KEYS.certificate in self._config.consensus.settings
+        remedy = (
+            f"set {', '.join(MEMBER_KEYS)} in [{self._engine}]"
+            if engine_supports_tls
+            else "keep them on a private network"
+        )
         finding = config_finding(
             f"TLS: clients use it, but members send keys and values to each other in clear text; {remedy}"
         )

@@ -69,14 +69,18 @@ class Salvage:
                 with suppress(StorageError):
                     for key, record in self._decode(_in_child(open_engine, partial(_scan, start, end, reverse))):
                         yield key, record
-                        start, end = (start, KEY_PREFIX + key) if reverse else (KEY_PREFIX + key + b"\0", end)
-                    break
-            else:
+                        if reverse:
+                            end = KEY_PREFIX + key
+                        else:
+                            start = KEY_PREFIX + key + b"\0"
+                    break  # the scan has reached the end of the range
+            else:  # both scans have failed, and [start, end) is what they have left
                 middle = _find_readable(open_engine, start, end)
                 if middle:
                     ranges += (middle, end), (start, middle)
                 else:
-                    self.gaps.append((start[1:-1], user_key(end or b"")))
+                    last_read = start[1:-1]  # without KEY_PREFIX and the zero byte
+                    self.gaps.append((last_read, user_key(end or b"")))
 
     def from_file(self, path: Path) -> _Records:
         """Yield the keys of a snapshot file, up to the first structural corruption."""
@@ -94,6 +98,7 @@ class Salvage:
                 self.gaps.append((key, b""))
 
     def _decode(self, rows: Iterable[tuple[bytes, bytes]]) -> _Records:
+        """Yield the rows that are intact as records, counting and hashing them. Record the others in `bad_keys`."""
         for tkey, stored in rows:
             key = user_key(tkey)
             try:

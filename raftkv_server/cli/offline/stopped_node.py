@@ -77,6 +77,7 @@ def rewrite_store(
 def _copy(
     source: SnapshotSource, copy: Restore, data: DataDirectory, progress: Callable[[int, int], None] | None
 ) -> None:
+    """Copy the store into `copy`. Raises DataDirectoryError, with a remedy, for a full disk or corruption."""
     remedy = "nothing was changed. Free some space, or replace this node"
     missing = source.length_bytes - free_bytes(data.storage)
     if missing > 0:

@@ -75,11 +75,11 @@ class DataDirectory(Layout):
                 )
 
             layout.refuse_if_overtaken()
-            begun = None if migrating else read_migration(layout)
-            if begun:
+            unfinished_migration = None if migrating else read_migration(layout)
+            if unfinished_migration:
                 raise DataDirectoryError(
                     f"the engine migration in data directory {layout.path} was interrupted; complete it with: raftkv "
-                    f"migrate --config CONFIG --to {begun.to}"
+                    f"migrate --config CONFIG --to {unfinished_migration.to}"
                 )
 
             for folder in (layout.log, layout.storage, layout.consensus, layout.streams, layout.run):

@@ -113,7 +113,7 @@ def identify(layout: Layout, config: Config) -> DirectoryIdentity:
         ("storage", found.storage, wanted.storage),
         ("consensus", found.consensus, wanted.consensus),
     ):
-        if there != here and there and here:
+        if there and here and there != here:  # a cluster id may not be known yet
             raise IdentityMismatch(describe_mismatch(layout, what, there, here))
 
     found.directory_id = found.directory_id or wanted.directory_id  # the first release did not write it

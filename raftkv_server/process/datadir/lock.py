@@ -78,10 +78,9 @@ class DirectoryLock:
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
 
-        first = (
-            layout.path if len(descriptors) > 1 else layout.lock_file
-        )  # a supervisor of 0.1.5 passes only the file
-        if not os.path.samestat(os.fstat(descriptors[0]), first.stat()):
+        # The first descriptor is the directory's, except from a supervisor of 0.1.5, which passes only the file's.
+        expected = layout.path if len(descriptors) > 1 else layout.lock_file
+        if not os.path.samestat(os.fstat(descriptors[0]), expected.stat()):
             raise DataDirectoryError(f"${LOCK_FD} is not a descriptor of the lock on {layout.path}; unset it")
         return cls(descriptors)
 
