@@ -124,12 +124,14 @@ management_bind = "127.0.0.1:{self.management_port}"
     # ---------------------------------------------------------------- processes
 
     def start(self, *, wait: bool = True) -> None:
+        """Start `raftkv serve`, with the test defaults for keys that are not configured; `wait` until it is ready."""
         assert self.process is None, "the node is already running"
         self._killed_node = 0
         environ = {**os.environ, **self._environ}
         configured = self.config.read_text()
         for name, value in (REQUEST_TIMEOUT, SMALL_LOG):
-            if f"\n{name.rpartition('__')[2].lower()}" not in configured:
+            config_key = name.rpartition("__")[2].lower()
+            if f"\n{config_key}" not in configured:
                 environ.setdefault(name, value)
 
         with self.log.open("ab") as log:
@@ -188,14 +190,15 @@ management_bind = "127.0.0.1:{self.management_port}"
             self.process.wait(timeout=DEADLINE_S)
             self.process = None
 
-        def none_left() -> bool:
+        def kill_remaining() -> bool:
+            """Kill the processes that are found now, and return whether all killed ones have ended."""
             for pid in self.pids():
                 killed.add(pid)
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             return all(map(_has_ended, killed))
 
-        wait_for(none_left, f"the end of every process of the node in {self.folder}")
+        wait_for(kill_remaining, f"the end of every process of the node in {self.folder}")
 
     def wait_gone(self) -> None:
         """Wait until no process of this node is left. Raise an AssertionError if one stays."""
@@ -206,7 +209,11 @@ management_bind = "127.0.0.1:{self.management_port}"
         return sorted(pid for pid, kind in self._processes() if who in (None, kind))
 
     def _processes(self) -> Iterator[tuple[int, ProcessKind]]:
-        """Find processes by their environment, which also finds those that outlived their parent."""
+        """Yield the pid and kind of each process of this node.
+
+        They are found by their environment, which also finds those that outlived their parent. The engine's children
+        share the node's session, and the transport's first process leads a session of its own.
+        """
         if self.process is not None and self.process.poll() is None:
             yield self.process.pid, "supervisor"
         mark = f"{RESOLVED}={self._resolved}".encode()
@@ -228,6 +235,8 @@ management_bind = "127.0.0.1:{self.management_port}"
                 continue
 
     def wait_ready(self, deadline_s: float = DEADLINE_S) -> None:
+        """Wait until every HTTP worker reports readiness; after `kill("node")`, with a new node process."""
+
         def ready() -> bool:
             assert self.process is None or self.process.poll() is None, f"the node exited:\n{self.output()}"
             try:
@@ -286,12 +295,12 @@ management_bind = "127.0.0.1:{self.management_port}"
         node."""
         answers: list[Answer] = []
 
-        def over() -> bool:
+        def is_served() -> bool:
             answers.append(self.request(method, path, body, headers))
             return answers[-1].status not in (503, 504)
 
         try:
-            wait_for(over, f"{method} {path}")
+            wait_for(is_served, f"{method} {path}")
         except AssertionError as error:
             raise AssertionError(f"{error}: {answers[-1]}") from None
         return answers[-1]
@@ -315,6 +324,8 @@ def _has_ended(pid: int) -> bool:
     with suppress(OSError):  # the process is gone
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with suppress(OSError):  # the thread is gone
-                if (thread / "stat").read_text().rpartition(")")[2].split()[0] not in "ZX":
+                fields_after_name = (thread / "stat").read_text().rpartition(")")[2].split()
+                state = fields_after_name[0]
+                if state not in "ZX":  # neither a zombie nor dead
                     return False
     return True

@@ -70,6 +70,7 @@ class HttpApp:
         return self._store
 
     async def _run_lifespan(self, receive: Any, send: Any) -> None:
+        """Implement ASGI's lifespan protocol: open the site with its routes at startup, and close it at shutdown."""
         await receive()
         try:
             await self._site.open(self._middleware)

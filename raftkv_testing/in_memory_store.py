@@ -228,15 +228,18 @@ class MachineStore:
             if lacking:
                 self.apply(commands.raise_limits(lacking))
 
-        epoch = b"\x00" * 16 if self.index == 0 else _EPOCH
+        epoch = b"\x00" * 16 if self.index == 0 else _EPOCH  # the first entry creates the epoch
         self.index += 1
         data = encode_entry(epoch, ProposalId("test", 1, self.index), [command])
         entry = Entry(self.index, 1, EntryKind.COMMAND, data)
         outcome = self._machine.apply(self.index - 1, [entry])[0].outcomes[0]
+
         layer = self._machine.begin_commit()
         assert layer is not None
         self._machine.write_commit(layer, sync=False)
         self._machine.end_commit(layer, synced=False)
+
+        # Wake the current watches; later ones wait for a new event.
         moved = self._moved
         self._moved = asyncio.Event()
         moved.set()
@@ -246,6 +249,7 @@ class MachineStore:
         return outcome
 
     async def _enter(self, what: str, **options: Any) -> None:
+        """Begin a request: record it, wait while requests are held, and raise the injected error if there is one."""
         self.asked.append((what, options))
         if self._holding and what not in self.never_held:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -312,9 +316,8 @@ class MachineStore:
     ) -> tuple[list[Lease], ReadInfo]:
         with self._storage.read() as txn:
             state = read_state(txn)
-            return reads.leases(txn, first, limit, keys=keys, owner=owner), self._info(
-                level, state.revision, state.index
-            )
+            found = reads.leases(txn, first, limit, keys=keys, owner=owner)
+            return found, self._info(level, state.revision, state.index)
 
     async def get_rows(
         self, keys: Sequence[bytes], *, level: Level, timeout_s: float
@@ -438,6 +441,7 @@ class MachineStore:
         heartbeat_s: float = 15.0,
         is_early: bool = False,  # noqa: ARG002 - this store shows each change at once
     ) -> AsyncIterator[ChangesPage]:
+        """Yield a page when the revision advances, and an empty page after `heartbeat_s` without a change."""
         while True:
             moved = self._moved
             page = await self.changes(after, start=start, end=end, limit=_PAGE_CHANGES)

@@ -46,15 +46,19 @@ class Operation:
 
 
 def linearizable(history: Sequence[Operation], initial: bytes | None = None, *, steps_max: int = STEPS_MAX) -> bool:
-    """Return whether the register history is linearizable. Raises Undecided after `steps_max` steps."""
+    """Return whether the register history is linearizable. Raises Undecided after `steps_max` steps.
+
+    This is a depth-first search. A state is the set of operations that are `done`, as a bit mask over their places in
+    `operations`, and the value `held` by the register. It succeeds when all operations with a known outcome are done.
+    """
     operations = sorted(_relevant(history), key=lambda operation: operation.begin)
     ends = [math.inf if operation.end is None else operation.end for operation in operations]
-    must = sum(1 << place for place, operation in enumerate(operations) if operation.end is not None)
+    required = sum(1 << place for place, operation in enumerate(operations) if operation.end is not None)
     tried: set[tuple[int, bytes | None]] = set()
     stack: list[tuple[int, bytes | None]] = [(0, initial)]
     while stack:
         done, held = stack.pop()
-        if done & must == must:
+        if done & required == required:
             return True
         if (done, held) in tried:
             continue
@@ -63,22 +67,22 @@ def linearizable(history: Sequence[Operation], initial: bytes | None = None, *, 
         if len(tried) > steps_max:
             raise Undecided(f"no linearization of {len(operations)} operations found in {steps_max} steps")
 
-        latest = math.inf  # an operation that begins after the end of another must follow it
+        earliest_end = math.inf  # an operation that begins after the end of another must follow it
         for place, operation in enumerate(operations):
-            if operation.begin > latest:
+            if operation.begin > earliest_end:
                 break
             if done >> place & 1:
                 continue
-            possible, then = _step(operation, held)
-            if possible:
-                stack.append((done | 1 << place, then))
-            latest = min(latest, ends[place])
+            is_possible, next_value = _step(operation, held)
+            if is_possible:
+                stack.append((done | 1 << place, next_value))
+            earliest_end = min(earliest_end, ends[place])
 
     return False
 
 
 def _relevant(history: Sequence[Operation]) -> list[Operation]:
-    """Drop operations that cannot affect the result."""
+    """Keep the operations with a known outcome, and of the others only writes whose value was seen or expected."""
     seen = {operation.seen for operation in history if operation.end is not None and operation.kind != "write"}
     seen |= {operation.expected for operation in history if operation.kind == "cas"}
     return [

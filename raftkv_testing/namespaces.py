@@ -141,6 +141,7 @@ class Network:
         self._stack.close()
 
     def _plug_in(self, host: Host) -> None:
+        """Connect the host to the bridge with a veth pair, and give it its address."""
         there = str(host.namespace.pid)
         self._bridge.run(*("ip", "link", "add", host.port, "type", "veth", "peer", "name", "eth0", "netns", there))
         self._bridge.run("ip", "link", "set", host.port, "master", "bridge", "up")
@@ -184,12 +185,17 @@ class Network:
 
 def _program(targets: Sequence[int], loss_percent: float) -> str:
     """Return a filter that drops IP packets to `targets` and a share of the others; other protocols, such as ARP,
-    pass."""
+    pass.
+
+    The result is classic BPF in the text format of `tc`. An instruction is (opcode, instructions to skip if true,
+    instructions to skip if false, operand).
+    """
     body = [(_LOAD, 0, 0, _TARGET)]
     for number, target in enumerate(targets):
         body.append((_EQUAL, len(targets) - number + 2, 0, target))  # jump to the drop at the end
     body.append((_LOAD, 0, 0, _RANDOM))
-    body.append((_GREATER, 1, 0, 0xFFFFFFFF - int(0xFFFFFFFF * loss_percent / 100)))
+    drop_above = 0xFFFFFFFF - int(0xFFFFFFFF * loss_percent / 100)
+    body.append((_GREATER, 1, 0, drop_above))
     body += [(_RETURN, 0, 0, _PASS), (_RETURN, 0, 0, _DROP)]
     # Other protocols jump to the second to last instruction, which lets them pass.
     program = [(_LOAD, 0, 0, _PROTOCOL), (_EQUAL, 0, len(body) - 2, _IPV4), *body]

@@ -43,6 +43,7 @@ class Contracts:
         self._found: dict[str, list[str]] = {}
 
     def pytest_itemcollected(self, item: pytest.Item) -> None:
+        """Describe a contract class at its first test, and let `-k` select a test by the capabilities it needs."""
         parent = item.getparent(pytest.Class)
         if parent is not None and parent.nodeid not in self._found and _is_contract(parent.obj):
             path, _, name = parent.nodeid.partition("::")
@@ -78,6 +79,7 @@ def _is_contract(found: Any) -> bool:
 
 
 def _described(contract: Any, where: str) -> list[str]:
+    """Return the summary lines of a contract class: what its plugin claims, and what is not tested."""
     claimed = contract.capabilities()
     plugin = contract.plugin
     lines = [f"{where}: {plugin.kind} '{plugin.name}'"]

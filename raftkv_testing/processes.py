@@ -50,6 +50,7 @@ class Process:
                 task.cancel()
 
     def own(self, task: asyncio.Task[Any]) -> None:
+        """Add a task to this process, and cancel it at once if the process has ended."""
         self.tasks.append(task)
         if len(self.tasks) > self._prune_at:
             self.tasks = [kept for kept in self.tasks if not kept.done()]

@@ -149,6 +149,7 @@ class RealLife:
         return self.log
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Run a background task of the engine until the node stops. An exception in it is fatal for the node."""
         task = asyncio.ensure_future(work)
         self.tasks.add(task)
 

@@ -40,6 +40,7 @@ class _BusyLoopDetectingStore(MachineStore):
     _failures = 0
 
     async def _enter(self, what: str, **options: Any) -> None:
+        """Count the requests that fail within one iteration of the event loop, and abort if there are too many."""
         if self.error is not None:
             if not self._failures:
                 asyncio.get_running_loop().call_soon(setattr, self, "_failures", 0)
@@ -102,8 +103,10 @@ class ServiceContract(ExtensionKit):
             await self.until(lambda: store.asked or task.done() or self.has_worked(store), "a request")
             store.error = None
             await self.until(lambda: task.done() or self.has_worked(store), "its job, after the store was back")
-            assert not (task.done() and isinstance(task.exception(), _BusyLoop)), "retries need a backoff"
-            if not (task.done() and isinstance(task.exception(), RequestError)):
+
+            error = task.exception() if task.done() else None
+            assert not isinstance(error, _BusyLoop), "retries need a backoff"
+            if not isinstance(error, RequestError):
                 await self._stop([task])
 
         self.run(scenario())
@@ -127,6 +130,7 @@ class ServiceContract(ExtensionKit):
         return asyncio.ensure_future(service(store, settings))
 
     async def _work(self, store: MachineStore, count: int = 1) -> None:
+        """Run `count` instances of the service until its job is done, then stop them."""
         self.arrange(store)
         assert not self.has_worked(store), "has_worked is true before the service has run"
         tasks = [self._start(store) for _each in range(count)]
@@ -134,6 +138,7 @@ class ServiceContract(ExtensionKit):
         await self._stop(tasks)
 
     async def _stop(self, tasks: list[asyncio.Task[None]]) -> None:
+        """Check that the service's tasks are still running, and cancel them."""
         for task in tasks:
             if task.done():
                 task.result()

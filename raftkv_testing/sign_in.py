@@ -76,10 +76,11 @@ class SignInContract(ExtensionKit):
         valid = self.credential(int(time.time()) + 3_600)
         places = range(0, len(valid) - 2, 1 + len(valid) // 50)  # the end of base64 may have unused bits
         changed = [valid[:at] + (b"2" if valid[at] == ord("1") else b"1") + valid[at + 1 :] for at in places]
+        truncated = [valid[: at + 1] for at in places]
 
         async def scenario() -> None:
             async with self._running() as sign_in:
-                for credential in (*_FOREIGN, *changed, *(valid[: at + 1] for at in places)):
+                for credential in (*_FOREIGN, *changed, *truncated):
                     assert await self._identify(sign_in, credential) is None, (
                         f"wrongly accepted: {credential[:200]!r}"
                     )

@@ -20,6 +20,7 @@ __all__ = ["main"]
 
 
 def main(count: int) -> None:
+    """Run one node, print its URL, and execute the commands on standard input until an empty line or its end."""
     if count > 1:
         require_linux("a cluster")
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -34,7 +35,7 @@ def main(count: int) -> None:
             while words := sys.stdin.readline().split():
                 if words[0] in ("stop", "kill"):
                     node.stop()
-                elif node.ended.done():
+                elif node.ended.done():  # `start` or `wait`, for a node that is down
                     node = NodeThread(config, registry, listens=True)
                 _reply(None)
         finally:

@@ -60,8 +60,8 @@ class Redirection:
 
         Calls may be nested.
         """
-        if not self._targets:  # otherwise the variable names a fixture
-            with suppress(ValueError, OSError):  # no client was made from it either
+        if not self._targets:  # during a redirection, RAFTKV_URL names a test store, not a real one
+            with suppress(ValueError, OSError):  # an invalid RAFTKV_URL has no clients
                 self._real |= _addresses(Nodes(os.environ.get("RAFTKV_URL") or DEFAULT_URL, "-", None, None))
 
         if self._is_guarding:
@@ -69,6 +69,7 @@ class Redirection:
             return
 
         self._is_guarding = True
+        # A property on the class takes precedence over each client's own attribute, so every read calls `_choose`.
         nodes = property(self._choose, lambda operations, own: vars(operations).update(nodes=own))
         try:
             with patch.object(Operations, "nodes", nodes, create=True):
@@ -92,9 +93,10 @@ class Redirection:
                 self._targets.remove(target)
 
     def _choose(self, operations: Operations) -> Nodes | _Refusing:
+        """Return the nodes that a client may use now: the test store's, its own, or a stand-in that refuses calls."""
         own: Nodes = vars(operations)["nodes"]
         if _addresses(own) & self._real:
-            targets = self._targets[-1:]
+            targets = self._targets[-1:]  # one read, since another thread may end the redirection
             if targets:
                 return targets[0]
             return _Refusing(own, "let the fixture that made this call request one of them, so that it runs inside")

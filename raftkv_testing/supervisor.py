@@ -75,6 +75,7 @@ class ClusterSupervisor:
         self._members[name] = member
 
     def _step(self, signals: Signals, *descriptors: int) -> None:
+        """Wait for a signal, input on `descriptors` or an event of a node; then let each node advance."""
         members = self._members.values()
         times = [member.wake_at for member in members]
         signals.wait(
@@ -95,10 +96,12 @@ class ClusterSupervisor:
                     _reply(None)
                 self._begin(*command.split())
 
-        answer = None if self._pending is None else self._outcome(*self._pending)
-        if answer is not None:
+        if self._pending is None:
+            return True
+        outcome = self._outcome(*self._pending)
+        if outcome is not None:
             self._pending = None
-            _reply(answer or None)
+            _reply(outcome or None)  # an error text, or null for success
         return True
 
     def _begin(self, command: str, name: str) -> None:
@@ -121,6 +124,7 @@ class ClusterSupervisor:
             if member.ended:
                 member.close()
                 self._start(name)
+            # A node that is still shutting down is started by a later poll.
             is_leaving = self._members[name].row(time.monotonic()).state in ("stopping", "down")
             return None if is_leaving else ""
         return "" if member.ended else None
@@ -141,6 +145,7 @@ def _reply(answer: Any) -> None:
 
 
 def main(count: int) -> None:
+    """Run a cluster of `count` nodes in a temporary folder until the commands end, and clean up."""
     with Signals() as signals:
         root = Path(tempfile.mkdtemp(prefix="raftkv-test-"))
         try:

@@ -41,11 +41,12 @@ def _history(txn: ReadTransaction) -> Iterator[str]:
     state = read_meta(txn).state
     first = change_key(state.compacted + 1, 0)
     total = total_before(txn.get, state, state.compacted + 1)
-    expected = (state.compacted + 1, 0)
+    expected = (state.compacted + 1, 0)  # a change's position: its revision, and its number within that revision
     newest: dict[bytes, tuple[tuple[int, int], int]] = {}
     for key, row in txn.scan("changes", first):
         at = CHANGE_KEY.unpack(key)
-        if at not in (expected, (expected[0] + 1, 0)):
+        first_of_next_revision = (expected[0] + 1, 0)
+        if at not in (expected, first_of_next_revision):
             yield f"change {at} follows where {expected} was expected"
 
         expected = (at[0], at[1] + 1)
@@ -62,11 +63,12 @@ def _history(txn: ReadTransaction) -> Iterator[str]:
 
     if total != state.history_total:
         yield f"the state says {state.history_total} history bytes were made, the rows say {total}"
-    for user, (at, op) in newest.items():
-        yield from _newest(txn, user, at, op)
+    for user_key, (at, op) in newest.items():
+        yield from _newest(txn, user_key, at, op)
 
 
 def _newest(txn: ReadTransaction, key: bytes, at: tuple[int, int], op: int) -> Iterator[str]:
+    """Yield an inconsistency if the key's row and tombstone do not match its newest change, `op` at `at`."""
     tombstone = txn.get("tombstones", table_key(key))
     present = txn.get("kv", table_key(key)) is not None
     if op == CHANGE_DELETE:

@@ -310,6 +310,7 @@ def _flip_last_bit(entry: bytes) -> bytes:
 
 
 async def _refuses(cluster: ClusterUnderTest, member: ClusterMember, when: str) -> None:
+    """Check that an engine that is not running refuses writes and reads. `when` begins the failure message."""
     role = member.engine.status().role
     assert role in ("starting", "stopped"), f"{when} the role must be starting or stopped, not {role}"
     assert member.engine.place(cluster.new_entry(member)) is None, f"{when} `place` must return None"
@@ -334,6 +335,7 @@ async def _wait_for_roles(cluster: ClusterUnderTest) -> None:
 
 
 async def _wait_for_role(member: ClusterMember) -> None:
+    """Wait until the last role that the engine reported through `on_role` matches its status."""
     await until(
         lambda: _role_of(member) == member.machine.roles[-1],
         lambda: f"{member} is {_role_of(member)}, but reported {member.machine.roles}: call `on_role` at each change",

@@ -68,7 +68,10 @@ class CopiesContract(ConsensusKit):
         await newcomer.start()
         adding = asyncio.ensure_future(leader.engine.add_member(member, 1.5 * copy_s + 60))
         try:
-            while not (await asyncio.wait((adding,), timeout=copy_s / 40))[0]:
+            while True:
+                done, _pending = await asyncio.wait((adding,), timeout=copy_s / 40)
+                if done:
+                    break
                 await leader.write()
                 _trim(cluster, but=newcomer)
         finally:

@@ -177,6 +177,7 @@ class ClusterMember:
         return None
 
     async def _begin(self, bootstrap: Sequence[Member] | None, room: int | None) -> None:
+        """Create the engine, bootstrap the cluster if `bootstrap` lists its members, and start the engine."""
         self.make(room=room, begins_log=bootstrap is not None and self._stored.position != NOTHING)
         if bootstrap is not None:
             await within(self.engine.bootstrap(bootstrap, self._stored.position), "bootstrap must end by itself")
@@ -283,9 +284,11 @@ class ClusterMember:
         return submission
 
     async def _submit(self, submission: Submission, timeout_s: float) -> None:
+        """Call the engine, and record the outcome in `submission`. Report a late or unexpected one as a violation."""
         complain = self._cluster.referee.complain
         try:
-            if len(self._cluster.referee.submissions) % 2:  # the node always tries `place` first
+            # The node always tries `place` first. Do so for every second entry only, so that `submit` is tested too.
+            if len(self._cluster.referee.submissions) % 2:
                 submission.position = self.engine.place(submission.data)
             if submission.position is None:
                 submission.position = await self._in_time(self.engine.submit(submission.data, timeout_s), timeout_s)
@@ -344,10 +347,12 @@ class ClusterMember:
         deadline = asyncio.get_running_loop().time() + LIMIT_S
         tried: list[Submission] = []
         while asyncio.get_running_loop().time() < deadline:
-            tried.append(await self.submit(timeout_s=1.0))
-            patience = asyncio.get_running_loop().time() + 1.0
-            while tried[-1].applied is None and tried[-1].error is None:
-                if asyncio.get_running_loop().time() > patience:
+            latest = await self.submit(timeout_s=1.0)
+            tried.append(latest)
+
+            retry_at = asyncio.get_running_loop().time() + 1.0
+            while latest.applied is None and latest.error is None:
+                if asyncio.get_running_loop().time() > retry_at:
                     break
                 await asyncio.sleep(POLL_S)
 
@@ -383,6 +388,7 @@ class ClusterMember:
         if machine.dead:
             raise Unavailable(f"{self} died")
 
+        # Later reads must also see what this one saw.
         seen = max((entry.index for entry in machine.commands if entry.index <= index), default=0)
         referee.acknowledged = max(referee.acknowledged, seen)
         return index
@@ -419,6 +425,7 @@ class ClusterMember:
             task.cancel()
 
     async def _call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work` in a task that is cancelled when the member's process ends, and raise Unavailable then."""
         task = asyncio.ensure_future(work)
         self._calls.add(task)
         task.add_done_callback(self._calls.discard)
@@ -526,9 +533,11 @@ class ClusterUnderTest:
         def leading() -> list[ClusterMember]:
             candidates = self.running if among is None else list(among)
             statuses = [member.engine.status() for member in candidates]
-            newest = max(status.term for status in statuses)
-            agree = {(status.term, status.leader) for status in statuses}
-            return [member for member in candidates if member.leads and agree == {(newest, member.node_id)}]
+            newest_term = max(status.term for status in statuses)
+            known_leaders = {(status.term, status.leader) for status in statuses}
+            return [
+                member for member in candidates if member.leads and known_leaders == {(newest_term, member.node_id)}
+            ]
 
         await self.until(
             leading,

@@ -188,6 +188,7 @@ class DurabilityContract(ConsensusKit):
 
 
 async def _lose_power_during_writes(cluster: ClusterUnderTest) -> None:
+    """Three times, cut all power during writes, and restart a random majority before the other members."""
     choice = cluster.simulation.random
     for _ in range(3):
         await _busy(cluster, choice.randrange(1, 30))

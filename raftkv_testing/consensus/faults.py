@@ -112,6 +112,7 @@ def _crash_soon(cluster: ClusterUnderTest, member: ClusterMember) -> None:
 
 
 def _freeze(cluster: ClusterUnderTest, member: ClusterMember) -> None:
+    """Pause the member for up to a second, as a stopped process or as a suspended machine."""
     clock = member.node.clock
     clock.freeze()
     suspended = cluster.simulation.random.random() < 0.5

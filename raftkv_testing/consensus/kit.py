@@ -96,6 +96,7 @@ class ConsensusKit:
     capabilities_known: ClassVar[tuple[str, ...]] = get_args(ConsensusCapability)
 
     def __init_subclass__(cls) -> None:
+        """Remove the tests that do not apply to the engine's capabilities, by setting them to None."""
         if not hasattr(cls, "plugin"):
             return
         held = cls.capabilities()
@@ -148,6 +149,7 @@ class ConsensusKit:
     async def _run(
         self, work: Work, make: Callable[[], ClusterUnderTest], started: bool, seed: int
     ) -> ClusterUnderTest:
+        """Run `work` on a new cluster and clean up. A failure also lists all recorded violations and the seed."""
         cluster = make()
         try:
             if started:

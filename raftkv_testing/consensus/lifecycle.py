@@ -141,6 +141,7 @@ class LifecycleContract(ConsensusKit):
 
 
 async def _stop_and_check_log(member: ClusterMember, when: str) -> None:
+    """Stop the member, and check that its engine closed the node's log, if it uses that log."""
     log = member.life.log
     if log is None:  # the engine keeps its own log
         await member.stop()
@@ -159,6 +160,7 @@ async def _try_read_index(member: ClusterMember, *, timeout_s: float) -> int | N
 
 
 async def _check_batches(cluster: ClusterUnderTest) -> None:
+    """Wait until all entries are applied, and check that no call of `apply` had too many of them."""
     await cluster.settle()
     for member in cluster.running:
         count = max(member.machine.runs, default=0)

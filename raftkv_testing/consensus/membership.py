@@ -337,6 +337,8 @@ async def _elect_with(cluster: ClusterUnderTest, candidate: ClusterMember, retur
 
 
 async def _set_role(asked: ClusterMember, member: ClusterMember, *, is_observer: bool) -> None:
+    """Ask the member `asked` to make `member` an observer or a voter, by adding it again in that role."""
+
     def listed() -> list[Member]:
         return [
             each for each in (*asked.engine.members(), *asked.engine.observers()) if each.node_id == member.node_id
@@ -382,22 +384,27 @@ async def _change(member: ClusterMember, change: Callable[..., Awaitable[None]],
     may then have succeeded.
     """
     give_up = asyncio.get_running_loop().time() + (0.0 if member.is_simulated else LIMIT_S)
-    may_be_made = False
+    may_have_succeeded = False
     while True:
         try:
             return await asyncio.wait_for(change(*arguments, TIMEOUT_S), TIMEOUT_S + member.grace_s)
         except (RaftkvError, asyncio.TimeoutError) as error:
-            if may_be_made and isinstance(error, InvalidRequest) and error.code == "no_such_member":
-                return None
+            is_member_gone = isinstance(error, InvalidRequest) and error.code == "no_such_member"
+            if may_have_succeeded and is_member_gone:
+                return None  # an earlier attempt removed it
+
             is_retryable = isinstance(error, (Unavailable, OutcomeUnknown))
             if not is_retryable or asyncio.get_running_loop().time() > give_up:
                 raise AssertionError(
                     f"{change.__name__} raised {error!r} in a healthy cluster: an engine that claims "
                     "`membership` must support it"
                 ) from error
-            if arguments == (None,) and not member.leads:
+
+            is_transfer_to_anyone = arguments == (None,)
+            if is_transfer_to_anyone and not member.leads:
                 return None  # another member leads now
-            may_be_made = may_be_made or isinstance(error, OutcomeUnknown)
+            if isinstance(error, OutcomeUnknown):
+                may_have_succeeded = True
 
         await asyncio.sleep(0.02)
 
@@ -408,6 +415,7 @@ async def _led_by(cluster: ClusterUnderTest, target: ClusterMember) -> None:
 
 
 async def _agree(cluster: ClusterUnderTest, expected: set[str], observers: Collection[str] = ()) -> None:
+    """Wait until every running member lists the voters `expected` and these observers."""
     for member in cluster.running:
         await _wait_for_members(member, expected)
         await _wait_for_observers(member, {*observers})

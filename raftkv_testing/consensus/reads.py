@@ -158,6 +158,7 @@ class ReadsContract(ConsensusKit):
 
 
 async def _write_and_read(kit: ConsensusKit, cluster: ClusterUnderTest, level: Level) -> None:
+    """Check that every member reads the writes of every member, first in turn and then concurrently."""
     if "simulatable" in kit.capabilities():
         leader = await cluster.leader()
         for follower in cluster.others(leader)[:1]:  # this follower learns of commits late, and must account for it
@@ -218,16 +219,16 @@ async def _stays_fresh(cluster: ClusterUnderTest, old: ClusterMember, level: Lev
     end = asyncio.get_running_loop().time() + FAILOVER_S
     enough = len(cluster.referee.commands) + 20
 
-    def goes_on() -> bool:
+    def should_continue() -> bool:
         return asyncio.get_running_loop().time() < end and len(cluster.referee.commands) < enough
 
     async def write(member: ClusterMember) -> None:
-        while goes_on():
+        while should_continue():
             await member.submit(timeout_s=0.5)
             await asyncio.sleep(0.01)
 
     async def read() -> None:
-        while goes_on():
+        while should_continue():
             with suppress(Unavailable):
                 await old.read(level, timeout_s=0.1)
             await asyncio.sleep(0.004)

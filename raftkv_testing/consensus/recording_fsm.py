@@ -79,7 +79,10 @@ class Referee:
             raise AssertionError("\n".join(self.complaints))
 
     def applied(self, machine: RecordingMachine, entry: Entry) -> None:
-        """Check a command entry that `machine` applies for the first time."""
+        """Check a command entry that `machine` applies for the first time.
+
+        The entry counts as acknowledged if it was submitted to the same process.
+        """
         before = self.commands.setdefault(entry.index, entry)
         position = Position(entry.index, entry.term)
         positions = self._positions.setdefault(entry.data, [])
@@ -109,6 +112,7 @@ class Referee:
             self._disagree(index, "another node", machine.name)
 
     def led(self, machine: RecordingMachine, term: int) -> None:
+        """Record that `machine` leads `term`, and report a violation if another process has led that term."""
         name, life = self._led.setdefault(term, (machine.name, machine.life))
         if name != machine.name:
             self.complain(f"{name} and {machine.name} both led term {term}: a term has one leader")
@@ -116,6 +120,7 @@ class Referee:
             self.complain(f"{name} leads term {term} again after a restart: a term is never used twice")
 
     def _check_alone(self, machine: RecordingMachine, entry: Entry) -> None:
+        """Report each other machine that called `on_alone(True)`, but lacks the entry that is acknowledged now."""
         for each in self.alone - {machine}:
             if not each.dead and each.applied.index < entry.index:
                 self.complain(
@@ -131,26 +136,33 @@ class Referee:
 
     def _check_submission(self, submission: Submission) -> None:
         """Compare what `submit` reported with where, and whether, its entry was applied."""
-        at = self._positions.get(submission.data, [])
-        if len(at) > 1:
-            self.complain(f"one entry was applied at {at}: `submit` must propose an entry at most once")
+        applied_at = self._positions.get(submission.data, [])
+        if len(applied_at) > 1:
+            self.complain(f"one entry was applied at {applied_at}: `submit` must propose an entry at most once")
         if not submission.returned:
             return
 
         error = submission.error
-        position = submission.position
-        if error is not None and at and isinstance(error, NotApplied):
+        if applied_at and isinstance(error, NotApplied):
             self.complain(
-                f"submit raised {error!r}, but the entry was applied at {tuple(at[0])}: NotApplied promises that it "
-                "never is; raise OutcomeUnknown if the entry may have been sent"
-            )
-        if position is not None and at and position not in (at if position.index else [Position(0, at[0].term)]):
-            self.complain(
-                f"submit returned {tuple(position)}, but the entry was applied at {tuple(at[0])}: the position is "
-                "the one at which it is applied, or something of another term is; index 0 stands for any of its term"
+                f"submit raised {error!r}, but the entry was applied at {tuple(applied_at[0])}: NotApplied promises "
+                "that it never is; raise OutcomeUnknown if the entry may have been sent"
             )
 
-        if position is not None and not at:
+        position = submission.position
+        if position is None:
+            return
+
+        if applied_at:
+            # With index 0, the engine promised only the term.
+            correct = applied_at if position.index else [Position(0, applied_at[0].term)]
+            if position not in correct:
+                self.complain(
+                    f"submit returned {tuple(position)}, but the entry was applied at {tuple(applied_at[0])}: the "
+                    "position is the one at which it is applied, or something of another term is; index 0 stands for "
+                    "any of its term"
+                )
+        else:
             there = self.commands.get(position.index)
             if there is not None and there.term == position.term:
                 self.complain(
@@ -259,6 +271,7 @@ class RecordingMachine:
         await self._has_room.wait()
 
     def apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
+        """Check the call against the contract, record it, and apply the entries that are new."""
         if self.stopped:
             self.referee.complain(f"{self.name} received entries after `stop` had returned: it ends the engine")
         if self._ended:
@@ -276,6 +289,7 @@ class RecordingMachine:
             if entry.index > self.applied.index:
                 self._take(entry)
 
+        # After `limit_to_one_batch`, a large batch fills the buffer for a moment.
         if self._holds_one_batch and sum(len(entry.data) for entry in entries) >= _FULL_BATCH_BYTES:
             self.room = 0
             asyncio.get_running_loop().call_later(0.001, self.limit_to_one_batch)
@@ -346,6 +360,7 @@ class RecordingMachine:
         self._move(Position(index, term))
 
     def _move(self, to: Position) -> None:
+        """Advance the applied position, and adopt the engine states that were set for positions up to it."""
         if to.term < self.applied.term:
             self.referee.complain(
                 f"{self.name} was moved from {tuple(self.applied)} to {tuple(to)}: terms must never decrease"
@@ -363,6 +378,7 @@ class RecordingMachine:
                 await asyncio.sleep(0.001)
 
     async def snapshot(self) -> _Snapshot:
+        """Persist the state and return it as a snapshot, which is sent in small chunks if `snapshot_s` is set."""
         await self.make_durable(self.applied.index)
         stored = self.stored
         rows = [list(entry) for entry in stored.commands]
@@ -372,6 +388,7 @@ class RecordingMachine:
         return _Snapshot(stored.position, data)
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
+        """Replace the state by a snapshot's, unless that is not newer, and return the applied position."""
         data = b"".join([chunk async for chunk in chunks])
         position, rows, state = msgpack.unpackb(data)
         if self.dead or position[0] <= self.applied.index:
@@ -411,14 +428,20 @@ class RecordingMachine:
             self.referee.led(self, term)
 
     def on_alone(self, alone: bool) -> None:
-        if not self.dead:
-            self.referee.note(self.name, "alone", alone)
-            if alone and self.applied.index < self.referee.acknowledged:
-                self.referee.complain(
-                    f"{self.name} called `on_alone(True)` at index {self.applied.index}, but "
-                    f"{self.referee.acknowledged} is acknowledged: apply all acknowledged entries first"
-                )
-            (self.referee.alone.add if alone else self.referee.alone.discard)(self)
+        """Record whether this node forms a quorum by itself, in which case it must have every acknowledged entry."""
+        if self.dead:
+            return
+        self.referee.note(self.name, "alone", alone)
+        if not alone:
+            self.referee.alone.discard(self)
+            return
+
+        if self.applied.index < self.referee.acknowledged:
+            self.referee.complain(
+                f"{self.name} called `on_alone(True)` at index {self.applied.index}, but "
+                f"{self.referee.acknowledged} is acknowledged: apply all acknowledged entries first"
+            )
+        self.referee.alone.add(self)
 
     def fatal(self, reason: str) -> None:
         if not self._ended:

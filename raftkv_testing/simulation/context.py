@@ -238,6 +238,7 @@ class Life:
         return self.log
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Run a background task of the engine until the process ends. An exception in it is fatal for the node."""
         task = asyncio.ensure_future(work)
         if self._ended:
             task.cancel()

@@ -62,14 +62,15 @@ class _Node:
         self.unsynced.clear()
 
     def lose_power(self, choice: random.Random | None) -> None:
+        """Lose the unsynced writes. With `choice`, a random share of their sectors survives, and one may be torn."""
         if choice is not None:
             sectors = [sector for write in self.unsynced for sector in _sectors(write)]
-            torn = choice.randrange(len(sectors)) if sectors and choice.random() < 0.5 else None
-            share = choice.choice((0.0, 0.5, 1.0))
+            torn_place = choice.randrange(len(sectors)) if sectors and choice.random() < 0.5 else None
+            surviving_share = choice.choice((0.0, 0.5, 1.0))
             for place, sector in enumerate(sectors):
-                if place == torn:
+                if place == torn_place:
                     _apply(self.durable, sector._replace(data=sector.data[: len(sector.data) // 3]))
-                elif share == 1.0 or (share and choice.random() < share):
+                elif surviving_share == 1.0 or (surviving_share and choice.random() < surviving_share):
                     _apply(self.durable, sector)
 
         self.unsynced.clear()

@@ -206,6 +206,7 @@ class SimulatedThread(_SimulatedWorker, Executor):
         return self._latency_s() / 2
 
     def _work(self) -> None:
+        """Run the next job now, and pass its outcome to its future after the second half of the latency."""
         if self._dead or self._stalled:
             self._busy = False
             return
@@ -221,6 +222,7 @@ class SimulatedThread(_SimulatedWorker, Executor):
         self._clock.call_later(self._latency_s() / 2, lambda: self._resolve(future, result, error))
 
     def _resolve(self, future: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
+        """Complete the future of a finished job, unless the node has died, and schedule the next job."""
         self._busy = False
         if self._dead:
             return

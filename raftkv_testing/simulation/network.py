@@ -159,6 +159,7 @@ class SimulatedNetwork:
             del self._listening[address]
 
     async def connect(self, source: Endpoint, address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect `source` to the listener at `address`, in one round trip. Wait while the target is unreachable."""
         target = self._addresses.get(address, address)
         await asyncio.sleep(self.delay(source.name, target))
         while (
@@ -188,6 +189,7 @@ class SimulatedNetwork:
             self._connections.remove(transport)
 
     def end_life(self, endpoint: Endpoint, *, silently: bool) -> None:
+        """Close the listeners and connections of a process that has ended; `silently` means that it lost power."""
         if silently:
             self._silent.add(endpoint.name)
         for address, (listener, _accept) in list(self._listening.items()):
@@ -394,6 +396,7 @@ class _Transport(asyncio.Transport):
             self._deliver()
 
     def _is_held(self) -> bool:
+        """Return whether delivery must wait: the link is cut, or the receiver is frozen or has paused reading."""
         target = self.peer.source
         if self._network.is_cut(self.source.name, target.name):
             return True
@@ -403,6 +406,7 @@ class _Transport(asyncio.Transport):
         return self.peer._reading_paused and not self.peer._lost
 
     def _deliver(self) -> None:
+        """Pass the oldest item in transit to the peer, and resume writing once the buffer is down to a quarter."""
         _arrives, what = self._under_way.popleft()
         if isinstance(what, bytes):
             self._buffered -= len(what)
@@ -412,6 +416,7 @@ class _Transport(asyncio.Transport):
         self.peer._arrived(what)
 
     def _arrived(self, what: bytes | str) -> None:
+        """Handle data, an end of file or a reset from the peer. A closed end responds to data with a reset."""
         if what == _RESET:
             self.reset()
         elif self._lost or self._closing:
@@ -455,6 +460,7 @@ class _Transport(asyncio.Transport):
             self._timer = None
 
     def _gone(self, error: Exception | None) -> None:
+        """Tell the protocol once that the connection is lost, and forget the connection when both ends are."""
         if not self._lost:
             self._lost = True
             self._protocol.connection_lost(error)

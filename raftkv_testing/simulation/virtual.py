@@ -105,10 +105,10 @@ class VirtualLoop(BaseEventLoop):
                 return
 
     def _turn(self) -> None:
-        """Run all callbacks that are due, or else the next timer."""
+        """Run one iteration: all callbacks and timers that are due. If none is, first jump to the next timer."""
         ready: deque[_Handle] = self._ready  # type: ignore[attr-defined]
         timers = self._timers
-        while timers and timers[0][CALLBACK] is None:
+        while timers and timers[0][CALLBACK] is None:  # cancelled
             heappop(timers)
 
         if not ready and not self._stopping:  # type: ignore[attr-defined]

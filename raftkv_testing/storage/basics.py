@@ -116,11 +116,15 @@ class BasicsContract(StorageKit):
     @pytest.mark.parametrize("key", [b"", LONGEST + b"k"], ids=["empty key", "key too long"])
     def test_a_key_out_of_bounds_is_refused(self, storage: Storage, key: bytes) -> None:
         """Putting a key of invalid length raises StorageError and stores nothing."""
-        key = key and key.ljust(longest_key_bytes(storage) + 1, b"k")
+        if key:  # the engine may claim longer keys than usual
+            key = key.ljust(longest_key_bytes(storage) + 1, b"k")
         for many in (False, True):
             rule = f"{'put_many' if many else 'put'} must refuse a key of {len(key)} bytes"
             with storage.write() as txn, raises(StorageError, rule):
-                txn.put_many("kv", [(key, b"v")]) if many else txn.put("kv", key, b"v")
+                if many:
+                    txn.put_many("kv", [(key, b"v")])
+                else:
+                    txn.put("kv", key, b"v")
         assert contents(storage) == {}, "a refused row must not be stored"
 
     def test_a_row_that_is_too_large_is_refused(self, storage: Storage) -> None:

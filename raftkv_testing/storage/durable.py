@@ -39,9 +39,10 @@ class DurableContract(StorageKit):
     @needs("durable")
     def test_a_killed_writer_leaves_whole_commits(self, directory: Path) -> None:
         """After kill -9 during commits, the first N commits are complete, and N includes all synced ones."""
-        before = 0
+        survived = 0
         for rounds in (1, 40, 7, 90):
-            reported = {"committed": before, "synced": before}
+            # The writer sends pairs such as ["committed", 7]; keep the newest number of each kind.
+            reported = {"committed": survived, "synced": survived}
             with Child("committer", self.spec(directory)) as writer:
                 for _number in range(rounds):
                     reported.update([writer.receive()])
@@ -51,12 +52,12 @@ class DurableContract(StorageKit):
             found = contents(storage)
             at_risk = storage.commits_at_risk
             storage.close()
-            before = int(found.get("meta", {}).get(b"number", b"0"))
-            assert found == numbered_rows(before), (
+            survived = int(found.get("meta", {}).get(b"number", b"0"))
+            assert found == numbered_rows(survived), (
                 f"commits must be atomic and survive in order: the newest that kill -9"
-                f" left is {before}, but the rows are not those that the commits 1 to {before} leave"
+                f" left is {survived}, but the rows are not those that the commits 1 to {survived} leave"
             )
-            _assert_kept(before, reported["committed"], reported["synced"], at_risk, "after kill -9")
+            _assert_kept(survived, reported["committed"], reported["synced"], at_risk, "after kill -9")
 
     @needs("durable")
     def test_a_crash_in_a_commit_leaves_all_of_it_or_nothing(self) -> None:
@@ -130,6 +131,7 @@ class DurableContract(StorageKit):
             )
 
     def _check_crashes_in_commits(self, origin: Origin) -> None:
+        """Check that each crash leaves only whole commits, all durable ones among them, and a usable store."""
         for report in self._reports("commits", origin):
             when = _when(report)
             found = self._found(report)
@@ -148,6 +150,7 @@ class DurableContract(StorageKit):
             )
 
     def _check_full_disk(self, origin: Origin) -> None:
+        """Check the error and the remaining rows after the second of `changes`, or its sync, met a full disk."""
         for report in self._reports("full", origin):
             full = report["full"]
             assert "rows" in full, f"the engine must accept writes again once space is free: {full}"
@@ -155,19 +158,21 @@ class DurableContract(StorageKit):
             assert not call or full["error"] == "StorageFull", (
                 f"on a full disk, {call} must raise StorageFull, not {full['error']}: {full['message']}"
             )
-            never = "a commit that raises StorageFull never happened" if call == "commit" else "it was committed"
+            rule = "a commit that raises StorageFull never happened" if call == "commit" else "it was committed"
             wanted = changed_rows(1 if call == "commit" else 2)
             seen = shown_rows(full["rows"])
-            assert seen == wanted, f"{never}, but this process sees afterwards {_rows_short(seen)}"
-            wanted.setdefault("kv", {})[b"room"] = b"again"
+            assert seen == wanted, f"{rule}, but this process sees afterwards {_rows_short(seen)}"
+
+            wanted.setdefault("kv", {})[b"room"] = b"again"  # the child added this row once space was free
             found = self._found(report)
             assert found == wanted, (
-                f"{never}, and once space was free a row was committed and synced; but the next process finds"
+                f"{rule}, and once space was free a row was committed and synced; but the next process finds"
                 f" {_rows_short(found)}"
             )
             _assert_goes_on(report, found, "on a full disk")
 
     def _check_power_losses(self, role: str, origin: Origin) -> None:
+        """Check that each power loss of `role` leaves rows that the contract allows, if it can be simulated here."""
         for report in self._reports(role, origin, "power_losses"):
             if "unchecked" in report:
                 self.unchecked = f"Power losses, because {report['unchecked']}."
@@ -180,6 +185,7 @@ class DurableContract(StorageKit):
             assert is_allowed, f"{when} loses durable commits: sync every file that they are in"
 
     def _activations(self, role: str) -> list[dict[str, Any]]:
+        """Check that each crash in `activate` leaves the old or the new store, and both occur. Return the reports."""
         reports = []
         seen = set()
         for report in self._reports(role):
@@ -202,6 +208,7 @@ class DurableContract(StorageKit):
         return reports
 
     def _reports(self, role: str, origin: Origin = "fresh", module: str = "crashes") -> Iterator[dict[str, Any]]:
+        """Run `role` of a `storage_child` module in a child process on a temporary folder, and yield its reports."""
         folder = quick_folder()
         try:
             with Child(role, msgspec.structs.replace(self.spec(folder), origin=origin), module=module) as child:
@@ -223,8 +230,8 @@ class DurableContract(StorageKit):
 
         assert "error" not in storage, f"a crash must leave a store that can be used, but {_when(report)}: {storage}"
         if "shared_readers" in self.capabilities():
-            none_yet = reader.get("error") == "StorageError" and not storage["rows"]
-            assert none_yet or reader.get("rows") == storage["rows"], (
+            no_store_yet = reader.get("error") == "StorageError" and not storage["rows"]
+            assert no_store_yet or reader.get("rows") == storage["rows"], (
                 f"a reader must find what the next writer finds, also {_when(report)} and before that writer has run"
                 f" its recovery, but it saw: {reader}"
             )
@@ -267,6 +274,7 @@ def _assert_whole(found: Rows, when: str) -> None:
 
 
 def _assert_kept(there: int, committed: int, synced: int, at_risk: int | None, when: str) -> None:
+    """Check that the number of surviving commits, `there`, covers all synced ones and all that were not at risk."""
     assert there >= synced, (
         f"sync must make durable what was committed before it: commit {synced} was synced, yet {when} only {there}"
         " are there"

@@ -59,6 +59,7 @@ class StorageKit:
     capabilities_known: ClassVar[tuple[str, ...]] = get_args(StorageCapability)
 
     def __init_subclass__(cls) -> None:
+        """Reject unknown capabilities, and remove the tests of unclaimed ones by setting them to None."""
         if not hasattr(cls, "plugin"):
             return
         held = cls.capabilities()

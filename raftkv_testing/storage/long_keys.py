@@ -64,7 +64,9 @@ class LongKeysContract(StorageKit):
         keys = [b"r", b"t", b"s" * (SHARED_BYTES - 1)]
         for _ in range(SHARING_KEYS):
             ending = bytes(choice.choices(b"\0rst\xff", k=choice.randrange(9)))
-            keys.append((choice.choice(stems[: choice.choice((2, len(stems)))]) + ending)[:longest])
+            stem_count = choice.choice((2, len(stems)))  # half of the keys crowd on the two shortest stems
+            stem = choice.choice(stems[:stem_count])
+            keys.append((stem + ending)[:longest])
 
         rows = {key: b"%d" % number for number, key in enumerate(keys)}
         fill(storage, {"kv": rows, "meta": dict.fromkeys(keys[:100], b"of another table")})

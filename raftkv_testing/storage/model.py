@@ -153,6 +153,7 @@ class StorageMachine(RuleBasedStateMachine):
 
     @rule(wanted=st.lists(scans, min_size=2, max_size=5))
     def scan(self, wanted: list[Scan]) -> None:
+        """Compare random scans with the model, in a new snapshot, all open ones and the write transaction."""
         with self.storage.read() as newest:
             views = [(newest, self.committed), *self.snapshots]
             if self.writing is not None:
@@ -244,6 +245,7 @@ class StorageMachine(RuleBasedStateMachine):
         self.possible = [_copy(found)]
 
     def _close(self) -> None:
+        """Close the storage, check that its open snapshots are invalid, and forget all transactions and restores."""
         if self.writing is not None:
             self.writing.close()
             self.writing = None
@@ -324,7 +326,8 @@ def _copy_at_one_moment(source: Path, target: Path) -> None:
         try:
             shutil.copytree(source, target, symlinks=True)
         except shutil.Error as error:
-            if not all(os.strerror(errno.ENOENT) in str(fault) for fault in error.args[0]):
+            only_vanished_files = all(os.strerror(errno.ENOENT) in str(fault) for fault in error.args[0])
+            if not only_vanished_files:
                 raise
         else:
             if before is not None and _listing(source) == before:

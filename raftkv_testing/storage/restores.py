@@ -239,11 +239,11 @@ class RestoresContract(StorageKit):
         """After repeated closing and opening, the rows and the generation are the same, whether or not the commits
         were synced."""
         wanted: dict[bytes, bytes] = {}
-        rule = "a new store is empty"
+        rule = "a new store is empty"  # each round sets the rule that the next one checks after reopening
         generation = 0
         for round_ in range(6):
             storage = self.make(directory)
-            generation = generation or storage.generation
+            generation = generation or storage.generation  # that of the first round
             found = contents(storage).get("kv", {})
             assert found.keys() >= wanted.keys(), (
                 f"durable: {rule}, but {sorted(wanted.keys() - found.keys())} is gone"

@@ -139,7 +139,10 @@ class SnapshotsContract(StorageKit):
         for committed in (True, False):
             write = storage.write()
             write.put("kv", b"x", b"v")
-            write.commit() if committed else write.close()
+            if committed:
+                write.commit()
+            else:
+                write.close()
             _assert_ended(
                 lambda write=write: write.get("kv", b"x"),  # type: ignore[misc]
                 lambda write=write: list(write.scan("kv")),  # type: ignore[misc]

@@ -65,7 +65,10 @@ class SpaceContract(StorageKit):
         for name in ("discard", "close"):
             restore = storage.begin_restore()
             fill(restore, NEW)
-            restore.discard() if name == "discard" else storage.close()
+            if name == "discard":
+                restore.discard()
+            else:
+                storage.close()
             assert not (directory / "unfinished").exists(), f"{name} must remove the files of an unfinished restore"
 
     @needs("shared_readers")
@@ -75,7 +78,10 @@ class SpaceContract(StorageKit):
             with Child("reader", self.spec(directory)) as reader:
                 reader.ask("open")
                 storage.begin_restore().activate()
-                reader.ask("close") if ending == "closed" else reader.kill()
+                if ending == "closed":
+                    reader.ask("close")
+                else:
+                    reader.kill()
                 storage.maintain()
                 stores = sorted(path.name for path in directory.glob("generation-*"))
                 assert len(stores) <= 1, f"maintain must remove an old store whose reader has {ending}: {stores}"

@@ -110,34 +110,43 @@ def corruption(spec: Spec) -> None:
 def _at_each_step(
     spec: Spec, prepare: _Prepare, inspect: _Inspect, *, witness: bool = False, cut: bool = False
 ) -> None:
-    """Kill a writer at each of its steps in turn, and report what `inspect` finds after each kill."""
+    """Kill a writer at each of its steps in turn, and report what `inspect` finds after each kill.
+
+    Step -1 is a run without a kill. The series ends when a writer finishes before its step, or fails by itself.
+    With `witness`, another process keeps a reader open meanwhile. With `cut`, torn appends are inspected too.
+    """
     spec.engine()  # import it once, not in each fork; only forks use the engine
     for step in itertools.count(-1):
         directory = Path(spec.directory) / str(step)
         writer = Process(partial(_write, prepare, directory, step >= 0))
         fault = writer.receive()
-        beside = Process(partial(_witness, spec, directory)) if witness else None
-        if beside is not None:
-            fault = fault or beside.receive()
+        reader = Process(partial(_witness, spec, directory)) if witness else None
+        if reader is not None and not fault:
+            fault = reader.receive()
 
-        death = Death(fault) if fault else kill_at(step, writer, directory)
-        if fault or (step >= 0 and death.where is None):
-            if fault:
-                print_report({"where": fault})
-                writer.end()
-            if beside is not None:
-                beside.end()
+        if fault:
+            print_report({"where": fault})
+            writer.end()
+            if reader is not None:
+                reader.end()
+            return
+
+        death = kill_at(step, writer, directory)
+        is_past_last_step = step >= 0 and death.where is None
+        if is_past_last_step:
+            if reader is not None:
+                reader.end()
             return
 
         report: dict[str, Any] = {"where": death.where, "done": death.done}
-        if beside is not None:
-            report["witness"] = beside.ask()
+        if reader is not None:
+            report["witness"] = reader.ask()
 
         torn = list(_torn(directory, death)) if cut else []
         report.update(inspect(spec, directory))
-        if beside is not None:
-            report["witness_then"] = beside.ask()
-            beside.end()
+        if reader is not None:
+            report["witness_then"] = reader.ask()
+            reader.end()
 
         print_report(report)
         for where, copy in torn:
@@ -145,11 +154,12 @@ def _at_each_step(
             shutil.rmtree(copy)
 
         shutil.rmtree(directory, ignore_errors=True)
-        if isinstance(death.where, dict):
+        if isinstance(death.where, dict):  # the writer failed by itself
             return
 
 
 def _torn(directory: Path, death: Death) -> Iterator[tuple[str, Path]]:
+    """Yield a description and a copy of `directory` for each way to cut off the last append before the `death`."""
     if death.appended is None or not (directory / death.appended.file).exists():
         return
     for number, size in enumerate(death.appended.cuts()):
@@ -164,8 +174,9 @@ def _torn(directory: Path, death: Death) -> Iterator[tuple[str, Path]]:
 
 
 def _write(prepare: _Prepare, directory: Path, traced: bool, parent: Parent) -> Any:
+    """Prepare the operation, wait for the parent, and run it; if `traced`, stop before each line."""
     run = prepare(directory)
-    done = [1, 1]
+    done = [1, 1]  # commits made and synced: `_ready_to_commit` has already synced one
     parent.send_and_wait(None)
     if traced:
         stop_before_each_line(parent, done)
@@ -184,6 +195,7 @@ def _ready_to_activate(spec: Spec, directory: Path) -> _Run:
 
 
 def _ready_to_commit(spec: Spec, directory: Path) -> _Run:
+    """Sync the first of `changes`, and return the operation that commits and syncs the others."""
     first, *others = changes()
     storage = spec.prepare(directory)
     _commit(storage, first)
@@ -236,7 +248,10 @@ def _find_missing_sync(spec: Spec, directory: Path, with_sync: bool, _parent: Pa
     commit_number(storage, 1)  # the first commit may sync for other reasons, such as a new file
     storage.sync()
     at_risk = storage.commits_at_risk
-    if not (with_sync or (at_risk is not None and at_risk < AT_RISK_MAX)) or not die_at_a_sync():
+    promises_automatic_sync = at_risk is not None and at_risk < AT_RISK_MAX
+    if not with_sync and not promises_automatic_sync:
+        return {"broken": ""}
+    if not die_at_a_sync():
         return {"broken": ""}
 
     count = 1 if with_sync or at_risk is None else at_risk + 1
@@ -327,6 +342,7 @@ def _use(spec: Spec, directory: Path, _parent: Parent) -> dict[str, Any]:
 
 
 def _go_on(spec: Spec, directory: Path, key: bytes, _parent: Parent) -> dict[str, Any]:
+    """Return the rows that a writer finds, and add a row under `key`. The second writer also reopens the store."""
     storage = spec.storage(directory)
     with storage.read() as txn:
         found: dict[str, Any] = {"rows": shown(txn), "at_risk": storage.commits_at_risk}

@@ -171,21 +171,23 @@ def kill_at(step: int, writer: Process, directory: Path) -> Death:
     If there are fewer changes, the process runs to its end. Before each line (`stop_before_each_line`), it reports
     its position and completed work; at its end, only the work.
     """
-    states = -1
+    changes = -1  # the first state that is seen is not a change
     before: _State = {}
     done_before: Any = None
     appended: Appended | None = None
     reported = writer.ask()
     while isinstance(reported, list):
+        where, done = reported
         state = _state(directory)
-        if states < 0 or state != before:
-            appended = _appended(directory, before, state) if states >= 0 else None
-            states = states + 1
+        is_first_state = changes < 0
+        if is_first_state or state != before:
+            appended = None if is_first_state else _appended(directory, before, state)
+            changes += 1
             before = state
-            if states == step:
+            if changes == step:
                 writer.end()
-                return Death(reported[0], reported[1], done_before, appended)
-        done_before = reported[1]
+                return Death(where, done, done_before, appended)
+        done_before = done
         reported = writer.ask()
 
     writer.end()
@@ -208,8 +210,8 @@ def stop_before_each_line(parent: Parent, done: object) -> None:
 
     def on_call(frame: FrameType, _event: str, _argument: object) -> Any:
         name = frame.f_code.co_filename
-        passed = name == __file__ or (name.startswith(("<", _STDLIB)) and "-packages" not in name)
-        return None if passed else in_frame
+        is_standard_library = name.startswith(("<", _STDLIB)) and "-packages" not in name
+        return None if name == __file__ or is_standard_library else in_frame
 
     def audit(event: str, _arguments: object) -> None:
         if event in _CHANGES:
@@ -258,6 +260,8 @@ def _appended(directory: Path, before: _State, after: _State) -> Appended | None
     except FileNotFoundError:  # a thread of the engine has just removed it
         return None
 
-    if zlib.crc32(content[:old_bytes]) != old_sum or not any(content[old_bytes:]):
+    if zlib.crc32(content[:old_bytes]) != old_sum:  # the old content changed too
+        return None
+    if not any(content[old_bytes:]):
         return None
     return Appended(Path(changed[0]), old_bytes, new_bytes)

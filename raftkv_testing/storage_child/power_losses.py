@@ -50,6 +50,7 @@ def inherited(spec: Spec) -> None:
 
 
 def _run(spec: Spec, *processes: Callable[[Spec, Path, Parent], None]) -> None:
+    """Run the processes in turn. At each of their reports, open a copy of the synced files, and print what it has."""
     spec.engine()  # import it once, not in each fork
     directory = Path(spec.directory) / "live"
     copy = Path(spec.directory) / "copy"
@@ -62,6 +63,7 @@ def _run(spec: Spec, *processes: Callable[[Spec, Path, Parent], None]) -> None:
 
 
 def _sync_each_commit(spec: Spec, directory: Path, parent: Parent) -> None:
+    """Ask for a power loss after each kind of synced commit and after `activate`; no row may be lost."""
     storage = keep_until_exit(spec.prepare(directory))
     for commit in _commit_in_each_way(storage):
         storage.sync()
@@ -79,6 +81,7 @@ def _sync_each_commit(spec: Spec, directory: Path, parent: Parent) -> None:
 
 
 def _rely_on_commits(spec: Spec, directory: Path, parent: Parent) -> None:
+    """Ask for a power loss after each unsynced commit; at most `commits_at_risk` commits may be lost."""
     storage = keep_until_exit(spec.prepare(directory))
     storage.sync()
     states = [_rows(storage)]

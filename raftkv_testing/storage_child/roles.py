@@ -155,10 +155,16 @@ def changes() -> list[list[Change]]:
 def change(txn: WriteTransaction, made: list[Change]) -> None:
     """Apply the puts and deletes `made` to `txn` in order, alternating between single-row and batch methods."""
     for number, (table, key, row) in enumerate(made):
+        is_batch = number % 2 == 1
         if row is None:
-            txn.delete_many(table, [key]) if number % 2 else txn.delete(table, key)
+            if is_batch:
+                txn.delete_many(table, [key])
+            else:
+                txn.delete(table, key)
+        elif is_batch:
+            txn.put_many(table, [(key, row)])
         else:
-            txn.put_many(table, [(key, row)]) if number % 2 else txn.put(table, key, row)
+            txn.put(table, key, row)
 
 
 def changed_rows(number: int) -> Rows:

@@ -71,8 +71,9 @@ def _refuse_writes(taken_bytes: int) -> None:
     calls = [*sized, *others]
     program = [_instruction(_LOAD, _CALL_AT)]
     for position, call in enumerate(calls):
-        after = len(calls) - position - 1
-        program.append(_instruction(_IF_EQUAL, call, then=after + (1 if call in sized else 4)))
+        later_comparisons = len(calls) - position - 1
+        target = 1 if call in sized else 4  # in the instructions below: the check of the size, or the refusal
+        program.append(_instruction(_IF_EQUAL, call, then=later_comparisons + target))
     program += [
         _instruction(_RETURN, _ALLOW),
         _instruction(_LOAD, _THIRD_ARGUMENT_AT),
@@ -117,7 +118,8 @@ def scope_of_sync(call: int, thread: int, descriptor: int) -> Literal["nothing",
     if call in _WRITES[machine]:
         if not _is_synced_file(Path(f"/proc/{thread}/fdinfo/{descriptor}")):
             return "nothing"
-        return "range" if call == _WRITES[machine][0] else "unknown"
+        pwrite = _WRITES[machine][0]
+        return "range" if call == pwrite else "unknown"
 
     fsync, fdatasync, msync, sync, syncfs, *_ = _SYNCS[machine]
     if call in (fsync, fdatasync):
@@ -131,6 +133,7 @@ def _filter_syncs(syncs: tuple[int, ...], action: int, flags: int) -> int:
     machine = platform.machine()
     program = [
         _instruction(_LOAD, _CALL_AT),
+        # Each of `syncs` jumps to the last instruction.
         *(_instruction(_IF_EQUAL, call, then=len(syncs) - at + 4) for at, call in enumerate(syncs)),
         _instruction(_IF_EQUAL, _OPENAT[machine], then=1),
         _instruction(_RETURN, _ALLOW),

@@ -106,6 +106,7 @@ class SyncedFiles:
         return process.receive()
 
     def _record_sync(self, listener: int) -> None:
+        """Take the next paused system call from `listener`, record the data that it makes durable, and resume it."""
         notification = fcntl.ioctl(listener, _RECEIVE, bytes(_NOTIFICATION.size))
         call_id, thread, call, descriptor, address, size, offset = _NOTIFICATION.unpack(notification)
         scope = scope_of_sync(call, thread, descriptor)
@@ -137,6 +138,7 @@ class SyncedFiles:
         self._contents[inode] = old[:offset] + data + old[offset + len(data) :]
 
     def _hold_inode(self, file: BinaryIO) -> int:
+        """Return the file's inode. Keep a new one open, so that no other file can get its number."""
         inode = os.fstat(file.fileno()).st_ino
         if inode not in self._contents:
             self._open_files.callback(os.close, os.dup(file.fileno()))

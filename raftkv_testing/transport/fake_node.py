@@ -41,6 +41,7 @@ class _Admission:
             task.add_done_callback(self._tasks.discard)
 
     async def _run(self, batch: Batch) -> None:
+        """Propose the batch's only command to the store, and send the outcome or the error to the worker."""
         try:
             outcome = await self._store.propose(batch.commands[0])
         except RequestError as error:

@@ -100,7 +100,10 @@ class Served:
         self.call(lambda: self.store.put(key, value))
 
     def put_on_the_wire(self) -> bytes:
-        """Return the bytes that a client sends for a put."""
+        """Record and return the bytes that a client sends for a put.
+
+        With `has_handshake`, leave out what it sends on closing, and note for `replay` where it awaited a response.
+        """
         with recorded(self.address) as wire, closing(self.client(address=wire.address)) as client:
             client.put(b"on-the-wire", b"v" * 100)
             sent_before_close = wire.sent
@@ -145,6 +148,7 @@ class Served:
         eventually(self.host.finds_store, f"after {after} the server must keep serving: connections to the node")
 
         def attempt() -> tuple[Any] | None:
+            """Return the result in a tuple, which ends the wait even if the result is false; None to retry."""
             try:
                 return (request(self.client()),)
             except Unavailable:
@@ -191,6 +195,7 @@ class TransportKit(ABC):
     capabilities_known: ClassVar[tuple[str, ...]] = (*get_args(TransportClaim), "limits")
 
     def __init_subclass__(cls) -> None:
+        """Reject unknown claims, and remove the tests of unclaimed features by setting them to None."""
         if not hasattr(cls, "plugin"):
             return
         held = cls.capabilities()
@@ -305,6 +310,7 @@ class TransportKit(ABC):
 
 
 def _with_ports(value: Any) -> Any:
+    """Return a copy of nested settings in which each `{port}` is replaced by a different free port."""
     if isinstance(value, str):
         while "{port}" in value:
             value = value.replace("{port}", str(free_ports(1)[0]), 1)

@@ -191,6 +191,7 @@ class LifecycleContract(TransportKit):
         assert not asked, f"a refused request must not reach the store: {asked}"
 
     def _send_without_credential(self, served: Served) -> None:
+        """Send each kind of request without a credential, and check that it fails with a known outcome."""
         requests = {operation.name: operation.run for operation in self.operations()}
         if "watch" in self.claims:
             requests["watch"] = lambda client: next(client.watch(0))

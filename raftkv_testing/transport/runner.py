@@ -89,6 +89,7 @@ class Loop:
         return self.call(lambda: asyncio.all_tasks(self._loop) - {cast(Any, asyncio.current_task())})
 
     def close(self) -> None:
+        """Cancel the remaining tasks, stop the thread, and close the loop."""
         for task in self.tasks():
             self._loop.call_soon_threadsafe(task.cancel)
         self.run(_turns())

@@ -116,6 +116,7 @@ class SecurityContract(TransportKit):
             yield self._add_users(served) if served else None
 
     def _add_users(self, served: Served) -> _Users | None:
+        """Add the user `red` and an admin, and return how to connect as each; None if even the admin is refused."""
         users = Administration(served.store)
         user = served.host.loop.run(users.add("red", write=["red*"]))["token"]
         admin = served.host.loop.run(users.add("boss", admin=True))["token"]
@@ -146,6 +147,8 @@ class SecurityContract(TransportKit):
         return self.connect(address, credential=is_protected)
 
     def _accepts_token(self, served: Served, token: str) -> bool:
+        """Return whether a client with this token is served, once the transport no longer reports Unavailable."""
+
         def attempt() -> str:
             try:
                 with closing(self.connect_with_token(served.address, token)) as client:
@@ -159,6 +162,7 @@ class SecurityContract(TransportKit):
         return bool(eventually(attempt, "a response to an admin") == "served")
 
     def _assert_no_access(self, served: Served, connect: Callable[[], Client], setting: str, who: str) -> None:
+        """Check that no operation of a client from `connect` reaches the store's data."""
         served.call(served.store.reset)
         for name, _result in self._try_operations(connect):
             calls = {call for call, _options in served.call(served.store.asked.copy)}
@@ -190,7 +194,7 @@ def _has_foreign_changes(served: Served, revision: int) -> bool:
 def _repeat_requests(connect: Callable[[], Client], key: bytes) -> bool:
     """Get and put `key` many times, despite refusals. Return whether any get returned a value."""
     has_read = False
-    rounds = iter(range(OVERLAPPING_ROUNDS))
+    rounds = iter(range(OVERLAPPING_ROUNDS))  # shared by both loops: a new connection continues the count
     for _connection in rounds:
         # A refusal may close the connection, and a client may then raise anything.
         with suppress(Exception), closing(connect()) as client:

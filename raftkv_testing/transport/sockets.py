@@ -49,8 +49,9 @@ def members(session: int, variable: str) -> set[int]:
             continue
         with suppress(OSError):
             fields = (folder / "stat").read_text(errors="replace").rpartition(")")[2].split()
-            is_there = fields[0] not in "ZX"
-            if is_there and (int(fields[3]) == session or _has(folder, variable)):
+            state, _parent, _group, its_session = fields[:4]
+            is_alive = state not in "ZX"  # neither a zombie nor dead
+            if is_alive and (int(its_session) == session or _has(folder, variable)):
                 found.add(int(folder.name))
     return found
 
@@ -92,9 +93,12 @@ def _accepting() -> Iterator[tuple[str, Address]]:
     """Yield inode and address of every listening socket in this network namespace."""
     for table in ("tcp", "tcp6"):
         for line in _rows(f"/proc/net/{table}"):
-            if line[3] == _TCP_LISTEN:
-                host, _, port = line[1].partition(":")
-                yield line[9], Address(_host(host), int(port, 16))
+            local_address, state, inode = line[1], line[3], line[9]
+            if state == _TCP_LISTEN:
+                host, _, port = local_address.partition(":")
+                yield inode, Address(_host(host), int(port, 16))
+
+    # Column 3 has the flags, 6 the inode, and 7 the path, which an unnamed socket lacks.
     for line in _rows("/proc/net/unix"):
         if int(line[3], 16) & _UNIX_ACCEPTS and len(line) > 7:
             yield line[6], Address(f"unix:{line[7]}", -1)

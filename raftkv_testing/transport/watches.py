@@ -108,6 +108,7 @@ class WatchesContract(TransportKit):
             assert found == event, f"{asked}: change {number} after revision {after} is {event}, not {found}"
 
     def _assert_ends(self, events: Iterator[Event], kind: type[RequestError], what: str) -> None:
+        """Check that the watch's next step raises exactly `kind`. `what` describes the watch in the message."""
         end: Exception | None = None
         try:
             event = next(events, None)
