@@ -235,7 +235,7 @@ management_bind = "127.0.0.1:{self.management_port}"
                 continue
 
     def wait_ready(self, deadline_s: float = DEADLINE_S) -> None:
-        """Wait until every HTTP worker reports readiness; after `kill("node")`, with a new node process."""
+        """Wait until several readiness probes in a row succeed; after `kill("node")`, with a new node process."""
 
         def ready() -> bool:
             assert self.process is None or self.process.poll() is None, f"the node exited:\n{self.output()}"

@@ -88,7 +88,7 @@ def _running(nodes: int) -> Iterator[LocalCluster]:
 
 
 def _handed_out(store: LocalCluster) -> Iterator[LocalCluster]:
-    """Empty the store, and direct all clients to it, without credentials, for the duration of one test."""
+    """Empty the store, and direct the clients of RAFTKV_URL to it, without credentials, during one test."""
     with _redirection().guarding(), pytest.MonkeyPatch.context() as patch:
         for name in _CREDENTIALS:
             patch.delenv(name, raising=False)

@@ -145,7 +145,7 @@ class Acceptor:
         return max(0, self._open_max - len(self._connections) - len(self.opening))
 
     def _admit(self, client: socket.socket) -> None:
-        """Start opening an accepted connection. A full worker evicts others to make room, or else closes it."""
+        """Start opening an accepted connection, evicting others if needed. Close it if no slot is free."""
         opening = len(self.opening)
         while len(self._connections) + opening >= self.connections_max and self._make_room(opening):
             self._count_refused()

@@ -350,7 +350,7 @@ class NodeSupervisor:
             if transport.child is None:
                 if self._serves and self.clock() >= transport.start_at:
                     self._start_transport(transport)
-            elif (code := transport.child.poll()) is not None:  # it has exited
+            elif (code := transport.child.poll()) is not None:
                 ended = HUNG if self._has_hung(transport.child) else _describe_exit(code)
                 transport.child = None
                 if self._serves:

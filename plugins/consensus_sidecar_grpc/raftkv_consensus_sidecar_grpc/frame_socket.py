@@ -162,7 +162,7 @@ class FrameSocket(asyncio.Protocol):
         except DecodeError:
             self.close()
         except CallFailed as error:
-            if error.code is not None:  # without a code, the connection is closed
+            if error.code is not None:  # no code means that the connection was already closed
                 self._send(pb.FRAME_FAILURE, number, pb.Failure(code=error.code.value[0], reason=str(error)))
 
     # ---------------------------------------------------------------- lifecycle

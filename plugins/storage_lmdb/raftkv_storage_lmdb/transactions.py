@@ -140,7 +140,7 @@ class LmdbRead(_BaseTransaction):
             return self.get_many(table, keys)
 
     def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
-        """List keys without reading values. If a long key's branch is among them, fall back on a full scan."""
+        """List keys without reading values. If a long key's branch is among them, fall back on `scan`."""
         if limit > LONG_SCAN_ROWS:
             self._owner.read_ahead.begin()
         txn = self.txn

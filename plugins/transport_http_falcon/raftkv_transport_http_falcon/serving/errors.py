@@ -42,7 +42,8 @@ def set_problem(req: Request, resp: Response, problem: Problem) -> None:
 async def add_unknown_outcome(req: Request, resp: Response) -> None:
     """Mark an error response that middleware sent after a write as having an unknown outcome.
 
-    It becomes a problem document that keeps the response's headers, and its JSON fields or text.
+    Unless its status already implies that, it becomes a problem document that keeps the response's headers, and its
+    JSON fields or text.
     """
     body = await resp.render_body() or b""
     problem = to_problem(req, falcon.HTTPError(resp.status_code))

@@ -108,7 +108,7 @@ class Folders:
             if is_full or not page.rows:  # a full page has peeked once more, to learn whether more keys follow
                 return Range(rows, bool(page.rows), None, info), folders
 
-            wanted = min(2 * wanted, _ROWS_MAX)
+            wanted = min(2 * wanted, _ROWS_MAX)  # keys directly below the prefix are often neighbours
             for key, record in page.rows:
                 folder = self.of(key)
                 if folder is not None:
