@@ -71,7 +71,14 @@ class ConfChanger:
         left_s = deadline - engine.context.clock.monotonic()
         leader_timeout_s = max(left_s / 2, left_s - RESPONSE_MARGIN_S)
         left_ms = max(1, int(leader_timeout_s * 1_000))
-        answer = await engine.call(leader, lambda number: Change(number, what, node_id, address, left_ms), deadline)
+
+        def is_dropped() -> bool:
+            """The leader keeps no connection to a node that it did not add, so its response would never arrive."""
+            return engine.me not in engine.membership.latest and engine.raft.election.leader != leader
+
+        answer = await engine.call(
+            leader, lambda number: Change(number, what, node_id, address, left_ms), deadline, give_up=is_dropped
+        )
         if answer is None:
             raise OutcomeUnknown(
                 f"the leader, {leader}, did not answer; list the members to see if the change was made"

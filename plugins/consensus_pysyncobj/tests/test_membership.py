@@ -356,6 +356,29 @@ class TestMembers(Nodes):
         await newcomer.write()
 
     @on_cluster()
+    async def test_new_node_stops_waiting_for_a_leader_that_has_dropped_it(self, cluster: ClusterUnderTest) -> None:
+        """A refused node briefly knows the leader. If it forwards its next request, no response can reach it."""
+        leader = await cluster.leader()
+        engine = engine_of(leader)
+        newcomer, joining = cluster.add()
+        await newcomer.start()
+        engine.peers.link(joining.node_id, joining.address)
+        engine.raft.add_learner(joining.node_id)
+        election = engine_of(newcomer).raft.election
+        await until(lambda: election.leader == leader.node_id, lambda: "the new node has not heard of the leader")
+        link = engine_of(newcomer).link(leader.node_id)
+        await until(lambda: link.connected, lambda: "the new node has not connected to the leader")
+
+        with engine.confchange._exclusive():  # another node is being added
+            engine.raft.drop_learner(joining.node_id)
+            engine.peers.drop(joining.node_id)
+            with pytest.raises(OutcomeUnknown):
+                await soon(newcomer.engine.add_member(joining, 600.0))
+
+        await soon(leader.engine.add_member(joining, SOON_S))
+        await newcomer.write()
+
+    @on_cluster()
     async def test_follower_reports_unknown_outcome_of_a_forwarded_membership_change(
         self, cluster: ClusterUnderTest
     ) -> None:
