@@ -33,7 +33,7 @@ RUNS = [
     Run(
         "kubernetes --rounds 1 --idle-seconds 0.1 --configmaps 8",
         r"8 ConfigMaps",
-        ("kube-apiserver",),
+        "kube-apiserver",
     ),
     Run("large --gigabytes 0.005 --stores sidecar", r"slowest write.*\d", judges_speed=True),
     Run("latency --rates 200 --starts 1 --rounds 1 --seconds 0.2 --directories . . .", r"200/s.*\d"),
