@@ -3,7 +3,6 @@
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -20,7 +19,7 @@ class Run(NamedTuple):
     figure: str
     """A regular expression for a figure that the program prints."""
     needs: str = ""
-    """A program that must be installed."""
+    """A prerequisite from `tools/testing/needs.py`."""
     judges_speed: bool = False
     """Whether it exits with 1 if the machine was too slow or too fast for its measurement."""
 
@@ -30,11 +29,7 @@ RUNS = [
     Run("distance --round-trips 1 --rounds 1 --seconds 0.05", r"follower: event.*\d"),
     Run("distance --observers --rounds 1 --seconds 0.05", r"event.*\d"),
     Run("failover --kills 1 --engine pysyncobj", r"watch.*\d"),
-    Run(
-        "kubernetes --rounds 1 --idle-seconds 0.1 --configmaps 8",
-        r"8 ConfigMaps",
-        "kube-apiserver",
-    ),
+    Run("kubernetes --rounds 1 --idle-seconds 0.1 --configmaps 8", r"8 ConfigMaps", "kubernetes"),
     Run("large --gigabytes 0.005 --stores sidecar", r"slowest write.*\d", judges_speed=True),
     Run("latency --rates 200 --starts 1 --rounds 1 --seconds 0.2 --directories . . .", r"200/s.*\d"),
     Run("local --rounds 1", r"gets/s, four processes.*\d"),
@@ -53,6 +48,11 @@ RUNS = [
 ]
 
 
+def as_parameter(run: Run):
+    marks = [pytest.mark.needs(run.needs)] if run.needs else []
+    return pytest.param(run, marks=marks, id=" ".join(run.command.split()[:2]))
+
+
 def test_every_program_has_a_run():
     """`test_budget.py` runs the budget, which needs one version of Python."""
     files = [*ROOT.glob("benchmarks/*.py"), *ROOT.glob("benchmarks/profilers/*.py")]
@@ -64,11 +64,8 @@ def test_every_program_has_a_run():
 @pytest.mark.long
 @pytest.mark.timeout(TIMEOUT_S)
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-@pytest.mark.parametrize("run", RUNS, ids=lambda run: " ".join(run.command.split()[:2]))
+@pytest.mark.parametrize("run", [as_parameter(run) for run in RUNS])
 def test_program_prints_its_figures(run, tmp_path):
-    if run.needs and not shutil.which(run.needs):
-        pytest.skip(f"needs {run.needs}")
-
     module, *arguments = shlex.split(run.command)
     done = subprocess.run(
         [sys.executable, "-m", f"benchmarks.{module}", *arguments],

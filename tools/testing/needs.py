@@ -114,6 +114,8 @@ MACHINE: Mapping[str, Need] = {
     "helm": Need("needs Helm", lambda: shutil.which("helm") is not None),
     "promtool": Need("needs Prometheus' promtool", lambda: shutil.which("promtool") is not None),
     "strace": Need("needs strace", lambda: _runs("strace", "-e", "trace=none", "true")),
+    "valgrind": Need("needs valgrind", lambda: shutil.which("valgrind") is not None),
+    "wrk": Need("needs wrk", lambda: shutil.which("wrk") is not None),
     "age": Need("needs age and zstd", lambda: all(map(shutil.which, ("age", "zstd")))),
     "curl": Need("needs curl", lambda: shutil.which("curl") is not None),
     "openssl": Need("needs openssl", lambda: shutil.which("openssl") is not None),
