@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from benchmarks.rig.peers import BENCHMARKS, need
+from benchmarks.rig.processes import CpuMeter
 from raftkv_client import AsyncClient, Client
 from raftkv_client.cli.connection_options import CliClient, document
 from raftkv_server.frontend.connections import allow_files
@@ -85,12 +86,6 @@ def percentile(rounds: list[list[float]], part: float) -> float:
     return times[int(part * len(times))]
 
 
-def cpu_us(node: Deployment) -> float:
-    """Return the CPU time of all threads of the node's processes, in microseconds."""
-    tasks = (task for pid in node.pids() for task in Path(f"/proc/{pid}/task").iterdir())
-    return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1_000
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=7)
@@ -103,6 +98,7 @@ def main() -> None:
     times: dict[str, list[list[float]]] = {"quiet": [], "flood with limits": [], "flood without limits": []}
     got: dict[str, Any] = {}
     cores: dict[str, float] = {}
+    meter = CpuMeter()
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
         admin = Path(name) / "admin"
         admin.write_text(secrets.token_hex())
@@ -114,9 +110,9 @@ def main() -> None:
             return subprocess.run(argv, check=True, capture_output=True, text=True).stdout.strip()
 
         def measure(what: str) -> None:
-            began, before_us = time.monotonic(), cpu_us(node)
+            began, before_s = time.monotonic(), meter.read_s(node.pids())
             times.setdefault(what, []).append(asyncio.run(put_steadily(url, blue, arguments.seconds)))
-            cores[what] = (cpu_us(node) - before_us) / 1e6 / (time.monotonic() - began)
+            cores[what] = (meter.read_s(node.pids()) - before_s) / (time.monotonic() - began)
             with CliClient(url, admin, None) as db:
                 callers = db.ask("GET", "/v1/top", read=document)["callers"]
             got[what] = next((each for each in callers if each["name"] == "red"), None)
