@@ -204,8 +204,8 @@ def decode_pointer(row: bytes) -> tuple[int, int]:
 def row_hash(key: bytes, row: bytes) -> int:
     """Hash the length-prefixed key and the row with xxh3-64.
 
-    It takes 0.055 µs for 320 bytes, compared with 0.7 µs for BLAKE2b-64, and each put needs two hashes. It detects
-    corruption and divergence, but not forgery: a forger could change the digest too.
+    It is much faster than BLAKE2b, and each put needs two hashes. It detects corruption and divergence, but not
+    forgery: a forger could change the digest too.
     """
     return xxhash.xxh3_64_intdigest(KEY_LENGTH.pack(len(key)) + key + row)
 

@@ -1,7 +1,7 @@
 """A client connection: passes requests from its reader to the application, and sends the responses in order.
 
-uvicorn's own protocol has no limits on headers, bodies or time, and costs twice as much per request (20 µs against
-10 µs), so this one uses asyncio directly.
+uvicorn's own protocol has no limits on headers, bodies or time, and costs twice as much per request, so this one
+uses asyncio directly.
 """
 
 from __future__ import annotations
