@@ -11,6 +11,7 @@ from typing import NamedTuple
 import pytest
 
 ROOT = Path(__file__).parents[2]
+THIS_TREE = shlex.quote(str(ROOT))
 TIMEOUT_S = 1_800
 
 
@@ -26,14 +27,20 @@ class Run(NamedTuple):
 
 RUNS = [
     Run("compare --rounds 1 --seconds 0.05 --engine sidecar", r"HTTP: export.*\d", "wrk"),
+    Run(
+        f"compare --before {THIS_TREE} --engine solo --only ^put$ --rounds 1 --seconds 0.05 --details", r"commits.*\d"
+    ),
+    Run("compare --feature quotas --together --rounds 1 --seconds 0.05 --chart chart.svg", r"64 callers.*\d"),
     Run("distance --round-trips 1 --rounds 1 --seconds 0.05", r"follower: event.*\d"),
     Run("distance --observers --rounds 1 --seconds 0.05", r"event.*\d"),
     Run("failover --kills 1 --engine pysyncobj", r"watch.*\d"),
+    Run("failover --silent --kills 1 --engine pysyncobj", r"watch.*\d"),
+    Run("failover --restart --kills 1 --engine pysyncobj", r"pysyncobj: median \d"),
     Run("kubernetes --rounds 1 --idle-seconds 0.1 --configmaps 8", r"8 ConfigMaps", "kubernetes"),
     Run("large --gigabytes 0.005 --stores sidecar", r"slowest write.*\d", judges_speed=True),
     Run("latency --rates 200 --starts 1 --rounds 1 --seconds 0.2 --directories . . .", r"200/s.*\d"),
     Run("local --rounds 1", r"gets/s, four processes.*\d"),
-    Run(f"local --before {shlex.quote(str(ROOT))} --rounds 1", r"times as many"),
+    Run(f"local --before {THIS_TREE} --rounds 1", r"times as many"),
     Run("many_clients --clients 20 --every-s 1 --rounds 1 --seconds 1", r"memory: -?\d+ KiB", "wrk"),
     Run("observability --rounds 1 --requests 64", r"trac.*\d"),
     Run("python_clients --starts 1 --seconds 0.05", r"list.*\d"),
