@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import closing
 from pathlib import Path
 
@@ -37,7 +36,6 @@ def test_unlimited_history_raises_an_alarm_until_a_client_compacts(tmp_path: Pat
             ]
             return [
                 *(ALARM in " ".join(each.stdout.decode().split()) for each in said),
-                ALARM in json.dumps(gateway.post("/v3/maintenance/status", {})),
                 b"\nraftkv_node_space_history_alarm 1" in node.request("GET", "/metrics").body,
             ]
 
@@ -45,6 +43,9 @@ def test_unlimited_history_raises_an_alarm_until_a_client_compacts(tmp_path: Pat
         assert not any(alarms())
         newest = max(put(bytes(1 << 20)) for _ in range(180))
         wait_for(lambda: all(alarms()), "the alarm in all places")
+        _, status = gateway.post("/v3/maintenance/status", {})
+        assert "errors" not in status, "an early warning must not make etcd's tools call the member unhealthy"
+
         _, old = gateway.post("/v3/kv/range", {"key": text(b"key"), "revision": first})
         assert old["kvs"][0]["value"] == text(b"first")
         assert gateway.post("/v3/kv/compaction", {"revision": newest})[0] == 200
