@@ -121,9 +121,12 @@ def test_a_generated_client_puts_and_gets(served: Any, tmp_path: Path) -> None:
     """A client from openapi-python-client stores a binary value and reads it back."""
     url, tools = f"http://127.0.0.1:{served.port}", str(tmp_path / "tools")
     (tmp_path / "openapi.json").write_bytes(served.get("/openapi.json").body)
+    # By default, the generator runs ruff's fixes on its output, and those can require a newer Python than this one.
+    (tmp_path / "config.json").write_text(json.dumps({"post_hooks": []}))
+    options = ("--path=openapi.json", "--config=config.json", "--meta=none", "--output-path=generated")
     for arguments in (
         ("-m", "uv", "pip", "install", "--python", sys.executable, "--target", tools, GENERATOR),
-        ("-m", "openapi_python_client", "generate", "--path=openapi.json", "--meta=none", "--output-path=generated"),
+        ("-m", "openapi_python_client", "generate", *options),
         ("-c", PUT_AND_GET, url),
     ):
         subprocess.run(
