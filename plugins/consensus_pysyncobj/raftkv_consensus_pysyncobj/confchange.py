@@ -29,7 +29,7 @@ RETRY_INTERVAL_S: Final = 0.3
 CATCH_UP_ROUND_S: Final = 1.0
 """A new member counts as caught up once it copies the leader's backlog within this time."""
 NEW_MEMBER_TIMEOUT_S: Final = 10.0
-"""Limit for connecting to a new member, whose address may be wrong. Other changes may proceed meanwhile."""
+"""Limit for a new member and the leader to connect; an address may be wrong. Other changes may proceed meanwhile."""
 RESPONSE_MARGIN_S: Final = 0.2
 """Part of a change's timeout that is reserved for the leader's response to travel back."""
 
@@ -51,7 +51,7 @@ class ConfChanger:
         engine = self._engine
         deadline = engine.deadline(timeout_s)
         while True:
-            leader = await engine.find_leader(deadline)
+            leader = await self._find_leader(deadline)
             if leader != engine.me:
                 answer = await self._forward(leader, what, node_id, address, deadline)
             elif await self._transfer_before_removal(what, node_id, deadline):
@@ -64,6 +64,13 @@ class ConfChanger:
                 _raise_for_error(answer)
                 return
             await engine.context.clock.sleep(RETRY_INTERVAL_S)  # this node may not know the new leader yet
+
+    async def _find_leader(self, deadline: float) -> str:
+        """Wait for a reachable leader, but only briefly on a non-member, which a leader may never call."""
+        engine = self._engine
+        if engine.me not in engine.membership.latest:
+            deadline = min(deadline, engine.deadline(NEW_MEMBER_TIMEOUT_S))
+        return await engine.find_leader(deadline)
 
     async def _forward(self, leader: str, what: str, node_id: str, address: str, deadline: float) -> Answer:
         """Send a change to the leader, and return its response. Raises OutcomeUnknown if there is none."""

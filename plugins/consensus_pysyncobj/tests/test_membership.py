@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from unittest import mock
 
 import pytest
+from raftkv_consensus_pysyncobj.confchange import NEW_MEMBER_TIMEOUT_S
 from raftkv_consensus_pysyncobj.messages import Takeover
 from raftkv_consensus_pysyncobj.peer_transport import PeerTransport
 from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ
@@ -374,6 +375,19 @@ class TestMembers(Nodes):
             engine.peers.drop(joining.node_id)
             with pytest.raises(OutcomeUnknown):
                 await soon(newcomer.engine.add_member(joining, 600.0))
+
+        await soon(leader.engine.add_member(joining, SOON_S))
+        await newcomer.write()
+
+    @on_cluster()
+    async def test_new_node_without_a_leader_refuses_a_change_early(self, cluster: ClusterUnderTest) -> None:
+        """No leader calls a non-member, so it would wait for the whole timeout of a join, and try no other node."""
+        leader = await cluster.leader()
+        newcomer, joining = cluster.add()
+        await newcomer.start()
+
+        with pytest.raises(Unavailable, match="cannot reach a leader"):
+            await asyncio.wait_for(newcomer.engine.add_member(joining, 600.0), 2 * NEW_MEMBER_TIMEOUT_S)
 
         await soon(leader.engine.add_member(joining, SOON_S))
         await newcomer.write()
