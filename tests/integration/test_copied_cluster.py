@@ -58,7 +58,7 @@ def clusters(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster
             assert moved.returncode == 0, moved.stderr
             for copy in copies * 20:
                 copy.put("key", b"test")
-            stop(*copies)
+            stop(*reversed(copies))  # the leader last: it records a member's newest entry when that disconnects
             assert select.select(listeners, [], [], 0)[0] == []
         yield originals, copies, then
 
