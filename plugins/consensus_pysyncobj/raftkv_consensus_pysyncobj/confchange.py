@@ -66,9 +66,13 @@ class ConfChanger:
             await engine.context.clock.sleep(RETRY_INTERVAL_S)  # this node may not know the new leader yet
 
     async def _find_leader(self, deadline: float) -> str:
-        """Wait for a reachable leader, but only briefly on a non-member, which a leader may never call."""
+        """Wait for a reachable leader, but only briefly on a node that a leader has called and has not added.
+
+        No leader may call it again, and the request may be its own join, which it must be free to try elsewhere.
+        """
         engine = self._engine
-        if engine.me not in engine.membership.latest:
+        has_met_a_leader = engine.raft.term > 0
+        if has_met_a_leader and engine.me not in engine.membership.latest:
             deadline = min(deadline, engine.deadline(NEW_MEMBER_TIMEOUT_S))
         return await engine.find_leader(deadline)
 

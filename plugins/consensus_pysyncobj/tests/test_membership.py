@@ -380,17 +380,41 @@ class TestMembers(Nodes):
         await newcomer.write()
 
     @on_cluster()
-    async def test_new_node_without_a_leader_refuses_a_change_early(self, cluster: ClusterUnderTest) -> None:
-        """No leader calls a non-member, so it would wait for the whole timeout of a join, and try no other node."""
+    async def test_dropped_node_stops_waiting_for_a_leader(self, cluster: ClusterUnderTest) -> None:
+        """A refused node may accept its own join request while it knows the leader, and lose that before it sends."""
         leader = await cluster.leader()
+        engine = engine_of(leader)
         newcomer, joining = cluster.add()
         await newcomer.start()
+        engine.peers.link(joining.node_id, joining.address)
+        engine.raft.add_learner(joining.node_id)
+        election = engine_of(newcomer).raft.election
+        await until(lambda: election.leader == leader.node_id, lambda: "the new node has not heard of the leader")
+        engine.raft.drop_learner(joining.node_id)
+        engine.peers.drop(joining.node_id)
+        await until(lambda: election.leader is None, lambda: "the new node still knows the leader")
 
         with pytest.raises(Unavailable, match="cannot reach a leader"):
             await asyncio.wait_for(newcomer.engine.add_member(joining, 600.0), 2 * NEW_MEMBER_TIMEOUT_S)
 
         await soon(leader.engine.add_member(joining, SOON_S))
         await newcomer.write()
+
+    @on_cluster()
+    async def test_new_node_holds_a_change_until_it_meets_a_leader(self, cluster: ClusterUnderTest) -> None:
+        """A script may start all nodes together, and send one request to a node that joins much later."""
+        leader = await cluster.leader()
+        second, second_member = cluster.add()
+        _third, third_member = cluster.add()
+        await second.start()
+
+        adding = asyncio.ensure_future(second.engine.add_member(third_member, 600.0))
+        done, _pending = await asyncio.wait([adding], timeout=2 * NEW_MEMBER_TIMEOUT_S)
+        assert not done
+
+        await soon(leader.engine.add_member(second_member, SOON_S))
+        with pytest.raises(Unavailable, match="in progress"):  # the leader's response, as it was adding `second`
+            await soon(adding)
 
     @on_cluster()
     async def test_follower_reports_unknown_outcome_of_a_forwarded_membership_change(
