@@ -56,6 +56,25 @@ def engine_of(member: ClusterMember) -> PySyncObjConsensus:
     return member.engine
 
 
+async def start_learner(cluster: ClusterUnderTest, leader: ClusterMember) -> tuple[ClusterMember, Member]:
+    """Start a new node that the leader replicates to, as in the first step of a join."""
+    engine = engine_of(leader)
+    newcomer, joining = cluster.add()
+    await newcomer.start()
+    engine.peers.link(joining.node_id, joining.address)
+    engine.raft.add_learner(joining.node_id)
+    election = engine_of(newcomer).raft.election
+    await until(lambda: election.leader == leader.node_id, lambda: "the new node has not heard of the leader")
+    return newcomer, joining
+
+
+def drop_learner(leader: ClusterMember, learner: Member) -> None:
+    """Disconnect from a new node, as the leader does when it refuses the join."""
+    engine = engine_of(leader)
+    engine.raft.drop_learner(learner.node_id)
+    engine.peers.drop(learner.node_id)
+
+
 async def begin_all(cluster: ClusterUnderTest, told: dict[str, list[Member]]) -> dict[str, Any]:
     """Start every node as the core does. Those in `told` bootstrap with these members. Returns the results."""
 
@@ -360,19 +379,12 @@ class TestMembers(Nodes):
     async def test_new_node_stops_waiting_for_a_leader_that_has_dropped_it(self, cluster: ClusterUnderTest) -> None:
         """A refused node briefly knows the leader. If it forwards its next request, no response can reach it."""
         leader = await cluster.leader()
-        engine = engine_of(leader)
-        newcomer, joining = cluster.add()
-        await newcomer.start()
-        engine.peers.link(joining.node_id, joining.address)
-        engine.raft.add_learner(joining.node_id)
-        election = engine_of(newcomer).raft.election
-        await until(lambda: election.leader == leader.node_id, lambda: "the new node has not heard of the leader")
+        newcomer, joining = await start_learner(cluster, leader)
         link = engine_of(newcomer).link(leader.node_id)
         await until(lambda: link.connected, lambda: "the new node has not connected to the leader")
 
-        with engine.confchange._exclusive():  # another node is being added
-            engine.raft.drop_learner(joining.node_id)
-            engine.peers.drop(joining.node_id)
+        with engine_of(leader).confchange._exclusive():  # another node is being added
+            drop_learner(leader, joining)
             with pytest.raises(OutcomeUnknown):
                 await soon(newcomer.engine.add_member(joining, 600.0))
 
@@ -383,15 +395,9 @@ class TestMembers(Nodes):
     async def test_dropped_node_stops_waiting_for_a_leader(self, cluster: ClusterUnderTest) -> None:
         """A refused node may accept its own join request while it knows the leader, and lose that before it sends."""
         leader = await cluster.leader()
-        engine = engine_of(leader)
-        newcomer, joining = cluster.add()
-        await newcomer.start()
-        engine.peers.link(joining.node_id, joining.address)
-        engine.raft.add_learner(joining.node_id)
+        newcomer, joining = await start_learner(cluster, leader)
+        drop_learner(leader, joining)
         election = engine_of(newcomer).raft.election
-        await until(lambda: election.leader == leader.node_id, lambda: "the new node has not heard of the leader")
-        engine.raft.drop_learner(joining.node_id)
-        engine.peers.drop(joining.node_id)
         await until(lambda: election.leader is None, lambda: "the new node still knows the leader")
 
         with pytest.raises(Unavailable, match="cannot reach a leader"):
@@ -415,6 +421,26 @@ class TestMembers(Nodes):
         await soon(leader.engine.add_member(second_member, SOON_S))
         with pytest.raises(Unavailable, match="in progress"):  # the leader's response, as it was adding `second`
             await soon(adding)
+
+    @on_cluster()
+    async def test_member_holds_a_change_through_a_long_outage(self, cluster: ClusterUnderTest) -> None:
+        """The short wait for a leader applies only to nodes that are not members."""
+        leader = await cluster.leader()
+        asked, other = cluster.others(leader)
+        newcomer, joining = cluster.add()
+        await newcomer.start()
+        await other.stop()
+        await leader.stop()
+        election = engine_of(asked).raft.election
+        await until(lambda: election.leader is None, lambda: "the member still knows the leader")
+
+        adding = asyncio.ensure_future(asked.engine.add_member(joining, 600.0))
+        done, _pending = await asyncio.wait([adding], timeout=2 * NEW_MEMBER_TIMEOUT_S)
+        assert not done
+
+        await cluster.restart([leader, other])
+        await soon(adding)
+        await newcomer.write()
 
     @on_cluster()
     async def test_follower_reports_unknown_outcome_of_a_forwarded_membership_change(
