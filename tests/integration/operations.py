@@ -145,6 +145,21 @@ class Operations:
         two.put("after", b"2")
         assert three.get("after") == b"2"
 
+    def test_nodes_that_list_each_other_join_one_that_starts_later(self, nodes: Nodes) -> None:
+        """All have the same `join_addr`, so the first two ask themselves and each other while node1 is down."""
+        one, *joining = made = nodes.make("node1", "node2", "node3")
+        one.configure(bootstrap=True)
+        for node in joining:
+            node.configure(join=", ".join(each.management for each in made))
+            node.start(wait=False)
+        for node in joining:
+            node.wait_for_output("this node knows no members yet")
+
+        one.start()
+        for node in joining:
+            node.wait_for_output("this node is a member now")
+        assert set(one.members()) == {"node1", "node2", "node3"}
+
     def test_a_newcomer_with_the_wrong_secret_says_so(self, nodes: Nodes) -> None:
         """Its `/readyz` names the cause, whether it asks to join or an operator adds it."""
         one, joining, added = nodes.make("node1", "node2", "node3")

@@ -224,6 +224,23 @@ def test_membership_change_without_a_quorum_fails_fast_and_suggests_raftkv_recov
     assert calls == []
 
 
+def test_node_without_members_refuses_a_joining_node_but_accepts_a_script(
+    served: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The joining node may be asking itself, and must go on to its next address. A script may ask only once."""
+    monkeypatch.setattr(routes, "_ELECTION_S", 0.1)
+    calls = _changeable(served, "")
+    served.store.facts["leader"] = None
+
+    answer = served.management.get("/join?peerID=node2&peerAddress=node2:1&clusterID=")
+    assert answer.status == 500
+    assert answer.body == b"nothing was changed: this node knows no members yet. Send the request to a member"
+    assert calls == []
+
+    served.management.get("/join?peerID=node2&peerAddress=node2:1")
+    assert calls == ["add node2 node2:1"]
+
+
 def _changeable(served: Any, names: str, away: str = "") -> list[str]:
     """Let the store accept changes of members, and return the list of its calls."""
     calls: list[str] = []

@@ -19,6 +19,7 @@ from raftkv_transport_http_falcon.api.management.cluster import (
     check_member,
     remove_member,
     take_address,
+    wait_for_leader,
 )
 from raftkv_transport_http_falcon.api.messages import schemas
 from raftkv_transport_http_falcon.api.messages.requests import Query, Request
@@ -86,9 +87,11 @@ class JoinResource(_ChangeResource):
 
         check_member("peerID", node_id, "peerAddress", address)
         cluster_id = await self._check_cluster(req.store, query.text("clusterID"))
-        # Nodes always send clusterID. A script that joins on a node's behalf cannot know the node's storage limits.
+        # Nodes always send clusterID, and try their next address after a failure. A script that joins on a node's
+        # behalf cannot know the node's storage limits, and may ask only once.
         if "clusterID" in query:
             await _check_sizes(req, node_id)
+            await wait_for_leader(req.store)
 
         role = "observer" if observer_id else ""
         members = await req.store.members() if observer_id else ()

@@ -37,6 +37,7 @@ __all__ = [
     "check_member",
     "remove_member",
     "take_address",
+    "wait_for_leader",
 ]
 
 Members = Sequence[dict[str, Any]]
@@ -90,7 +91,7 @@ class MembersAdminResource(MembersResource):
                 if not address:
                     raise _no_member(node_id, known)
             check_member("node_id", node_id, "address", address)
-            await _wait_for_leader(req.store)
+            await wait_for_leader(req.store)
             await add_member(req.store, node_id, address, role, timeout_s=timeout_s)
 
         resp.status = 204
@@ -114,7 +115,7 @@ class MembersAdminResource(MembersResource):
 
         address = address or known.get(node_id) or known[old]
         check_member("node_id", node_id, "address", address)
-        await _wait_for_leader(store)
+        await wait_for_leader(store)
         successor = Member(node_id, address, is_observer=is_observer(found, node_id, role, [old]))
         if successor.is_observer and all(each["node_id"] in (old, node_id) for each in _voters(found)):
             raise InvalidRequest(
@@ -151,7 +152,7 @@ class LeaderResource(Resource):
     @manages("transfer leadership", "node_id")
     async def on_post(self, req: Request, resp: Response) -> None:
         query = req.query()
-        await _wait_for_leader(req.store)
+        await wait_for_leader(req.store)
         await req.store.transfer_leadership(query.text("node_id") or None, timeout_s=_timeout_s(query, CHANGE_S))
         resp.status = 204
 
@@ -217,7 +218,7 @@ async def take_address(store: Store, node_id: str, address: str, role: str, *, t
     members must be gone. An interrupted call can be repeated. Raises Unavailable, also while a replacement at another
     address is in progress, because the old member there still counts towards the quorum.
     """
-    await _wait_for_leader(store)
+    await wait_for_leader(store)
     plan = plan_join(await _members(store), node_id, address, role)
     if isinstance(plan, Wait):
         raise Unavailable(
@@ -235,7 +236,7 @@ async def take_address(store: Store, node_id: str, address: str, role: str, *, t
 
 async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: float) -> None:
     """Remove a member. Unless `force` is set, raises InvalidRequest if the remaining ones cannot form a majority."""
-    await _wait_for_leader(store)
+    await wait_for_leader(store)
     too_few = "" if force else await _quorum_error_without(node_id, store)
     if too_few:
         raise InvalidRequest(
@@ -246,19 +247,26 @@ async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: f
     await store.remove_member(node_id, timeout_s=timeout_s)
 
 
-async def _wait_for_leader(store: Store) -> None:
+async def wait_for_leader(store: Store) -> None:
     """Raise Unavailable if no leader appears in the time of an election, since no change can succeed without one."""
     clock = asyncio.get_running_loop().time
     end = clock() + _ELECTION_S
     while not (await store.status()).get("leader"):
         if clock() >= end:
-            unreachable = [each["node_id"] for each in await _members(store) if each["reachable"] is False]
-            raise Unavailable(
-                f"nothing was changed: no leader, with {', '.join(unreachable) or 'no member'} unreachable. "
-                "A change needs a majority: restart these nodes or, if they are lost for good, run `raftkv recover` "
-                "on a survivor"
-            )
+            raise _no_leader(await _members(store))
         await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+def _no_leader(found: Members) -> Unavailable:
+    if not found:
+        return Unavailable("nothing was changed: this node knows no members yet. Send the request to a member")
+
+    unreachable = [each["node_id"] for each in found if each["reachable"] is False]
+    return Unavailable(
+        f"nothing was changed: no leader, with {', '.join(unreachable) or 'no member'} unreachable. "
+        "A change needs a majority: restart these nodes or, if they are lost for good, run `raftkv recover` "
+        "on a survivor"
+    )
 
 
 async def _members(store: Store) -> Members:
