@@ -153,7 +153,7 @@ class Operations:
             node.configure(join=", ".join(each.management for each in made))
             node.start(wait=False)
         for node in joining:
-            node.wait_for_output("this node knows no members yet")
+            node.wait_for_output("this node knows no leader")
 
         one.start()
         for node in joining:

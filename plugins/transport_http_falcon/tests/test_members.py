@@ -224,17 +224,18 @@ def test_membership_change_without_a_quorum_fails_fast_and_suggests_raftkv_recov
     assert calls == []
 
 
-def test_node_without_members_refuses_a_joining_node_but_accepts_a_script(
-    served: Any, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("members", ["", "node1 node3"])
+def test_node_without_a_leader_refuses_a_joining_node_but_accepts_a_script(
+    served: Any, monkeypatch: pytest.MonkeyPatch, members: str
 ) -> None:
     """The joining node may be asking itself, and must go on to its next address. A script may ask only once."""
     monkeypatch.setattr(routes, "_ELECTION_S", 0.1)
-    calls = _changeable(served, "")
+    calls = _changeable(served, members)
     served.store.facts["leader"] = None
 
     answer = served.management.get("/join?peerID=node2&peerAddress=node2:1&clusterID=")
     assert answer.status == 500
-    assert answer.body == b"nothing was changed: this node knows no members yet. Send the request to a member"
+    assert answer.body == b"nothing was changed: this node knows no leader. Retry, or ask another member"
     assert calls == []
 
     served.management.get("/join?peerID=node2&peerAddress=node2:1")

@@ -258,12 +258,13 @@ async def wait_for_leader(store: Store) -> None:
 
 
 def _no_leader(found: Members) -> Unavailable:
-    if not found:
-        return Unavailable("nothing was changed: this node knows no members yet. Send the request to a member")
-
+    """Suggest a recovery only if members are unreachable: this node may be new or removed, or an election slow."""
     unreachable = [each["node_id"] for each in found if each["reachable"] is False]
+    if not unreachable:
+        return Unavailable("nothing was changed: this node knows no leader. Retry, or ask another member")
+
     return Unavailable(
-        f"nothing was changed: no leader, with {', '.join(unreachable) or 'no member'} unreachable. "
+        f"nothing was changed: no leader, with {', '.join(unreachable)} unreachable. "
         "A change needs a majority: restart these nodes or, if they are lost for good, run `raftkv recover` "
         "on a survivor"
     )
