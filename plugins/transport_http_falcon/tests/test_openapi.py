@@ -121,8 +121,9 @@ def test_a_generated_client_puts_and_gets(served: Any, tmp_path: Path) -> None:
     """A client from openapi-python-client stores a binary value and reads it back."""
     url, tools = f"http://127.0.0.1:{served.port}", str(tmp_path / "tools")
     (tmp_path / "openapi.json").write_bytes(served.get("/openapi.json").body)
-    # By default, the generator runs ruff's fixes on its output, and those can require a newer Python than this one.
-    (tmp_path / "config.json").write_text(json.dumps({"post_hooks": []}))
+    # By default, the generator runs ruff's fixes on its output, and those require Python 3.11.
+    config = {} if sys.version_info >= (3, 11) else {"post_hooks": []}
+    (tmp_path / "config.json").write_text(json.dumps(config))
     options = ("--path=openapi.json", "--config=config.json", "--meta=none", "--output-path=generated")
     for arguments in (
         ("-m", "uv", "pip", "install", "--python", sys.executable, "--target", tools, GENERATOR),
