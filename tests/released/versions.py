@@ -18,6 +18,7 @@ FORMATS = {
     "0.1.8": 10,
     "0.1.9": 10,
     "0.1.10": 10,
+    "0.1.11": 10,
 }
 """The newest data format of each release."""
 
