@@ -303,7 +303,13 @@ def test_watch_is_cancelled_when_its_client_disconnects(server, blanks):
 def test_too_many_pipelined_requests_close_the_connection(server):
     """The server closes the connection, and discards the queued requests."""
     server.call(server.store.hold)
-    assert until_closed(server, PUT * 2_000) == b""
+    with open_socket(server.address) as connection:
+        connection.sendall(PUT)
+        # If everything arrived at once, the server could close the connection before it starts the first request.
+        wait_for(lambda: server.store.held, "the first write")
+        with suppress(ConnectionError):
+            connection.sendall(PUT * 2_000)
+        assert read_all(connection) == b""
     server.call(server.store.release)
     wait_for(lambda: not server.call(server.in_use), "the end of the first request")
     assert (len(server.store.commands), server.worker.metrics["connections_dropped_total"]) == (1, 1)
