@@ -2,10 +2,11 @@
 
     GET /join?peerID=node4&peerAddress=10.0.0.4:8088&clusterID=
 
-Any member accepts the request. The member responds when this node has all data and is a member. Until then the
-request is repeated every two seconds, because the members may still be starting, or an operator may yet fix the
-reason for a refusal. It is also repeated after a restart: the data directory is marked `joining` until the response
-arrives.
+Any member accepts the request, and responds when this node has all data and is a member. This node owns the deadline:
+it waits for as long as a leader is copying the store to it, but otherwise only for `RESPONSE_TIMEOUT_S`. After a
+timeout or a refusal it tries its next address, and it never gives up, because the members may still be starting, or an
+operator may yet remove the reason for a refusal. The data directory is marked `joining` until the node is a member, so
+the requests continue after a restart.
 
 With `node.auto_join`, the node adds `replace=true`, to replace any member at its address. The node is not ready
 before that member has left, and it stops asking if `raftkv begin` tells it to bootstrap a cluster.
@@ -17,45 +18,46 @@ import asyncio
 import json
 import ssl
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from math import inf
+from time import monotonic
+from typing import Any, Final
 from urllib.parse import urlencode
 
 import msgspec
 
-from raftkv_core.addresses import Address
 from raftkv_core.config import Config, NodeSettings
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_server.fsm.size_limits import largest
+from raftkv_server.node.join_endpoints import Endpoint, Response, list_endpoints, send_request
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.join_credentials import join_tls, join_token
 
 __all__ = ["Joiner", "find_member", "find_serving_members"]
 
 RETRY_INTERVAL_S: Final = 2.0
-CONNECT_S: Final = 5.0
-ANSWER_S: Final = 660.0
-"""Timeout of a join request; longer than a member takes to bring a new node up to date."""
+PROBE_TIMEOUT_S: Final = 5.0
+"""Timeout of a request that a running node responds to at once."""
+RESPONSE_TIMEOUT_S: Final = 12.0
+"""How long a join request may be without a response while no copy of the store is running.
+
+A leader that cannot connect to this node gives the reason after ten seconds, so the timeout must be longer than that.
+"""
+PROGRESS_LOG_INTERVAL_S: Final = 15.0
 ATTEMPTS: Final = 5
-ANSWER_BYTES_MAX: Final = 64 << 10
 CLUSTER_ID: Final = "raftkv-cluster-id"
 DONE: Final = 200
 NOT_FOUND: Final = 404
 _DENIED: Final = (401, 403)
 _LACKS_OBSERVERS: Final = "Missing peerAddress or peerID"
 _NODE_AWAY: Final = '"node_away"'
+_LEADER_IS_BUSY: Final = "another membership change is in progress"
 _JOINING: Final = "it is joining the cluster"
+JOIN_REMEDY: Final = "If these addresses lead to no running member, set node.join_addr to one, and restart this node"
 AUTO_JOIN_REMEDY: Final = (
     "It joins once a majority of the members runs. If that is lost, run `raftkv recover` on a survivor; if all are "
     "lost, `raftkv restore` on one node; for an empty cluster, `raftkv begin` on one node"
 )
-
-
-class _Response(NamedTuple):
-    status: int
-    headers: dict[str, str]
-    """Keyed by lower-case header name."""
-    text: str
 
 
 class _Members(msgspec.Struct):
@@ -73,17 +75,20 @@ class Joiner:
         *,
         is_member: Callable[[], bool] = lambda: False,
         held_sizes: int = 0,
+        describe_copy: Callable[[], str] = lambda: "",
     ) -> None:
         """Prepare this node's join request, and validate its credentials.
 
         `is_member` returns whether the node has become a member by other means. `held_sizes` is the bit mask of
-        raised key and value size limits that its storage supports (`fsm/size_limits.py`). Raises ConfigError for
-        unusable credential files.
+        raised key and value size limits that its storage supports (`fsm/size_limits.py`). `describe_copy` returns
+        how far a leader has come in copying the store to this node, or "" if no copy is running. Raises ConfigError
+        for unusable credential files.
         """
         node = config.node
         self._data = data
         self._logger = logger
         self._is_member = is_member
+        self._describe_copy = describe_copy
         # Release 0.1.5 ignores unknown parameters, so with peerID it would give an observer a vote.
         name = "observerID" if node.join_as_observer else "peerID"
         self._parameters = {name: node.id, "peerAddress": node.raft_advertise or node.raft_bind}
@@ -92,8 +97,22 @@ class Joiner:
         self._headers = f"Raftkv-Key-Bytes: {held['key_bytes']}", f"Raftkv-Value-Bytes: {held['value_bytes']}"
         self._tls = join_tls(node)
         join_token(node)
-        self.refusal = _JOINING if node.auto_join else ""
-        """Why the node has not joined yet, according to the members' responses."""
+        self._remedy = AUTO_JOIN_REMEDY if node.auto_join else JOIN_REMEDY
+        self._failures: dict[Endpoint, str] = {}
+        """Why the last request to each endpoint failed."""
+        self._has_joined = False
+        self._copy_seen_at = -inf
+        self._copy_logged_at = -inf
+
+    @property
+    def refusal(self) -> str:
+        """Why the node is not a member yet, according to the members' responses; "" once it has joined."""
+        if self._has_joined:
+            return ""
+        if not self._failures or self._is_copy_running():
+            return _JOINING
+        failures = (f"{endpoint} has not let this node join: {reason}" for endpoint, reason in self._failures.items())
+        return ". ".join([*failures, self._remedy])
 
     async def run(self) -> bool:
         """Retry until the node is a member, and return True; False if it must bootstrap a cluster instead.
@@ -107,6 +126,7 @@ class Joiner:
                 if self._node.auto_join and self._data.bootstrap_request_file.exists():
                     self._logger.info("bootstrapping a cluster, as requested by `raftkv begin`")
                     return False
+                self._poll_copy()
                 await asyncio.wait((asking,), timeout=RETRY_INTERVAL_S)
             if asking.done():
                 asking.result()
@@ -114,49 +134,88 @@ class Joiner:
             asking.cancel()
 
         self._logger.info("this node is a member now")
-        self.refusal = ""
+        self._has_joined = True
         self._data.end_joining()
         return True
 
+    def _poll_copy(self) -> None:
+        """Record when a copy of the store was last seen running, and log its progress now and then."""
+        progress = self._describe_copy()
+        if not progress:
+            return
+        now = monotonic()
+        self._copy_seen_at = now
+        if now >= self._copy_logged_at + PROGRESS_LOG_INTERVAL_S:
+            self._copy_logged_at = now
+            self._logger.info("the copy of the store is running", progress=progress)
+
+    def _is_copy_running(self) -> bool:
+        """Return whether a copy is running, or has ended so recently that the leader may be about to add this node."""
+        return bool(self._describe_copy()) or monotonic() < self._copy_seen_at + RESPONSE_TIMEOUT_S
+
     async def _request_until_joined(self) -> None:
-        """Send join requests to each address in turn until one succeeds, keeping `refusal` up to date."""
-        reasons: dict[str, str] = {}
-        remedy = {"remedy": AUTO_JOIN_REMEDY} if self._node.auto_join else {}
+        """Send join requests to each endpoint in turn until one succeeds."""
         while True:
-            for address in self._node.join_addresses:
-                why_not = await self._ask(address)
-                if not why_not:
+            asked = set()
+            async for endpoint in list_endpoints(self._node):
+                asked.add(endpoint)
+                if await self._try_to_join(endpoint):
                     return
-                if why_not != reasons.get(address):
-                    self._logger.warning("join request failed, retrying", at=address, reason=why_not, **remedy)
-                    reasons[address] = why_not
-                refusals = (f"{at} has not let this node join: {why}" for at, why in reasons.items())
-                self.refusal = ". ".join([*refusals, *remedy.values()])
+            # A name may no longer lead to all of its earlier IP addresses.
+            self._failures = {endpoint: reason for endpoint, reason in self._failures.items() if endpoint in asked}
             await asyncio.sleep(RETRY_INTERVAL_S)
 
-    async def _ask(self, address: str) -> str:
-        """Send one join request. Returns why the node was not added, or "" if it was."""
+    async def _try_to_join(self, endpoint: Endpoint) -> bool:
+        """Send one join request, and return whether the node was added. Otherwise record why not."""
         try:
-            # an address that hangs must not keep this node from trying the rest
-            if len(self._node.join_addresses) > 1:
-                await asyncio.wait_for(_request(self._node, address, "/livez"), CONNECT_S)
-            answer = await asyncio.wait_for(
-                _request(self._node, address, self._join_path(), *self._headers), ANSWER_S
-            )
+            response = await self._send_join_request(endpoint)
         except (OSError, EOFError, asyncio.TimeoutError, ValueError, ConfigError) as error:
-            return self._explained(error)
+            # A name often has an IPv6 and an IPv4 address, and the member listens on only one of them.
+            is_unused_ip = endpoint.has_fallback and isinstance(error, ConnectionRefusedError)
+            if is_unused_ip:
+                self._failures.pop(endpoint, None)
+            else:
+                self._record_failure(endpoint, self._explained(error))
+            return False
 
-        if answer.status == NOT_FOUND:
-            return "this is not a management address; use a member's [transport.http] management_bind"
-        if answer.text == _LACKS_OBSERVERS:
-            return "that member is too old for observers; upgrade the members, and run `raftkv finish-upgrade`"
-        if answer.status != DONE:
-            return _refusal(answer)
+        if response.status != DONE:
+            reason = _explain_refused_join(response)
+            is_busy_with_this_node = _LEADER_IS_BUSY in reason and self._is_copy_running()
+            if not is_busy_with_this_node:
+                self._record_failure(endpoint, reason)
+            return False
 
-        cluster_id = answer.headers.get(CLUSTER_ID, "")
+        cluster_id = response.headers.get(CLUSTER_ID, "")
         if cluster_id:
             self._data.adopt_cluster_id(cluster_id)
-        return ""
+        return True
+
+    async def _send_join_request(self, endpoint: Endpoint) -> Response:
+        """Return the response to a join request. Raises asyncio.TimeoutError if it is overdue."""
+        has_alternatives = len(self._node.join_addresses) > 1 or bool(endpoint.ip)
+        if has_alternatives:
+            # This skips a node that hangs sooner than the timeout of a join request would.
+            await asyncio.wait_for(send_request(self._node, endpoint, "/livez"), PROBE_TIMEOUT_S)
+
+        sent_at = monotonic()
+        request = asyncio.ensure_future(send_request(self._node, endpoint, self._join_path(), *self._headers))
+        try:
+            while not request.done():
+                left_s = max(sent_at, self._copy_seen_at) + RESPONSE_TIMEOUT_S - monotonic()
+                if left_s <= 0:
+                    raise asyncio.TimeoutError(f"no response within {RESPONSE_TIMEOUT_S:g} s")
+                await asyncio.wait((request,), timeout=left_s)
+            return request.result()
+        finally:
+            request.cancel()
+
+    def _record_failure(self, endpoint: Endpoint, reason: str) -> None:
+        """Keep the reason for `refusal`, and log it unless the endpoint's last request failed in the same way."""
+        if reason != self._failures.get(endpoint):
+            self._logger.warning(
+                "join request failed, retrying", at=str(endpoint), reason=reason, remedy=self._remedy
+            )
+        self._failures[endpoint] = reason
 
     def _explained(self, error: Exception) -> str:
         """Describe a connection error, with the option that may fix it."""
@@ -177,36 +236,36 @@ class Joiner:
 
 
 async def find_member(node: NodeSettings) -> str:
-    """Return the first address in `node.join_addr` whose node knows a member other than this node, or "".
+    """Return the first endpoint of `node.join_addr` whose node knows a member other than this node, or "".
 
-    Raises ConfigError if a node at one of the addresses refuses the token, has an unknown certificate or hangs,
+    Raises ConfigError if a node at one of the endpoints refuses the token, has an unknown certificate or hangs,
     because that node may be a member.
     """
-    for address in node.join_addresses:
+    async for endpoint in list_endpoints(node):
         try:
-            answer = await _request_members(node, address)
-            members = json.loads(answer.text)["members"] if answer.status == DONE else ()
+            response = await _request_members(node, endpoint)
+            members = json.loads(response.text)["members"] if response.status == DONE else ()
         except ssl.SSLCertVerificationError as error:
-            raise ConfigError(f"cannot tell whether a cluster runs at {address}: {error}") from error
+            raise ConfigError(f"cannot tell whether a cluster runs at {endpoint}: {error}") from error
         except (OSError, EOFError, asyncio.TimeoutError, ValueError):
             continue
 
-        if answer.status in _DENIED:
-            raise ConfigError(f"cannot tell whether a cluster runs at {address}: {_refusal(answer)}")
+        if response.status in _DENIED:
+            raise ConfigError(f"cannot tell whether a cluster runs at {endpoint}: {_refusal(response)}")
         if any(each["node_id"] != node.id for each in members):
-            return address
+            return str(endpoint)
 
     return ""
 
 
 async def find_serving_members(node: NodeSettings) -> list[str]:
-    """Return the ids of the members at the first address in `node.join_addr` that has a leader; none if no such
+    """Return the ids of the members at the first endpoint of `node.join_addr` that has a leader; none if no such
     node responds.
     """
-    for address in node.join_addresses:
+    async for endpoint in list_endpoints(node):
         try:
-            answer = await asyncio.wait_for(_request(node, address, "/v1/members"), CONNECT_S)
-            members = msgspec.json.decode(answer.text, type=_Members).members if answer.status == DONE else []
+            response = await asyncio.wait_for(send_request(node, endpoint, "/v1/members"), PROBE_TIMEOUT_S)
+            members = msgspec.json.decode(response.text, type=_Members).members if response.status == DONE else []
         except (OSError, EOFError, asyncio.TimeoutError, ValueError, msgspec.DecodeError, ConfigError):
             continue
         if any(each.role == "leader" for each in members):
@@ -214,61 +273,40 @@ async def find_serving_members(node: NodeSettings) -> list[str]:
     return []
 
 
-async def _request_members(node: NodeSettings, address: str) -> _Response:
+async def _request_members(node: NodeSettings, endpoint: Endpoint) -> Response:
     """Request the member list, retrying while the node hangs or restarts.
 
     A proxy without backends counts as absent.
     """
     for _ in range(ATTEMPTS):
         try:
-            answer = await asyncio.wait_for(_request(node, address, "/v1/members"), 2 * CONNECT_S)
+            response = await asyncio.wait_for(send_request(node, endpoint, "/v1/members"), 2 * PROBE_TIMEOUT_S)
         except asyncio.TimeoutError:
-            liveness = await asyncio.wait_for(_request(node, address, "/livez"), CONNECT_S)
+            liveness = await asyncio.wait_for(send_request(node, endpoint, "/livez"), PROBE_TIMEOUT_S)
             if liveness.status != DONE:  # no node runs there
                 raise
         else:
-            if answer.status == DONE or _NODE_AWAY not in answer.text:
-                return answer
+            if response.status == DONE or _NODE_AWAY not in response.text:
+                return response
         await asyncio.sleep(RETRY_INTERVAL_S)
 
-    raise ConfigError(f"cannot tell whether a cluster runs at {address}: its node does not answer; retry, or stop it")
+    raise ConfigError(
+        f"cannot tell whether a cluster runs at {endpoint}: its node does not answer; retry, or stop it"
+    )
 
 
-async def _request(node: NodeSettings, address: str, path: str, *more_headers: str) -> _Response:
-    """Send one GET to a member's management listener, and return the response."""
-    host, port = Address.parse(address)
-    lines = [f"GET {path} HTTP/1.1", f"Host: {address}", "Connection: close", *more_headers]
-    token = join_token(node)
-    if token:  # read each time, because the token file may have been replaced
-        lines.append(f"Authorization: Bearer {token}")
-
-    tls = join_tls(node)  # and so may the certificates
-    reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port, ssl=tls), CONNECT_S)
-    try:
-        if writer.is_closing():  # writing would make uvloop raise an error that looks like a bug
-            raise ConnectionResetError("the server closed the connection at once")
-        writer.write("\r\n".join([*lines, "", ""]).encode())
-
-        head = await reader.readuntil(b"\r\n\r\n")
-        status_line, *header_lines = head.decode("latin-1").split("\r\n")
-        fields = [line.partition(":") for line in header_lines]
-        headers = {name.lower(): text.strip() for name, _, text in fields}
-
-        length = min(int(headers.get("content-length", "0")), ANSWER_BYTES_MAX)
-        body = await reader.readexactly(length)
-        return _Response(int(status_line.split(" ")[1]), headers, body.decode(errors="replace"))
-    except IndexError as error:
-        raise ValueError("the server at this address does not speak HTTP") from error
-    except asyncio.LimitOverrunError as error:
-        raise ValueError("the server at this address is not a RaftKV member") from error
-    finally:
-        writer.close()
+def _explain_refused_join(response: Response) -> str:
+    if response.status == NOT_FOUND:
+        return "this is not a management address; use a member's [transport.http] management_bind"
+    if response.text == _LACKS_OBSERVERS:
+        return "that member is too old for observers; upgrade the members, and run `raftkv finish-upgrade`"
+    return _refusal(response)
 
 
-def _refusal(answer: _Response) -> str:
+def _refusal(response: Response) -> str:
     """Describe a member's refusal, which is plain text or problem+json."""
     try:
-        text = str(json.loads(answer.text)["detail"])
+        text = str(json.loads(response.text)["detail"])
     except (ValueError, KeyError, TypeError):
-        text = answer.text.strip() or f"HTTP status {answer.status}"
-    return f"{text}; set node.join_token_file to a file with an admin's token" if answer.status in _DENIED else text
+        text = response.text.strip() or f"HTTP status {response.status}"
+    return f"{text}; set node.join_token_file to a file with an admin's token" if response.status in _DENIED else text

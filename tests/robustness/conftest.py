@@ -3,6 +3,7 @@
 pytest tests/robustness --minutes 60        # nothing but faults of all kinds on one cluster, for an hour
 pytest tests/robustness --kills 100         # nothing but kills: the leader, and all nodes after every fifth
 pytest tests/robustness --damages 200       # nothing but damaged disks, on each engine
+pytest tests/robustness --formations 60     # nothing but clusters that form under faults, on each engine
 """
 
 from __future__ import annotations
@@ -19,10 +20,12 @@ REPORT = "report of a run"
 MINUTES = "--minutes"
 KILLS = "--kills"
 DAMAGES = "--damages"
+FORMATIONS = "--formations"
 ALONE = {
     MINUTES: "test_invariants_hold_under_all_faults_combined",
     KILLS: "test_invariants_hold_under_repeated_kills",
     DAMAGES: "test_each_corruption_is_harmless_repaired_or_refused",
+    FORMATIONS: "test_every_node_joins_once_the_faults_stop",
 }
 """The only test that runs when the option is given."""
 RECOVERY_S = 1800
@@ -36,6 +39,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(MINUTES, type=float, default=None, help="all faults at random for so long, and nothing else")
     group.addoption(KILLS, type=int, default=None, help="so many kills of who leads, and nothing else")
     group.addoption(DAMAGES, type=int, default=None, help="so many damages to a disk, and nothing else")
+    group.addoption(
+        FORMATIONS, type=int, default=None, help="so many clusters that form under faults, and nothing else"
+    )
     group.addoption("--members", type=int, default=3, help="size of the cluster for --minutes")
     group.addoption("--observers", type=int, default=0, help="further members without a vote, for --minutes")
     group.addoption("--mixed", action="store_true", help="with --minutes, one member runs the last release")

@@ -3,6 +3,7 @@
     make soak ARGS="--minutes 60 --engine sidecar"   # three real nodes, random faults of all kinds, clients checked
     make soak ARGS="--kills 100"                     # the same nodes; 100 kills of the leader, and 20 of all nodes
     make soak ARGS="--damages 200"                   # corrupts a member's disk 200 times, and lists all failures
+    make soak ARGS="--formations 60"                 # 60 clusters form and change their members under faults
     make soak ARGS="--seeds 10000"                   # whole clusters in simulated time, one for each seed
     make soak ARGS="--rounds 20"                     # repeats each power loss, kill and full disk 20 times
 
@@ -40,6 +41,7 @@ def runs(arguments: list[str]) -> Iterator[list[str]]:
         help="kills of the leader, for each engine, and a fifth as many of all nodes",
     )
     parser.add_argument("--damages", type=int, help="damages to the disk of one member at a time, for each engine")
+    parser.add_argument("--formations", type=int, help="clusters that form under faults, for each engine")
     parser.add_argument("--engine", choices=ENGINES, help="use only this engine (default: both, one after the other)")
     parser.add_argument("--members", type=int, help="with --minutes: size of the cluster (default: 3)")
     parser.add_argument("--observers", type=int, help="with --minutes and sidecar: further members without a vote")
@@ -49,7 +51,8 @@ def runs(arguments: list[str]) -> Iterator[list[str]]:
     parser.add_argument("--start", type=int, default=0, help="first seed of the simulated clusters")
     parser.add_argument("--rounds", type=int, help="how often to repeat each power loss, kill and full disk")
     chosen = parser.parse_args(arguments)
-    if chosen.minutes is chosen.kills is chosen.damages is chosen.seeds is chosen.rounds is None:
+    amounts = (chosen.minutes, chosen.kills, chosen.damages, chosen.formations, chosen.seeds, chosen.rounds)
+    if all(amount is None for amount in amounts):
         chosen.minutes, chosen.seeds = MINUTES, (None if chosen.engine else SEEDS)
     if chosen.seeds:
         jobs = len(os.sched_getaffinity(0))
@@ -66,7 +69,13 @@ def runs(arguments: list[str]) -> Iterator[list[str]]:
         ]
     if chosen.rounds:
         yield ["-e", "faults", "--override", f"testenv:faults.set_env+=FAULT_ROUNDS={chosen.rounds}"]
-    for option, amount in (("--kills", chosen.kills), ("--damages", chosen.damages), ("--minutes", chosen.minutes)):
+    runs_of_real_nodes = {
+        "--kills": chosen.kills,
+        "--damages": chosen.damages,
+        "--formations": chosen.formations,
+        "--minutes": chosen.minutes,
+    }
+    for option, amount in runs_of_real_nodes.items():
         if amount:
             for engine in [chosen.engine] if chosen.engine else ENGINES:
                 options = [option, f"{amount:g}", "--seed", f"{chosen.seed}", "--numprocesses", "0"]

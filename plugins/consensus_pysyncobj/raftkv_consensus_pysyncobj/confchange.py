@@ -221,18 +221,26 @@ class ConfChanger:
         if connection.directory_id != link.directory_id:
             raise _override_error(link.node_id, configured)
 
-    async def _wait_for_catch_up(self, link: Link, has: Callable[[], bool], deadline: float) -> bool:
-        """Wait until the predicate `has` is true for a new member.
+    async def _wait_for_catch_up(self, link: Link, has_caught_up: Callable[[], bool], deadline: float) -> bool:
+        """Wait until `has_caught_up()` holds for a new member; return False if `deadline` passes first.
 
-        A member that disconnects gets time to reconnect.
+        Raises Unavailable if the member goes silent, because no other change is possible during this wait. A member
+        that is installing a snapshot still acknowledges heartbeats.
         """
         engine = self._engine
-        while await engine.until(lambda: has() or not link.connected, deadline):
-            if has():
-                return True
-            if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(NEW_MEMBER_TIMEOUT_S))):
-                break
-        return False
+        clock = engine.context.clock
+        silence_max_s = engine.silence_s + NEW_MEMBER_TIMEOUT_S
+        give_up_at = engine.deadline(silence_max_s)
+        while not await engine.until(has_caught_up, min(deadline, give_up_at)):
+            if clock.monotonic() >= deadline:
+                return False
+            give_up_at = engine.raft.followers[link.node_id].heard_at + silence_max_s
+            if clock.monotonic() >= give_up_at:
+                raise Unavailable(
+                    f"{link.node_id} at {link.address} stopped responding while it was catching up; "
+                    f"{link.refusal or 'retry'}"
+                )
+        return True
 
     async def _check_member(self, node_id: str, address: str, deadline: float) -> None:
         """Handle a request to add an existing member: succeed only if the same node responds at its address."""

@@ -85,7 +85,7 @@ class SnapshotTransfer:
             sending = asyncio.ensure_future(self._send_snapshot(connection, term, peer))
             try:
                 while await engine.peers.with_timeout(connection.read_some(), SILENCE_S):
-                    pass
+                    self._record_keepalive(peer)
             finally:
                 sending.cancel()
                 connection.close()
@@ -95,6 +95,12 @@ class SnapshotTransfer:
                 sending.result()  # raises its error
         except (*CONNECTION_ERRORS, PeerError, RaftkvError) as error:
             engine.context.logger.warning("failed to send snapshot", peer=peer, reason=str(error) or repr(error))
+
+    def _record_keepalive(self, peer: str) -> None:
+        """Count a keepalive as a sign of life from a new member, whose other messages may not get past the snapshot."""
+        engine = self._engine
+        if peer in engine.adding:
+            engine.raft.followers[peer].heard_at = engine.context.clock.monotonic()
 
     async def _back_off(self, peer: str) -> None:
         """Wait before sending `peer` another snapshot.

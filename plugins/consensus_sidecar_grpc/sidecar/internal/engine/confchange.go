@@ -371,9 +371,12 @@ func (e *Engine) checkMember(ctx context.Context, at peers.Address) *pb.ChangeRe
 // waitCaughtUp waits until a new member has stored and applied what is committed, and then what was committed meanwhile,
 // until its lag is small: writes may wait for it once it votes. Its store may be ahead of its log, so both count. No
 // write waits for an observer, so one round is enough.
+//
+// It gives up on a member that has gone silent, because the wait for a voter blocks all other membership changes.
 func (e *Engine) waitCaughtUp(ctx context.Context, raftNode *raft.Raft, address peers.Address, observes bool) error {
 	target, term, began := raftNode.CommitIndex(), raftNode.CurrentTerm(), time.Now()
 	reason := "its progress is unknown"
+	heardAt := time.Now()
 	for {
 		if raftNode.State() != raft.Leader || raftNode.CurrentTerm() != term {
 			return unavailable("%s is no longer the leader; retry", e.config.NodeID)
@@ -381,13 +384,21 @@ func (e *Engine) waitCaughtUp(ctx context.Context, raftNode *raft.Raft, address 
 		if _, isKnown := findServer(e.servers(), address.NodeID); !isKnown {
 			return unavailable("%s was removed while it was catching up", address.NodeID)
 		}
-		found, err := e.probe(ctx, address)
+		// On a thin link, the probe may wait behind the snapshot for longer than the usual timeout.
+		found, err := e.probeWithin(ctx, address, e.learnerSilenceMax)
+		if err == nil {
+			heardAt = time.Now()
+		}
 		switch has := min(found.GetAppliedIndex(), e.matchIndex(found)); {
 		case err != nil:
 			if _, err := e.mux.QueryBootstrap(ctx, address); errors.Is(err, peers.ErrRefused) { // another node is there now
 				return unreachable(address, err)
 			}
-			reason = err.Error()
+			reason = status.Convert(err).Message()
+			if time.Since(heardAt) >= e.learnerSilenceMax {
+				return unavailable("%s at %s stopped responding while it was catching up: %s",
+					address.NodeID, address.HostPort, reason)
+			}
 		case has < target:
 			reason = fmt.Sprintf("it has applied entries up to index %d of %d", has, target)
 		case observes || time.Since(began) <= catchUpRound:

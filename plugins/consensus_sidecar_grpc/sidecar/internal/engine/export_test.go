@@ -72,3 +72,6 @@ func (e *Engine) AttemptTransfer(nodeID string) error {
 	server, _ := findServer(e.servers(), nodeID)
 	return e.attemptTransfer(running, server)
 }
+
+// SetLearnerSilenceMax changes how long a member that is being added may be silent. Call it before a change.
+func (e *Engine) SetLearnerSilenceMax(limit time.Duration) { e.learnerSilenceMax = limit }

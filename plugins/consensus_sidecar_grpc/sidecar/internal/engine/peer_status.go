@@ -52,11 +52,16 @@ func (p *probes) record(found map[raft.ServerID]probe) {
 }
 
 func (e *Engine) probe(ctx context.Context, address peers.Address) (*peerpb.ProbeResponse, error) {
+	return e.probeWithin(ctx, address, config.Milliseconds(e.config.PeerTimeoutMS))
+}
+
+func (e *Engine) probeWithin(ctx context.Context, address peers.Address, timeout time.Duration,
+) (*peerpb.ProbeResponse, error) {
 	peer, err := e.clients.Peer(address)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, config.Milliseconds(e.config.PeerTimeoutMS))
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	return peer.Probe(ctx, &peerpb.ProbeRequest{})
 }

@@ -43,6 +43,7 @@ func Open(c *config.Config, socket *frames.Socket, logger *slog.Logger, faults r
 		config: c, me: raft.ServerID(c.NodeID), logger: logger, faults: faults, lockFile: locked,
 		growth: make(chan struct{}, 1), noops: make(chan struct{}, 1),
 		mustNotLead: make(chan struct{}), preferred: make(chan struct{}, 1),
+		learnerSilenceMax: max(newMemberTimeout, 3*config.Milliseconds(c.PeerTimeoutMS)),
 	}
 	e.ctx, e.cancel = context.WithCancel(context.Background())
 	e.reads = newReads(e)

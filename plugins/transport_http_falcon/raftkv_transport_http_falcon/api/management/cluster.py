@@ -195,20 +195,60 @@ def _no_member(node_id: str, known: Collection[str]) -> InvalidRequest:
 
 
 async def add_member(store: Store, node_id: str, address: str, role: str, *, timeout_s: float) -> None:
-    """Add a member, or change its role. Raises InvalidRequest if another member has the same address, as only one of
-    them could run, or if too few voters would be left."""
+    """Add a member, or change its role. A learner that was abandoned at the same address is removed afterwards.
+
+    Raises InvalidRequest if another member has that address, as only one of them could run, or if too few voters
+    would be left.
+    """
     found = await _members(store)
     member = Member(node_id, address, is_observer=is_observer(found, node_id, role))
     await _check_demotion(store, member)
-    for each in found:
-        if each["address"] == member.address and each["node_id"] != member.node_id:
-            raise InvalidRequest(
-                f"{each['node_id']} is already the member at {member.address}; nothing was changed. To replace it by "
-                f"{member.node_id}, use `raftkv members replace {each['node_id']} {member.node_id}`",
-                code="address_taken",
-            )
+    occupants = _others_at_address(found, member)
+    for occupant in occupants:
+        if not _is_abandoned_learner(occupant):
+            raise _address_taken(occupant, member)
 
+    # A learner on a slow link can be listed as unreachable. It is certainly gone only once the leader has met the new
+    # member at its address, so the new member is added first.
     await store.add_member(member, timeout_s=timeout_s)
+    if occupants:
+        await _remove_abandoned_learners(store, member)
+
+
+async def _remove_abandoned_learners(store: Store, successor: Member) -> None:
+    """Remove the learners that are still listed at the address of `successor`, which has been added."""
+    for occupant in filter(_is_abandoned_learner, _others_at_address(await _members(store), successor)):
+        try:
+            await store.remove_member(occupant["node_id"], timeout_s=CHANGE_S)
+        except Unavailable as error:
+            raise Unavailable(
+                f"{successor.node_id} was added, but the learner {occupant['node_id']} at its address was not "
+                f"removed: {error}"
+            ) from error
+
+
+def _others_at_address(found: Members, member: Member) -> Members:
+    return [each for each in found if each["address"] == member.address and each["node_id"] != member.node_id]
+
+
+def _is_abandoned_learner(listed: dict[str, Any]) -> bool:
+    """Return whether a listed node began to join and is gone. It stays listed if its leader failed too."""
+    return listed["role"] == "learner" and not listed["reachable"]
+
+
+def _address_taken(occupant: dict[str, Any], member: Member) -> InvalidRequest:
+    occupant_id = occupant["node_id"]
+    if occupant["role"] == "learner":
+        text = (
+            f"{occupant_id} is joining at {member.address}, and still responds there; nothing was changed. Give "
+            f"{member.node_id} another address, or stop {occupant_id} first"
+        )
+    else:
+        text = (
+            f"{occupant_id} is already the member at {member.address}; nothing was changed. To replace it by "
+            f"{member.node_id}, use `raftkv members replace {occupant_id} {member.node_id}`"
+        )
+    return InvalidRequest(text, code="address_taken")
 
 
 async def take_address(store: Store, node_id: str, address: str, role: str, *, timeout_s: float) -> None:
