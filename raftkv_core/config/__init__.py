@@ -122,8 +122,8 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
         str,
         Meta(
             description="Management address (host:port) of a member whose cluster this node joins; several, with "
-            "commas, are tried in order. Takes effect when the node starts with an empty data directory, until it is "
-            "a member. Empty: do not join."
+            "commas, are tried in order, and so are all IP addresses of a name. Takes effect when the node starts "
+            "with an empty data directory, until it is a member. Empty: do not join."
         ),
     ] = ""
     join_as_observer: Annotated[

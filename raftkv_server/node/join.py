@@ -4,9 +4,9 @@
 
 Any member accepts the request, and responds when this node has all data and is a member. This node owns the deadline:
 it waits for as long as a leader is copying the store to it, but otherwise only for `RESPONSE_TIMEOUT_S`. After a
-timeout or a refusal it tries its next address, and it never gives up, because the members may still be starting, or an
-operator may yet remove the reason for a refusal. The data directory is marked `joining` until the node is a member, so
-the requests continue after a restart.
+timeout or a refusal it tries its next address. It never gives up, because the members may still be starting, or an
+operator may yet remove the reason for a refusal. The data directory is marked `joining` until the node is a member,
+so the requests continue after a restart.
 
 With `node.auto_join`, the node adds `replace=true`, to replace any member at its address. The node is not ready
 before that member has left, and it stops asking if `raftkv begin` tells it to bootstrap a cluster.
@@ -29,7 +29,7 @@ from raftkv_core.config import Config, NodeSettings
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_server.fsm.size_limits import largest
-from raftkv_server.node.join_endpoints import Endpoint, Response, list_endpoints, send_request
+from raftkv_server.node.join_endpoints import Endpoint, Response, resolve_endpoints, send_request
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.join_credentials import join_tls, join_token
 
@@ -150,17 +150,18 @@ class Joiner:
             self._logger.info("the copy of the store is running", progress=progress)
 
     def _is_copy_running(self) -> bool:
-        """Return whether a copy is running, or has ended so recently that the leader may be about to add this node."""
+        """Return whether a copy is running, or has only just ended, so that this node is about to be added."""
         return bool(self._describe_copy()) or monotonic() < self._copy_seen_at + RESPONSE_TIMEOUT_S
 
     async def _request_until_joined(self) -> None:
         """Send join requests to each endpoint in turn until one succeeds."""
         while True:
             asked = set()
-            async for endpoint in list_endpoints(self._node):
-                asked.add(endpoint)
-                if await self._try_to_join(endpoint):
-                    return
+            for address in self._node.join_addresses:
+                for endpoint in await resolve_endpoints(address):
+                    asked.add(endpoint)
+                    if await self._try_to_join(endpoint):
+                        return
             # A name may no longer lead to all of its earlier IP addresses.
             self._failures = {endpoint: reason for endpoint, reason in self._failures.items() if endpoint in asked}
             await asyncio.sleep(RETRY_INTERVAL_S)
@@ -241,36 +242,46 @@ async def find_member(node: NodeSettings) -> str:
     Raises ConfigError if a node at one of the endpoints refuses the token, has an unknown certificate or hangs,
     because that node may be a member.
     """
-    async for endpoint in list_endpoints(node):
-        try:
-            response = await _request_members(node, endpoint)
-            members = json.loads(response.text)["members"] if response.status == DONE else ()
-        except ssl.SSLCertVerificationError as error:
-            raise ConfigError(f"cannot tell whether a cluster runs at {endpoint}: {error}") from error
-        except (OSError, EOFError, asyncio.TimeoutError, ValueError):
-            continue
-
-        if response.status in _DENIED:
-            raise ConfigError(f"cannot tell whether a cluster runs at {endpoint}: {_refusal(response)}")
-        if any(each["node_id"] != node.id for each in members):
-            return str(endpoint)
-
+    for address in node.join_addresses:
+        for endpoint in await resolve_endpoints(address):
+            if await _knows_another_member(node, endpoint):
+                return str(endpoint)
     return ""
+
+
+async def _knows_another_member(node: NodeSettings, endpoint: Endpoint) -> bool:
+    try:
+        response = await _request_members(node, endpoint)
+        members = json.loads(response.text)["members"] if response.status == DONE else ()
+    except ssl.SSLCertVerificationError as error:
+        raise ConfigError(f"cannot tell whether a cluster runs at {endpoint}: {error}") from error
+    except (OSError, EOFError, asyncio.TimeoutError, ValueError):
+        return False
+
+    if response.status in _DENIED:
+        raise ConfigError(f"cannot tell whether a cluster runs at {endpoint}: {_refusal(response)}")
+    return any(each["node_id"] != node.id for each in members)
 
 
 async def find_serving_members(node: NodeSettings) -> list[str]:
     """Return the ids of the members at the first endpoint of `node.join_addr` that has a leader; none if no such
     node responds.
     """
-    async for endpoint in list_endpoints(node):
-        try:
-            response = await asyncio.wait_for(send_request(node, endpoint, "/v1/members"), PROBE_TIMEOUT_S)
-            members = msgspec.json.decode(response.text, type=_Members).members if response.status == DONE else []
-        except (OSError, EOFError, asyncio.TimeoutError, ValueError, msgspec.DecodeError, ConfigError):
-            continue
-        if any(each.role == "leader" for each in members):
-            return [each.node_id for each in members]
+    for address in node.join_addresses:
+        for endpoint in await resolve_endpoints(address):
+            members = await _list_members(node, endpoint)
+            if any(each.role == "leader" for each in members):
+                return [each.node_id for each in members]
     return []
+
+
+async def _list_members(node: NodeSettings, endpoint: Endpoint) -> list[MemberStatus]:
+    """Return the members that the node at `endpoint` lists; none if the request fails."""
+    try:
+        response = await asyncio.wait_for(send_request(node, endpoint, "/v1/members"), PROBE_TIMEOUT_S)
+        return msgspec.json.decode(response.text, type=_Members).members if response.status == DONE else []
+    except (OSError, EOFError, asyncio.TimeoutError, ValueError, msgspec.DecodeError, ConfigError):
+        return []
 
 
 async def _request_members(node: NodeSettings, endpoint: Endpoint) -> Response:

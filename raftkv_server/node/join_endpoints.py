@@ -1,22 +1,21 @@
 """Sends HTTP requests to the management listeners in `node.join_addr`.
 
 One entry of `join_addr` may be a DNS name for many nodes, such as a Compose alias. Resolvers tend to list a machine's
-own address first, so a joining node that only connected to the name would always reach itself. `list_endpoints`
-therefore yields each IP address of a name separately.
+own address first, so a joining node that only connected to the name would always reach itself. `resolve_endpoints`
+therefore returns each IP address of a name separately.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator
 from typing import Final, NamedTuple
 
 from raftkv_core.addresses import Address
 from raftkv_core.config import NodeSettings
 from raftkv_server.process.join_credentials import join_tls, join_token
 
-__all__ = ["Endpoint", "Response", "list_endpoints", "send_request"]
+__all__ = ["Endpoint", "Response", "resolve_endpoints", "send_request"]
 
 CONNECT_TIMEOUT_S: Final = 5.0
 RESPONSE_BYTES_MAX: Final = 64 << 10
@@ -43,18 +42,15 @@ class Response(NamedTuple):
     text: str
 
 
-async def list_endpoints(node: NodeSettings) -> AsyncIterator[Endpoint]:
-    """Yield the endpoints of `node.join_addr` in order. Each name is resolved only when its turn comes."""
-    for address in node.join_addresses:
-        ips = await _resolve(address)
-        if len(ips) > 1:
-            for ip in ips:
-                yield Endpoint(address, ip, has_fallback=ip != ips[-1])
-        else:
-            yield Endpoint(address)
+async def resolve_endpoints(address: str) -> list[Endpoint]:
+    """Return the endpoints of one entry of `node.join_addr`; always at least one."""
+    ips = await _look_up(address)
+    if len(ips) <= 1:
+        return [Endpoint(address)]
+    return [Endpoint(address, ip, has_fallback=ip != ips[-1]) for ip in ips]
 
 
-async def _resolve(address: str) -> list[str]:
+async def _look_up(address: str) -> list[str]:
     """Return the distinct IP addresses of the host in `address`; none if the lookup fails."""
     host, port = Address.parse(address)
     lookup = asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)

@@ -68,7 +68,8 @@ class _Formation:
     def run(self) -> None:
         plan = self._plan
         if plan.mode == "auto_join":
-            assert raftkv("begin", "--config", self._nodes["node1"].config, "--yes").returncode == 0
+            founder = self._nodes["node1"]
+            raftkv("begin", "--config", founder.config, "--yes", enter=founder.enter, check=True)
 
         with self._writing():
             self._start_nodes([node for node in plan.nodes if not node.is_late])
@@ -245,7 +246,7 @@ class _Formation:
         return [self._nodes[each] for each in machines if each in self._nodes and each != node.machine]
 
     def _can_spare(self, victim: FormingNode, voter_count: int) -> bool:
-        """Return whether a majority is left without `victim`, even if it is a learner that is about to get its vote."""
+        """Return whether a majority is left without `victim`, even if it is a learner that is about to vote."""
         is_about_to_vote = victim.machine == self._plan.incident.joiner and self._plan.incident.phase == "learner"
         has_vote = any(each["address"] == victim.raft and each["role"] in VOTING_ROLES for each in self._members())
         return victim.is_observer or voter_count + (is_about_to_vote and not has_vote) >= 3

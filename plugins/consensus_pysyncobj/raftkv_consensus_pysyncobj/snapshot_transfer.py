@@ -97,7 +97,7 @@ class SnapshotTransfer:
             engine.context.logger.warning("failed to send snapshot", peer=peer, reason=str(error) or repr(error))
 
     def _record_keepalive(self, peer: str) -> None:
-        """Count a keepalive as a sign of life from a new member, whose other messages may not get past the snapshot."""
+        """Count a keepalive as a sign of life from a new member, whose other messages the snapshot may hold up."""
         engine = self._engine
         if peer in engine.adding:
             engine.raft.followers[peer].heard_at = engine.context.clock.monotonic()

@@ -68,6 +68,19 @@ async def start_learner(cluster: ClusterUnderTest, leader: ClusterMember) -> tup
     return newcomer, joining
 
 
+async def start_slow_copy(
+    cluster: ClusterUnderTest, leader: ClusterMember
+) -> tuple[ClusterMember, asyncio.Task[None]]:
+    """Begin to add a new node whose snapshot takes a minute. Return the node, and the task that adds it."""
+    await leader.acknowledged(await leader.submit(cluster.new_entry(leader, 3_000)))
+    leader.machine.snapshot_s = 60.0
+    newcomer, joining = cluster.add()
+    await newcomer.start()
+    adding = asyncio.ensure_future(leader.engine.add_member(joining, 600.0))
+    await until(lambda: engine_of(newcomer).replicator.installing, lambda: "the snapshot has not begun")
+    return newcomer, adding
+
+
 def drop_learner(leader: ClusterMember, learner: Member) -> None:
     """Disconnect from a new node, as the leader does when it refuses the join."""
     engine = engine_of(leader)
@@ -373,6 +386,38 @@ class TestMembers(Nodes):
 
         await newcomer.start()
         await soon(first)
+        await newcomer.write()
+
+    @on_cluster()
+    async def test_leader_gives_up_on_a_new_member_that_freezes(self, cluster: ClusterUnderTest) -> None:
+        """A suspended machine keeps its connections open. Other changes must not wait for it for ten minutes."""
+        leader = await cluster.leader()
+        newcomer, adding = await start_slow_copy(cluster, leader)
+        newcomer.node.clock.freeze()
+        with pytest.raises(Unavailable, match="stopped responding while it was catching up"):
+            await asyncio.wait_for(adding, 2 * NEW_MEMBER_TIMEOUT_S)
+
+        leader.machine.snapshot_s = 0.0
+        next_node, next_member = cluster.add()
+        await next_node.start()
+        await soon(leader.engine.add_member(next_member, SOON_S))
+
+        newcomer.node.clock.thaw()
+        await newcomer.stop()
+        del cluster.members[newcomer.node_id]
+
+    @on_cluster()
+    async def test_snapshot_keepalives_keep_a_new_member_from_counting_as_silent(
+        self, cluster: ClusterUnderTest
+    ) -> None:
+        """On a congested link, a new member may be unable to open its own connection for acknowledgements."""
+        leader = await cluster.leader()
+        newcomer, adding = await start_slow_copy(cluster, leader)
+        with mock.patch.object(engine_of(newcomer).replicator, "_send"):
+            done, _pending = await asyncio.wait([adding], timeout=2 * NEW_MEMBER_TIMEOUT_S)
+            assert not done
+
+        await adding
         await newcomer.write()
 
     @on_cluster()

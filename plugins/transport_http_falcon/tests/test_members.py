@@ -144,6 +144,60 @@ def test_join_with_replace_is_blocked_by_a_reachable_learner_but_not_an_unreacha
     assert calls == asked
 
 
+def _list_learner(served: Any, *, is_reachable: bool) -> None:
+    """Add the learner node4 to the store's list of members."""
+    list_voters = served.store.members
+
+    async def members() -> list[MemberStatus]:
+        learner = MemberStatus("node4", "d:4", "learner", reachable=is_reachable, match_index=None, lag=None)
+        return [*await list_voters(), learner]
+
+    served.store.members = members
+
+
+@pytest.mark.parametrize("path", ["/join?peerID=node5&peerAddress=d:4", "/v1/members?node_id=node5&address=d:4"])
+def test_new_member_takes_the_address_of_an_abandoned_learner(served: Any, path: str) -> None:
+    """The learner is removed only after the new member has been added, which proves that the learner is gone."""
+    calls = _changeable(served, "node1 node2 node3")
+    _list_learner(served, is_reachable=False)
+    assert served.management.request("POST", path).status in (200, 204)
+    assert calls == ["add node5 d:4", "remove node4"]
+
+
+def test_reachable_learner_keeps_its_address(served: Any) -> None:
+    """The error does not suggest a replacement, which works only for members."""
+    calls = _changeable(served, "node1 node2 node3")
+    _list_learner(served, is_reachable=True)
+    response = served.management.request("POST", "/v1/members?node_id=node5&address=d:4")
+    assert "Give node5 another address, or stop node4" in response.assert_problem(400, "address_taken")["detail"]
+    assert calls == []
+
+
+def test_learner_that_only_seems_unreachable_is_not_removed(served: Any) -> None:
+    """The leader finds the learner, and not the new node, at the address."""
+    calls = _changeable(served, "node1 node2 node3")
+    _list_learner(served, is_reachable=False)
+
+    async def add(_member: Member, *, timeout_s: float) -> None:
+        raise Unavailable("node5 at d:4 is unreachable: another node responds there")
+
+    served.store.add_member = add
+    served.management.request("POST", "/v1/members?node_id=node5&address=d:4").assert_problem(503, "unavailable")
+    assert calls == []
+
+
+def test_failed_removal_of_an_abandoned_learner_says_that_the_member_was_added(served: Any) -> None:
+    _changeable(served, "node1 node2 node3")
+    _list_learner(served, is_reachable=False)
+
+    async def remove(_node_id: str, *, timeout_s: float) -> None:
+        raise Unavailable("another membership change is in progress")
+
+    served.store.remove_member = remove
+    response = served.management.request("POST", "/v1/members?node_id=node5&address=d:4")
+    assert response.assert_problem(503, "unavailable")["detail"].startswith("node5 was added, but the learner node4")
+
+
 def test_replace_keeps_the_old_member_if_the_new_one_does_not_catch_up(served: Any) -> None:
     """The request fails with 503 as not applied."""
     calls = _changeable(served, "node1 node3")

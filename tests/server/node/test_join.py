@@ -20,10 +20,11 @@ from raftkv_core.interfaces.consensus import Entry, EntryKind
 from raftkv_core.registry import Registry
 from raftkv_server.node import join, runtime
 from raftkv_server.node.assembly.consensus import ConsensusParts
-from raftkv_server.node.join import Joiner, find_member
+from raftkv_server.node.join import Joiner, find_member, find_serving_members
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.ports import free_ports
+from tests.support.certificates import Authority
 from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
@@ -31,6 +32,8 @@ CERTIFICATE = Path(__file__).parents[3] / "plugins" / "transport_http_falcon" / 
 CLUSTER = "c" * 32
 JOINED = f"HTTP/1.1 200 OK\r\nRaftkv-Cluster-Id: {CLUSTER}\r\nContent-Length: 19\r\n\r\nJoined successfully".encode()
 REFUSED = b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 19\r\n\r\nthere is no leader\n"
+BUSY = b"HTTP/1.1 500 -\r\nContent-Length: 40\r\n\r\nanother membership change is in progress"
+ALIVE = b"HTTP/1.1 200 OK\r\n\r\n"
 
 _SERVING = ("_accept_connection2", "_serve")
 """Tasks of asyncio's server, and of the one below."""
@@ -45,9 +48,9 @@ class Member:
         self.answers = list(answers)
         self.requests: list[str] = []
 
-    async def start(self, tls: ssl.SSLContext | None = None) -> str:
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0, ssl=tls)
-        return f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+    async def start(self, tls: ssl.SSLContext | None = None, ip: str = "127.0.0.1", port: int = 0) -> str:
+        self._server = await asyncio.start_server(self._serve, ip, port, ssl=tls)
+        return f"{ip}:{self._server.sockets[0].getsockname()[1]}"
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(asyncio.IncompleteReadError):  # a stopping node aborts its request
@@ -291,7 +294,7 @@ def test_restarting_peer_is_not_mistaken_for_an_empty_node(
 ) -> None:
     """A node that restarts or hangs is asked again, and never taken for absent. A proxy without nodes is."""
     monkeypatch.setattr(join, "RETRY_INTERVAL_S", 0.0)
-    monkeypatch.setattr(join, "CONNECT_S", 0.5)
+    monkeypatch.setattr(join, "PROBE_TIMEOUT_S", 0.5)
 
     def answer(status: int, body: bytes) -> bytes:
         return b"HTTP/1.1 %d -\r\nContent-Length: %d\r\n\r\n%s" % (status, len(body), body)
@@ -527,7 +530,7 @@ def test_join_skips_a_hung_member(
     run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node asks the next of its addresses, without waiting as long as a join may take."""
-    monkeypatch.setattr(join, "CONNECT_S", 0.5)
+    monkeypatch.setattr(join, "PROBE_TIMEOUT_S", 0.5)
 
     async def work() -> None:
         hanging, member = Member(b""), Member(JOINED)
@@ -535,6 +538,199 @@ def test_join_skips_a_hung_member(
         with DataDirectory.open(config, environ={}) as data:
             assert await asyncio.wait_for(Joiner(config, data, logger).run(), 30)
         await hanging.close()
+        await member.close()
+
+    run(work())
+
+
+def warnings_of(logger: Any) -> list[tuple[str, str]]:
+    return [(fields["at"], fields["reason"]) for level, _event, fields in logger.lines if level == "warning"]
+
+
+def test_join_is_repeated_if_the_member_goes_silent(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node logs the request that got no response, and is not ready before it has joined."""
+    monkeypatch.setattr(join, "RESPONSE_TIMEOUT_S", 0.2)
+
+    async def work() -> None:
+        member = Member(b"", JOINED)
+        address = await member.start()
+        config = joining(config_of(tmp_path), address)
+        with DataDirectory.open(config, environ={}) as data:
+            joiner = Joiner(config, data, logger)
+            assert joiner.refusal == "it is joining the cluster"
+            assert await asyncio.wait_for(joiner.run(), 30)
+            assert not joiner.refusal
+        await member.close()
+        assert warnings_of(logger) == [(address, "no response within 0.2 s")]
+
+    run(work())
+
+
+def test_join_request_stays_open_while_the_copy_is_running(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A long copy is no failure. The deadline starts when the copy has stopped."""
+    clock_s = 0.0
+    progress = "receiving a snapshot: 1 of 9 MiB"
+    monkeypatch.setattr(join, "monotonic", lambda: clock_s)
+    monkeypatch.setattr(join, "RESPONSE_TIMEOUT_S", 0.01)
+
+    def describe_copy() -> str:
+        nonlocal clock_s
+        clock_s += 0.004
+        return progress
+
+    async def work() -> None:
+        nonlocal progress
+        member = Member(b"", JOINED)
+        config = joining(config_of(tmp_path), await member.start())
+        with DataDirectory.open(config, environ={}) as data:
+            joining_task = asyncio.ensure_future(Joiner(config, data, logger, describe_copy=describe_copy).run())
+            await until(lambda: member.requests and clock_s > 0.3)
+            assert (len(member.requests), warnings_of(logger)) == (1, [])
+            assert ("info", "the copy of the store is running", {"progress": progress}) in logger.lines
+
+            progress = ""
+            assert await asyncio.wait_for(joining_task, 30)
+        await member.close()
+
+    run(work())
+
+
+@pytest.mark.parametrize(("progress", "is_reported"), [("catching up", False), ("", True)])
+def test_busy_leader_is_reported_unless_it_is_copying_to_this_node(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path, progress: str, is_reported: bool
+) -> None:
+    """A node that restarts during its copy finds the leader busy with the node's own earlier request."""
+
+    async def work() -> None:
+        member = Member(BUSY)
+        config = joining(config_of(tmp_path), await member.start())
+        with DataDirectory.open(config, environ={}) as data:
+            joiner = Joiner(config, data, logger, describe_copy=lambda: progress)
+            joining_task = asyncio.ensure_future(joiner.run())
+            await until(lambda: len(member.requests) > 1)
+            assert ("another membership change" in joiner.refusal) == is_reported
+            assert bool(warnings_of(logger)) == is_reported
+            member.answers[:] = [JOINED]
+            await joining_task
+        await member.close()
+
+    run(work())
+
+
+@pytest.fixture
+def ips_of_name(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The addresses to which the name `store.test` resolves. A test may change the list."""
+    ips = ["127.0.0.2", "127.0.0.3", "127.0.0.4"]
+    resolve = socket.getaddrinfo
+
+    def resolve_test_name(host: str, *arguments: Any, **options: Any) -> list[Any]:
+        hosts = ips if host == "store.test" else [host]
+        return [record for each in hosts for record in resolve(each, *arguments, **options)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_test_name)
+    return ips
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_join_tries_every_address_of_a_name(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path, ips_of_name: list[str], has_tls: bool
+) -> None:
+    """The first address leads to a node without a leader, and nothing listens at the second. The request and the
+    certificate have the name, not the IP address."""
+    files = Authority().issue(tmp_path / "tls", ["store.test"])
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(files["tls_certificate_file"], files["tls_key_file"])
+    (port,) = free_ports(1)
+
+    async def work() -> None:
+        itself, member = Member(ALIVE, REFUSED), Member(ALIVE, JOINED)
+        await itself.start(tls if has_tls else None, ips_of_name[0], port)
+        await member.start(tls if has_tls else None, ips_of_name[2], port)
+        config = joining(config_of(tmp_path / "data"), f"store.test:{port}")
+        config.node.join_ca_file = files["tls_authority_file"] if has_tls else ""
+        with DataDirectory.open(config, environ={}) as data:
+            assert await asyncio.wait_for(Joiner(config, data, logger).run(), 30)
+        await itself.close()
+        await member.close()
+        assert f"\r\nHost: store.test:{port}\r\n" in member.requests[-1]
+        assert warnings_of(logger) == [(f"store.test:{port} (127.0.0.2)", "there is no leader")]
+
+    run(work())
+
+
+def test_refusal_lists_only_current_addresses_of_a_name(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path, ips_of_name: list[str]
+) -> None:
+    """If nothing listens at any address, the node reports the last one, and names the option to change."""
+
+    async def work() -> None:
+        config = joining(config_of(tmp_path), f"store.test:{free_ports(1)[0]}")
+        with DataDirectory.open(config, environ={}) as data:
+            joiner = Joiner(config, data, logger)
+            joining_task = asyncio.ensure_future(joiner.run())
+            await until(lambda: "(127.0.0.4) has not let this node join" in joiner.refusal)
+            assert "set node.join_addr" in joiner.refusal
+
+            ips_of_name[-1] = "127.0.0.5"
+            await until(lambda: "127.0.0.5" in joiner.refusal and "127.0.0.4" not in joiner.refusal)
+            joining_task.cancel()
+            await asyncio.gather(joining_task, return_exceptions=True)
+
+    run(work())
+
+
+def test_search_for_a_cluster_tries_every_address_of_a_name(
+    run: Run, config_of: Any, tmp_path: Path, ips_of_name: list[str]
+) -> None:
+    """Otherwise `raftkv begin` would ask only its own node, and start a second cluster."""
+    (port,) = free_ports(1)
+    leader = b'{"node_id":"node1","address":"a:1","role":"leader","reachable":true,"match_index":1,"lag":0}'
+
+    def listing(members: bytes) -> bytes:
+        body = b'{"members":[%s]}' % members
+        return b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
+
+    async def work() -> None:
+        itself, member = Member(listing(b"")), Member(listing(leader))
+        await itself.start(None, ips_of_name[0], port)
+        await member.start(None, ips_of_name[1], port)
+        node = joining(config_of(tmp_path), f"store.test:{port}").node
+        assert await find_member(node) == f"store.test:{port} (127.0.0.3)"
+        assert await find_serving_members(node) == ["node1"]
+        await itself.close()
+        await member.close()
+
+    run(work())
+
+
+def test_node_reports_a_copy_only_while_it_knows_a_leader(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that no leader is bringing up to date must let its join request time out."""
+    from raftkv_consensus_pysyncobj.messages import Beat
+
+    monkeypatch.setattr(runtime, "LEADER_WAIT_S", 0.0)
+    monkeypatch.setattr(runtime, "STEP_S", 0.1)
+
+    async def work() -> None:
+        member = Member(b"")
+        config = joining(config_of(tmp_path), await member.start())
+        config.consensus.name, config.node.bootstrap = "pysyncobj", False
+        config.node.raft_bind = f"127.0.0.1:{free_ports(1)[0]}"
+        with DataDirectory.open(config, environ={}) as data:
+            node = NodeRuntime(config, Registry.discover(), data, logger=logger)
+            await node.start()
+            await until(lambda: member.requests)
+            assert not logger.said("the copy of the store is running")
+
+            engine: Any = node.parts.engine
+            engine._received("node1", Beat(5, 1))
+            await until(lambda: logger.said("the copy of the store is running"))
+            await node.stop()
         await member.close()
 
     run(work())
