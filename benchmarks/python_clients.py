@@ -54,6 +54,7 @@ ROWS: Final = (
     Row(PythonWork("one lock, 8 callers", "lock", 8)),
     Row(PythonWork("from a put to its event", "event")),
     Row(PythonWork("list of 1,000 keys", "list")),
+    Row(PythonWork("list of 1,000 keys with attributes", "list_typed")),
 )
 
 

@@ -81,6 +81,7 @@ PYTHON_WORK: Final = (
     PythonWork("Python: lock and release", "lock", 8),
     PythonWork("Python: from a put to its event", "event"),
     PythonWork("Python: list of 1,000 keys", "list"),
+    PythonWork("Python: list of 1,000 keys with attributes", "list_typed"),
 )
 """Rows for comparisons of two trees. `benchmarks.python_clients` compares them with etcd."""
 ALL_WORK: Final[Sequence[Work]] = (IDLE, *MIXED_WORK, *GRPC_WORK, *HTTP_WORK, *PYTHON_WORK)

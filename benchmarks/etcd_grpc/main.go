@@ -48,7 +48,7 @@ var announces = flag.Bool("announce", false, "print a line when the measurement 
 
 func main() {
 	url := flag.String("url", "http://127.0.0.1:2379", "address of the member to measure, or several with commas")
-	operation := flag.String("operation", "put", "fill, watch, pauses, or one of workloads.go")
+	operation := flag.String("operation", "put", "fill, watch, pauses, fleet, or one of workloads.go")
 	seconds := flag.Float64("seconds", 5, "duration of the measurement")
 	workers := flag.Int("workers", 64, "number of workers, each with one open request")
 	connections := flag.Int("connections", 4, "connections shared by the workers")
@@ -56,15 +56,20 @@ func main() {
 	watches := flag.Int("watches", 0, "watches of prefixes that nobody writes, opened before the measurement")
 	flag.Parse()
 	prepare, known := workloads[*operation]
-	if (!known && *operation != "watch" && *operation != "fill" && *operation != "pauses") || *workers < 1 || *connections < 1 || *keys < 1 {
+	known = known || slices.Contains([]string{"watch", "fill", "pauses", "fleet"}, *operation)
+	if !known || *workers < 1 || *connections < 1 || *keys < 1 {
 		fail(fmt.Errorf("the operation must be one that -help names; workers, connections and keys must be at least 1"))
+	}
+	duration := time.Duration(*seconds * float64(time.Second))
+	if *operation == "fleet" {
+		runFleet(*url, duration)
+		return
 	}
 	clients := make([]*clientv3.Client, *connections)
 	for i := range clients {
 		clients[i] = connect(*url)
 		defer clients[i].Close()
 	}
-	duration := time.Duration(*seconds * float64(time.Second))
 	watchOthers(clients, *watches)
 	var found measured
 	switch *operation {
@@ -77,7 +82,7 @@ func main() {
 		found = watch(clients, *workers, duration)
 	default:
 		if *rate > 0 {
-			found = offer(prepare, clients, *keys, duration)
+			found = offer(prepare, clients, *keys, *rate, duration)
 		} else {
 			found = run(prepare, clients, *workers, *keys, duration)
 		}

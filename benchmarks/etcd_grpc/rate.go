@@ -15,7 +15,7 @@ var rate = flag.Float64("rate", 0, "offer this many requests a second instead of
 
 // offer starts requests at random times with a fixed mean rate, whether or not earlier ones have finished. A latency
 // counts from the planned start, so a stall of the server counts for every request that it delays.
-func offer(prepare workload, clients []*clientv3.Client, keys int, duration time.Duration) measured {
+func offer(prepare workload, clients []*clientv3.Client, keys int, perSecond float64, duration time.Duration) measured {
 	var mu sync.Mutex
 	var group sync.WaitGroup
 	var latencies []time.Duration
@@ -38,7 +38,7 @@ func offer(prepare workload, clients []*clientv3.Client, keys int, duration time
 				latencies = append(latencies, time.Since(planned))
 			}
 		}()
-		next = next.Add(time.Duration(random.ExpFloat64() / *rate * float64(time.Second)))
+		next = next.Add(time.Duration(random.ExpFloat64() / perSecond * float64(time.Second)))
 	}
 	group.Wait()
 	result := summary(latencies, began)

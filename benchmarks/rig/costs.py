@@ -20,7 +20,7 @@ from benchmarks.rig.processes import (
 from benchmarks.rig.work import Server, Work
 from raftkv_server.process.launch_commands import NODE_LABEL
 
-__all__ = ["CPU_US", "Sample", "measure_memory_mib", "take_sample"]
+__all__ = ["CPU_US", "Sample", "measure_memory_mib", "read_cpu_s", "take_sample"]
 
 CPU_US: Final = "CPU µs"
 _PROCESS_KINDS: Final = {NODE_LABEL: "nodes", "raftkv-sidecar": "sidecars", "raftkv_server.services": "services"}
@@ -66,6 +66,11 @@ def measure_memory_mib(server: Server) -> float:
         with suppress(*EXITED):
             total += proportional_memory_mib(pid)
     return total
+
+
+def read_cpu_s(server: Server) -> float:
+    """Return the CPU time that the running processes of the cluster have used so far."""
+    return _read_usage(server, with_details=False)[CPU_US] / 1e6
 
 
 def _list_processes(server: Server) -> list[int]:

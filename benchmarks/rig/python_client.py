@@ -22,6 +22,7 @@ from typing import Final
 from benchmarks.rig.python_libraries import LIBRARIES, Library
 
 PREFIX: Final = "python/"
+TYPED_PREFIX: Final = "typed/"
 KEYS: Final = [f"{PREFIX}{number:04}" for number in range(1_000)]
 VALUE: Final = b"v" * 256
 WARM_UP_S: Final = 0.1
@@ -40,6 +41,9 @@ class Operations:
         if len(await self._db.list_values(PREFIX)) < len(KEYS):
             for key in KEYS:
                 await self._db.put(key, VALUE)
+        if operation == "list_typed" and len(await self._db.list_values(TYPED_PREFIX)) < len(KEYS):
+            for key in KEYS:
+                await self._db.put_typed(key.replace(PREFIX, TYPED_PREFIX), VALUE)
         if operation == "event":
             self._next_event = await self._db.watch(self._name)
 
@@ -56,8 +60,11 @@ class Operations:
         operation = self._dice.choice((self.get, self.put))
         return await operation()
 
-    async def list(self) -> float:
-        if await self._db.list_values(PREFIX) != [VALUE] * len(KEYS):
+    async def list_typed(self) -> float:
+        return await self.list(TYPED_PREFIX)
+
+    async def list(self, prefix: str = PREFIX) -> float:
+        if await self._db.list_values(prefix) != [VALUE] * len(KEYS):
             raise RuntimeError("a list returned wrong values")
         return time.perf_counter()
 

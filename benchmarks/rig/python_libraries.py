@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 
 __all__ = ["LIBRARIES", "Library"]
 
+CONTENT_TYPE: Final = "application/json"
 LOCK_TTL_S: Final = 10
 EVENT_TIMEOUT_S: Final = 60
 
@@ -31,6 +32,9 @@ class Library(Protocol):
     def __init__(self, url: str) -> None: ...
 
     async def put(self, key: str, value: bytes) -> None: ...
+
+    async def put_typed(self, key: str, value: bytes) -> None:
+        """Put a value with a content type, if the store has them. RaftKV keeps it in the row's attributes."""
 
     async def get(self, key: str) -> bytes: ...
 
@@ -50,6 +54,9 @@ class RaftkvClient:
 
     async def put(self, key: str, value: bytes) -> None:
         self._db.put(key, value)
+
+    async def put_typed(self, key: str, value: bytes) -> None:
+        self._db.put(key, value, content_type=CONTENT_TYPE)
 
     async def get(self, key: str) -> bytes:
         return bytes(self._db.get(key).value)
@@ -83,6 +90,9 @@ class RaftkvAsyncClient:
     async def put(self, key: str, value: bytes) -> None:
         await self._db.put(key, value)
 
+    async def put_typed(self, key: str, value: bytes) -> None:
+        await self._db.put(key, value, content_type=CONTENT_TYPE)
+
     async def get(self, key: str) -> bytes:
         entry = await self._db.get(key)
         return bytes(entry.value)
@@ -108,6 +118,8 @@ class Pyetcd:
 
     async def put(self, key: str, value: bytes) -> None:
         self._db.put(key, value)
+
+    put_typed = put
 
     async def get(self, key: str) -> bytes:
         value, _metadata = self._db.get(key)
@@ -138,6 +150,8 @@ class Aetcd:
 
     async def put(self, key: str, value: bytes) -> None:
         await self._db.put(key.encode(), value)
+
+    put_typed = put
 
     async def get(self, key: str) -> bytes:
         row = await self._db.get(key.encode())
