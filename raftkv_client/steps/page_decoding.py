@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
+import struct
 from base64 import b64decode
 from collections.abc import Mapping
-from io import BytesIO
 from itertools import repeat
 from typing import Any, Final
 
@@ -25,15 +25,13 @@ def decode_page(response: Response) -> tuple[Mapping[str, Any], list[Entry]]:
         page = document(response)
         return page, [entry_of(row) for row in page["rows"]]
 
-    body = BytesIO(response.body)
-    page = json.loads(body.readline())
+    body = response.body
+    values_offset = body.index(b"\n") + 1
+    page = json.loads(body[:values_offset])
     columns = page["columns"]
-    if body.tell() + sum(columns["value_size"]) != len(response.body):
-        raise ValueError("the values of the page do not have the announced size")
-
     fields = zip(
         _keys_of(columns),
-        map(body.read, columns["value_size"]),
+        _cut_values(body, values_offset, columns["value_size"]),
         columns["mod_revision"],
         columns.get("content_type", repeat("")),
         columns["create_revision"],
@@ -42,7 +40,16 @@ def decode_page(response: Response) -> tuple[Mapping[str, Any], list[Entry]]:
         columns.get("writer", repeat("")),
         strict=False,
     )
-    return page, list(map(Entry._make, fields))
+    # `Entry._make` does the same, but would run Python code for each row.
+    return page, list(map(tuple.__new__, repeat(Entry), fields))
+
+
+def _cut_values(body: bytes, offset: int, sizes: list[int]) -> tuple[bytes, ...]:
+    """Return the values that fill `body` from `offset` on, without copying the body as a whole. Raises ValueError."""
+    if min(sizes, default=0) < 0 or offset + sum(sizes) != len(body):
+        raise ValueError("the values of the page do not have the announced size")
+    layout = "%ds" * len(sizes) % tuple(sizes)
+    return struct.Struct(layout).unpack_from(body, offset)
 
 
 def _keys_of(columns: Mapping[str, list[str]]) -> list[str]:

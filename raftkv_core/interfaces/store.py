@@ -91,7 +91,8 @@ class DataStore(Protocol):
         """Return rows with start <= key < end. `start` b"" means the first key; `end` None means no upper bound.
 
         The page ends after `limit` rows, or with the row at which its keys and values reach `bytes_max` bytes.
-        With `columns`, its rows may be the quicker `paging.Columns`, which are read-only and lack attributes.
+        With `columns`, its rows may be the quicker `paging.Columns`, which are read-only. If `keys_only` is
+        set too, they may lack attributes.
         """
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:

@@ -85,6 +85,10 @@ async def read_page(
     """
     piece_bytes = min(bytes_max, PIECE_BYTES)
     page = await read(start, end, limit=limit, bytes_max=piece_bytes, reverse=reverse, count=count, **options)
+    is_complete = not page.more or len(page.rows) == limit
+    if is_complete:
+        return page
+
     options.setdefault("revision", page.info.revision)
     options.update(level="stale", min_revision=page.info.revision)  # the first batch was fresh enough
 

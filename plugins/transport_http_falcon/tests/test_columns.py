@@ -12,6 +12,7 @@ from raftkv_client.connections.http_codec import Response
 from raftkv_client.steps.page_decoding import PAGE_HEADERS, decode_page
 from raftkv_core import commands
 from raftkv_core.values import WRITER
+from raftkv_server.frontend import paging
 
 
 @pytest.fixture(scope="module")
@@ -107,3 +108,17 @@ def test_columns_carry_lease_writer_and_content_type(filled: Any) -> None:
     """Each entry gets its own, although other entries of the page lack them."""
     leased, signed, typed = decode_page(fetch(filled, "/v1/kv?prefix=mixed/", PAGE_HEADERS))[1]
     assert (bool(leased.lease), signed.writer, typed.content_type) == (True, "deploy", "text/plain")
+
+
+def test_page_that_is_read_in_several_pieces_keeps_its_attributes(filled: Any, monkeypatch: Any) -> None:
+    in_one_piece = fetch(filled, "/v1/kv", PAGE_HEADERS).body
+    monkeypatch.setattr(paging, "PIECE_BYTES", 20)
+    assert fetch(filled, "/v1/kv", PAGE_HEADERS).body == in_one_piece
+
+
+def test_negative_value_size_is_an_error() -> None:
+    response = Response()
+    response.headers = {"content-type": COLUMNS}
+    response.body = bytearray(b'{"columns": {"key": ["a", "b"], "value_size": [-1, 2]}}\nx')
+    with pytest.raises(ValueError, match="announced size"):
+        decode_page(response)

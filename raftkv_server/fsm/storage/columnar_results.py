@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import sys
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import repeat
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import itemgetter
 from typing import Final, overload
+
+import msgpack
 
 from raftkv_core.commands.row_encoding import HAS_ATTRIBUTES, KEY_LENGTH, RECORD_HEAD, check_head
 from raftkv_core.errors import StorageDamaged
@@ -21,16 +22,25 @@ _HEAD_BYTES: Final = 2 + 8 * _NUMBERS
 """Format, flags and the numbers of `RECORD_HEAD`."""
 
 _Row = tuple[bytes, Record]
+_Attributes = Mapping[str, str] | None
 
 
 class Columns(Sequence[_Row]):
-    """Range results stored as one array per field. Behaves like a list of (key, record) without attributes."""
+    """Range results stored as one array per field. Behaves like a list of (key, record)."""
 
-    def __init__(self, keys: list[bytes], numbers: Sequence[array[int]], values: list[bytes]) -> None:
+    def __init__(
+        self,
+        keys: list[bytes],
+        numbers: Sequence[array[int]],
+        values: list[bytes],
+        attributes: list[_Attributes] | None = None,
+    ) -> None:
         self.keys = keys
         self.numbers = numbers
         """Create revisions, mod revisions, versions and leases, as arrays of type Q."""
         self.values = values
+        self.attributes = attributes or [None] * len(keys)
+        """Rows with equal attributes may share one mapping. A keys-only read leaves them all None."""
 
     @classmethod
     def from_rows(cls, rows: Sequence[_Row]) -> Columns:
@@ -39,7 +49,8 @@ class Columns(Sequence[_Row]):
             return rows
         records = [record for _key, record in rows]
         numbers = [array("Q", map(itemgetter(field), records)) for field in range(_NUMBERS)]
-        return cls([key for key, _record in rows], numbers, [record.value for record in records])
+        keys = [key for key, _record in rows]
+        return cls(keys, numbers, [record.value for record in records], [record.attributes for record in records])
 
     @classmethod
     def from_stored(cls, rows: Iterable[tuple[bytes, bytes]], keys_only: bool, bytes_left: int) -> Columns:
@@ -47,6 +58,7 @@ class Columns(Sequence[_Row]):
         keys = []
         heads = bytearray()
         values = []
+        packed_attributes = []
         plain_offset = RECORD_HEAD.size
         attributes_offset = RECORD_HEAD.size + KEY_LENGTH.size
         for tkey, row in rows:
@@ -55,23 +67,28 @@ class Columns(Sequence[_Row]):
             heads += row[:_HEAD_BYTES]
             bytes_left -= len(key)
             if not keys_only:
-                if len(row) > attributes_offset and row[1]:  # skip the attributes and their 16-bit length
-                    attributes_bytes = row[plain_offset] << 8 | row[plain_offset + 1]
-                    value = row[attributes_offset + attributes_bytes :]
+                if len(row) > attributes_offset and row[1]:
+                    # The row has attributes, which follow their 16-bit length.
+                    value_offset = attributes_offset + (row[plain_offset] << 8 | row[plain_offset + 1])
+                    packed_attributes.append(row[attributes_offset:value_offset])
+                    value = row[value_offset:]
                 else:
+                    packed_attributes.append(b"")
                     value = row[plain_offset:]
                 values.append(value)
                 bytes_left -= len(value)
             if bytes_left <= 0:
                 break
 
-        return cls(keys, _decode_heads(heads, len(keys)), values or [b""] * len(keys))
+        numbers = _decode_heads(heads, len(keys))
+        return cls(keys, numbers, values or [b""] * len(keys), _decode_attributes(packed_attributes))
 
     def __len__(self) -> int:
         return len(self.keys)
 
     def __iter__(self) -> Iterator[_Row]:
-        return zip(self.keys, map(Record._make, zip(*self.numbers, self.values, repeat(None))), strict=True)
+        fields = zip(*self.numbers, self.values, self.attributes, strict=True)
+        return zip(self.keys, map(Record._make, fields), strict=True)
 
     @overload
     def __getitem__(self, at: int) -> _Row: ...
@@ -79,8 +96,15 @@ class Columns(Sequence[_Row]):
     def __getitem__(self, at: slice) -> Columns: ...
     def __getitem__(self, at: int | slice) -> _Row | Columns:
         if isinstance(at, slice):
-            return Columns(self.keys[at], [each[at] for each in self.numbers], self.values[at])
-        return self.keys[at], Record._make((*(each[at] for each in self.numbers), self.values[at], None))
+            return Columns(self.keys[at], [each[at] for each in self.numbers], self.values[at], self.attributes[at])
+        numbers = (each[at] for each in self.numbers)
+        return self.keys[at], Record._make((*numbers, self.values[at], self.attributes[at]))
+
+
+def _decode_attributes(packed_attributes: list[bytes]) -> list[_Attributes] | None:
+    """Decode each row's attributes; None if no row has any. Most rows repeat a few, which are decoded only once."""
+    decoded = {packed: msgpack.unpackb(packed) for packed in set(packed_attributes) if packed}
+    return list(map(decoded.get, packed_attributes)) if decoded else None
 
 
 def _decode_heads(heads: bytearray, count: int) -> list[array[int]]:

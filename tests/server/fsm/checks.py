@@ -221,7 +221,8 @@ def _check_range(
     columns, _more, _total = reads.range_rows(
         txn, start, end, revision=revision, limit=limit, keys_only=keys_only, reverse=reverse, columns=True
     )
-    assert [*columns] == [(key, record._replace(attributes=None)) for key, record in records]
+    without_attributes = [(key, record._replace(attributes=None)) for key, record in records]
+    assert [*columns] == (without_attributes if keys_only else records)
     assert more == (len(found) > limit)
     assert total == (len(found) if count else None)
 

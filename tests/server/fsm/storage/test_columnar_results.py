@@ -9,17 +9,16 @@ from raftkv_core.errors import StorageError
 from raftkv_core.values import Record
 from raftkv_server.fsm.storage.columnar_results import Columns
 
-ROWS = [(b"%d" % n, Record(n + 1, n + 2**40, 3, n << 60, b"value%d" % n)) for n in range(4)]
-STORED = [
-    (b"k" + key, encode_record(*record[:4], 7, record.value, {"type": "x" * 300} if at % 2 else None))
-    for at, (key, record) in enumerate(ROWS)
-]
+ATTRIBUTES = [None, {"type": "x" * 300}, {"type": "y"}, {"type": "x" * 300}]
+ROWS = [(b"%d" % n, Record(n + 1, n + 2**40, 3, n << 60, b"value%d" % n, ATTRIBUTES[n])) for n in range(4)]
+STORED = [(b"k" + key, encode_record(*record[:4], 7, record.value, record.attributes)) for key, record in ROWS]
 
 
 def test_columnar_result_supports_iteration_index_and_slice():
     """By iteration, index and slice."""
     page = Columns.from_stored(STORED, False, 1_000)
     assert ([*page], page[-1], [*page[1:3]]) == (ROWS, ROWS[-1], ROWS[1:3])
+    assert [*Columns.from_rows(ROWS)] == ROWS
 
 
 @pytest.mark.parametrize(("keys_only", "bytes_max", "count"), [(False, 1, 1), (False, 14, 2), (True, 3, 3)])

@@ -72,6 +72,8 @@ class RangeResource(Resource):
         bytes_max = settings.page_bytes_max
         found_folders: list[bytes] = []
         if folders is None:
+            # A keys-only read in columns would lack the attributes, which the response includes.
+            options["columns"] = self._may_send_columns(req) and not keys_only
             page = await read_newest(
                 read_page, read, start, end, count=query.flag("count"), bytes_max=bytes_max, **options
             )
@@ -98,6 +100,10 @@ class RangeResource(Resource):
 
     on_head = on_get
 
+    def _may_send_columns(self, req: Request) -> bool:
+        """Middleware always gets rows, because it may edit their JSON, or cache a page for other clients."""
+        return wants_columns(req) and not self._service.has_middleware
+
     async def _respond_with_page(
         self,
         req: Request,
@@ -108,11 +114,8 @@ class RangeResource(Resource):
         *,
         with_value: bool,
     ) -> None:
-        """Respond in columns if the client prefers them and the page allows it. `rest` has the page's other fields.
-
-        Middleware always gets rows, because it may edit their JSON, or cache a page for other clients.
-        """
-        if wants_columns(req) and not self._service.has_middleware:
+        """Respond in columns if the client and the page allow it. `rest` has the page's other fields."""
+        if self._may_send_columns(req):
             resp.data = encode_columns({"revision": revision, **rest}, rows)
             if resp.data is not None:
                 resp.content_type = COLUMNS

@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from raftkv_core.values import WRITER
-from raftkv_server.frontend.paging import Row
+from raftkv_server.frontend.paging import Columns, Row
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.api.messages.responses import CONTENT_TYPE, wants_msgpack
 
@@ -41,9 +41,11 @@ def encode_columns(page: Mapping[str, Any], rows: Sequence[Row]) -> bytes | None
     if not 0 < len(rows) <= _ROWS_MAX:
         return None
 
-    keys = [key for key, _record in rows]
-    records = [record for _key, record in rows]
-    created, modified, versions, leases, values, attributes = zip(*records, strict=True)
+    table = Columns.from_rows(rows)
+    keys = table.keys
+    values = table.values
+    attributes = table.attributes
+    created, modified, versions, leases = (numbers.tolist() for numbers in table.numbers)
     value_sizes = list(map(len, values))
     if sum(map(len, keys)) > _KEYS_BYTES_MAX or sum(value_sizes) > _VALUES_BYTES_MAX:
         return None
