@@ -1,6 +1,8 @@
-"""Helpers for request handlers: key ranges, read-only transactions, large responses, backups, and status errors."""
+"""Helpers for request handlers: key ranges, read-only transactions, large responses, lease renewals, backups, and
+status errors."""
 
 from raftkv_server._util.prefixes import above_prefix
+from raftkv_server.frontend.renewal_gathering import ClientRenewals, RenewalWindow
 from raftkv_server.fsm.keys.read_only_txn import only_reads
 from raftkv_server.fsm.parsed_command import first_revision_command
 from raftkv_server.reads.backups import BackupStream, open_backup
@@ -10,9 +12,11 @@ from raftkv_server.reads.watch_range_index import KeyRange
 
 __all__ = [
     "BackupStream",
+    "ClientRenewals",
     "KeyRange",
     "Pacer",
     "Range",
+    "RenewalWindow",
     "above_prefix",
     "build_from",
     "first_revision_command",

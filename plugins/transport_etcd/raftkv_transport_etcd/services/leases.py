@@ -13,6 +13,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import LEASE_TTL_MS_MAX
 from raftkv_core.values import raise_for_status
 from raftkv_server.auth import LimitedStore, RateLimited
+from raftkv_server.frontend.requests import ClientRenewals, RenewalWindow
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.keepalive_batching import Renewals
 from raftkv_transport_etcd.services.response_header import Node
@@ -34,6 +35,7 @@ class Leases:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._renewals = Renewals()
+        self._renewal_window = RenewalWindow()
 
     async def grant(self, store: Store, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
         if request.TTL > TTL_S_REFUSED:
@@ -55,11 +57,13 @@ class Leases:
         Rate-limited renewals wait and are retried together with later ones, which may be exempt from the limit. An
         error would close the stream before those are read.
         """
+        stream_renewals = ClientRenewals(self._renewal_window)
         requests: list[pb.LeaseKeepAliveRequest] = []
         while requests := requests or await call.receive():  # rate-limited requests stay for the next round
             ttls_ms: dict[int, int] = {}
             leases = [*{request.ID for request in requests if request.ID > 0}]
             if leases:
+                await stream_renewals.wait_for_others(leases)
                 try:
                     revision, ttls_ms = await self._renewals.renew(store, leases)
                 except RateLimited as refusal:
@@ -69,6 +73,7 @@ class Leases:
                     with suppress(asyncio.TimeoutError):
                         requests += await asyncio.wait_for(call.receive(), refusal.retry_after_s)
                     continue
+                stream_renewals.record(leases, (ttls_ms[lease] for lease in leases))
             else:
                 revision = await self._node.local_revision()
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from raftkv_core.config import Config
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import Authenticator
+from raftkv_server.frontend.requests import RenewalWindow
 from raftkv_transport_http_falcon.api.route_decorators import Operation
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
@@ -33,6 +34,8 @@ class Service:
     """Whether the client listener has middleware; set when the application starts."""
     paths: dict[str, dict[str, Mapping[str, Operation]]] = field(default_factory=dict)
     """The operations that are served, by listener, path and method. The routers fill it."""
+    renewal_window: RenewalWindow | None = field(default_factory=RenewalWindow)
+    """Where lease renewals wait for each other; None if they never wait."""
 
 
 class Resource:

@@ -30,6 +30,7 @@ from raftkv_server.frontend.connections import (
     node_stopping,
     state_of,
 )
+from raftkv_server.frontend.requests import ClientRenewals
 from raftkv_transport_http_falcon.connections.exchange import (
     ADDRESS,
     BODY,
@@ -85,6 +86,7 @@ class ServerConnection(asyncio.Protocol):
         "is_lost",
         "loop",
         "output",
+        "renewals",
         "shared",
         "transport",
         "write",
@@ -99,6 +101,8 @@ class ServerConnection(asyncio.Protocol):
         self.shared = shared
         self.loop = loop
         self.is_lost = False
+        self.renewals: ClientRenewals | None = None
+        """Created by the first lease renewal on this connection."""
         self._limits = shared.limits
         self._exchange: Exchange | None = None
         self._queue: deque[Exchange | bytes] = deque()
@@ -338,6 +342,8 @@ class ServerConnection(asyncio.Protocol):
         """After a complete response, close the connection, start the next queued request, or become idle."""
         self._exchange = None
         self.shared.bodies_bytes -= exchange.reserved
+        if self.renewals is not None:
+            self.renewals.record_activity()
         streamed_body = self._reader.streamed_body
         if streamed_body is not None and exchange.scope.get(STREAMED_BODY) == streamed_body:
             streamed_body.abort(Problem(400, "malformed_request", "the request was answered"))  # the rest is not read

@@ -57,7 +57,9 @@ class InProcessHttp(InProcessTransport):
         async def connect() -> Store:
             return store
 
-        self._site = Site(Service(config, settings, Counters(route_labels(), 1)), connect)
+        # A node in one process has no peers and few clients, so its renewals would gain little by waiting.
+        service = Service(config, settings, Counters(route_labels(), 1), renewal_window=None)
+        self._site = Site(service, connect)
         self._listens = listens
         self._loop = asyncio.get_running_loop()
         self._servers: list[asyncio.AbstractServer] = []

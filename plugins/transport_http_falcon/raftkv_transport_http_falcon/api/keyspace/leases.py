@@ -17,7 +17,7 @@ from raftkv_core import commands
 from raftkv_core.interfaces.transport import Lease, Store
 from raftkv_core.limits import COMMAND_KEYS_MAX
 from raftkv_core.values import raise_for_status
-from raftkv_server.frontend.requests import build_from
+from raftkv_server.frontend.requests import ClientRenewals, RenewalWindow, build_from
 from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages import schemas
 from raftkv_transport_http_falcon.api.messages.large_responses import respond_with
@@ -32,6 +32,7 @@ from raftkv_transport_http_falcon.api.messages.responses import (
     wants_msgpack,
 )
 from raftkv_transport_http_falcon.api.route_decorators import READ_HEADERS, Answer, document, reads, writes
+from raftkv_transport_http_falcon.connections.exchange import CONNECTION
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["KeepaliveResource", "LeaseResource", "LeasesResource", "lease_id", "read_lease", "read_ttl_ms"]
@@ -116,7 +117,7 @@ class LeaseResource(Resource):
     async def on_post(self, req: Request, resp: Response, lease: bytes) -> None:
         timeout_s = req.timeout_s
         wanted = read_lease(lease.decode("latin-1"))
-        (ttl_ms,) = await _keep_alive(req.store, [wanted], timeout_s)
+        (ttl_ms,) = await _renew(req, self._service.renewal_window, [wanted], timeout_s)
         if not ttl_ms:
             raise _lease_not_found(wanted)
         respond(req, resp, {"lease": lease_id(wanted), "ttl_s": ttl_ms / 1_000})
@@ -135,7 +136,7 @@ class KeepaliveResource(Resource):
 
     @writes("renew several leases", document(schemas.Kept), "timeout_s", body={JSON: schemas.Alive, MSGPACK: None})
     async def on_post(self, req: Request, resp: Response) -> None:
-        """Renew the leases listed in the body, in as many commands as needed, and respond with their TTLs."""
+        """Renew the leases listed in the body, and respond with their TTLs."""
         timeout_s = req.timeout_s
         body = await read_document(req)
         names = body.get("leases") if isinstance(body, dict) and len(body) == 1 else None
@@ -143,18 +144,32 @@ class KeepaliveResource(Resource):
             raise Problem(400, "malformed_body", 'the body must list lease ids, as in {"leases": ["5d1c", …]}')
 
         leases = await build_from(names, lambda: [read_lease(name) for name in names])
-        found: list[int] = []
-        for at in range(0, len(leases), COMMAND_KEYS_MAX):
-            found += await _keep_alive(req.store, leases[at : at + COMMAND_KEYS_MAX], timeout_s)
-
+        found = await _renew(req, self._service.renewal_window, leases, timeout_s)
         rows = ({"lease": name, "ttl_s": ttl_ms / 1_000} for name, ttl_ms in zip(names, found, strict=True))
         await respond_with(req, resp, names, lambda: {"leases": [*rows]})
 
 
-async def _keep_alive(store: Store, leases: list[int], timeout_s: float | None) -> list[int]:
-    outcome = await store.propose(commands.lease_keepalive(leases), timeout_s=timeout_s)
-    found: list[int] = raise_for_status(outcome).payload
-    return found
+async def _renew(req: Request, window: RenewalWindow | None, leases: list[int], timeout_s: float | None) -> list[int]:
+    """Renew leases, perhaps after a short wait for other clients' renewals. Return their TTLs in ms."""
+    if window is None:
+        return await _propose_renewals(req.store, leases, timeout_s)
+
+    connection = req.scope[CONNECTION]
+    if connection.renewals is None:
+        connection.renewals = ClientRenewals(window)
+    timeout_s = await connection.renewals.wait_for_others(leases, timeout_s)
+    ttls_ms = await _propose_renewals(req.store, leases, timeout_s)
+    connection.renewals.record(leases, ttls_ms)
+    return ttls_ms
+
+
+async def _propose_renewals(store: Store, leases: list[int], timeout_s: float | None) -> list[int]:
+    """Renew leases in as many commands as needed. Return their TTLs in ms, or 0 for a lease that is gone."""
+    ttls_ms: list[int] = []
+    for first in range(0, len(leases), COMMAND_KEYS_MAX):
+        command = commands.lease_keepalive(leases[first : first + COMMAND_KEYS_MAX])
+        ttls_ms += raise_for_status(await store.propose(command, timeout_s=timeout_s)).payload
+    return ttls_ms
 
 
 def _row(lease: Lease) -> dict[str, Any]:
