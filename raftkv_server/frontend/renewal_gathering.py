@@ -22,7 +22,7 @@ from typing import Final
 
 __all__ = ["ClientRenewals", "RenewalWindow"]
 
-WINDOW_S: Final = 0.04
+WINDOW_S: Final = 0.05
 """The longest that a renewal waits for others."""
 SILENCE_MIN_S: Final = 0.5
 """A client that was active more recently may send its requests in a loop, which each wait would slow down."""
