@@ -8,6 +8,10 @@
 # clients can reach the published port, RAFTKV_TRANSPORT__HTTP__INSECURE=true works too, as in docker-compose.yml.
 # If other nodes will ever join, set RAFTKV_NODE__RAFT_ADVERTISE to this one's name and port before its first start.
 #
+# The image uses the consensus engine pysyncobj. For a new cluster in production, choose HashiCorp Raft instead: set
+# RAFTKV_CONSENSUS__USE=sidecar on every node before its first start. To switch a cluster that has data, follow "Change
+# the engine" in docs/run/clustering.md.
+#
 # Python in the official images is built with optimisation, unlike some others (docs/run/choosing-an-engine.md).
 ARG PYTHON_VERSION=3.13
 

@@ -5,6 +5,10 @@
 #
 # Every node has the list of the three founding members. BOOTSTRAP can stay set for node1: it acts only on an empty
 # volume, and only if no other node belongs to a cluster. To add a node, give it a new id and set JOIN_ADDR.
+#
+# The nodes use the image's consensus engine, pysyncobj. For a new cluster in production, choose HashiCorp Raft instead:
+# add `RAFTKV_CONSENSUS__USE: sidecar` to x-environment before the first start. To switch a cluster that has data,
+# follow "Change the engine" in docs/run/clustering.md.
 name: raftkv
 
 x-node: &node
