@@ -3,9 +3,9 @@
     contents = read(Path("app.yaml").read_bytes(), "app.yaml", None)
     data = write(contents.rows, Format.toml)
 
-Each format has a module with `read(text) -> Contents` and `write(rows) -> str`, which is imported on first use. By
-default, values are stored as plain text. With `typed` (the option `--typed`), each value is stored as JSON, so that
-numbers and booleans from a JSON, YAML or TOML file keep their types.
+Each format has a module with `read(text) -> Contents` and `write(rows) -> str`, which is imported on first use.
+Java's properties are only read. By default, values are stored as plain text. With `typed` (the option `--typed`),
+each value is stored as JSON, so that numbers and booleans from a JSON, YAML or TOML file keep their types.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from types import ModuleType
 from typing import Final
 
 from raftkv_client.cli.formats import properties_file
-from raftkv_client.cli.formats.detection import decode, detect, is_properties, warn_of_base64
+from raftkv_client.cli.formats.detection import decode, detect, is_properties, warn_of_base64, warn_of_java_escapes
 from raftkv_client.cli.formats.nesting import nest
 from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, Unfit, key_name
 from raftkv_client.errors import ClientError
@@ -35,12 +35,16 @@ _PADDED: Final = re.compile(r"(^|/)\s|\s(/|$)")
 
 def read(data: bytes, name: str, given: Format | None, *, typed: bool = False) -> Contents:
     """Read a whole file. Without a `given` format, its name and content decide. Raises BadFile."""
-    text = decode(data)
+    may_detect_properties = not given and not typed
+    is_named_properties = may_detect_properties and is_properties(data.decode("latin-1"), name)
+    text = decode(data, may_be_latin_1=given is Format.properties or is_named_properties)
     if not text.strip():
         return Contents(Format.env, [])
 
-    if not given and not typed and is_properties(text, name):
+    if may_detect_properties and is_properties(text, name):
         contents = _read_properties(text, name)
+    elif may_detect_properties and (java_warning := warn_of_java_escapes(text, name)):
+        contents = _read_with_warning(text, name, java_warning)
     else:
         contents = _read_as(text, given or detect(text, name), is_given=given is not None, typed=typed)
 
@@ -103,8 +107,19 @@ def _read_as(text: str, chosen: Format, *, is_given: bool, typed: bool) -> Conte
         raise BadFile(f"{error}{hint}") from error
 
 
+def _read_with_warning(text: str, name: str, warning: str) -> Contents:
+    """Parse a file in its detected format, and add a warning about that format to the result or to the error."""
+    try:
+        contents = _read_as(text, detect(text, name), is_given=False, typed=False)
+    except BadFile as error:
+        raise BadFile(f"{error}. Note that {warning}") from error
+    contents.notes.append(f"warning: {warning}")
+    return contents
+
+
 def _read_properties(text: str, name: str) -> Contents:
     """Parse a file as Java does. If it is also TOML or YAML with other keys, as in `db.port = 1`, say so."""
+    properties_file.refuse_shell_syntax(text)
     contents = properties_file.read(text)
     with suppress(BadFile):
         other = _parse(text, detect(text, name), typed=False)

@@ -21,6 +21,7 @@ __all__ = [
     "may_be_settings",
     "refuse_other_files",
     "warn_of_base64",
+    "warn_of_java_escapes",
 ]
 
 _OTHER_FILES: Final = (
@@ -49,8 +50,12 @@ _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
+_BINARY_BYTE: Final = re.compile(rb"[\x00-\x06\x0e-\x1a\x1c-\x1f\x7f]")
+"""Matches the control characters that text files do not use."""
+_JAVA_ESCAPE: Final = re.compile(r"\\(?:[:=]|u[0-9A-Fa-f]{4})")
 _SUFFIXES: Final = {
-    **{f".{each.value}": each for each in Format},
+    # The suffix `.properties` does not decide alone; see `is_properties`.
+    **{f".{each.value}": each for each in Format if each is not Format.properties},
     ".jsonl": Format.ndjson,
     ".yml": Format.yaml,
     ".tab": Format.tsv,
@@ -77,13 +82,20 @@ def refuse_other_files(head: bytes) -> None:
             raise BadFile(what)
 
 
-def decode(data: bytes) -> str:
-    """Return a file's text, without a byte order mark. Raises BadFile if it is not text."""
+def decode(data: bytes, *, may_be_latin_1: bool = False) -> str:
+    """Return a file's text, without a byte order mark. Raises BadFile if it is not text.
+
+    With `may_be_latin_1`, text that has no byte order mark and is not valid UTF-8 is read as ISO-8859-1.
+    """
     refuse_other_files(data)
     encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "utf-8")
     try:
         text = data.decode(encoding).lstrip("\ufeff")
     except UnicodeDecodeError as error:
+        has_byte_order_mark = encoding != "utf-8" or data.startswith(codecs.BOM_UTF8)
+        if may_be_latin_1 and not has_byte_order_mark:
+            return _decode_latin_1(data)
+
         line = data[: error.start].decode(encoding).count("\n") + 1
         cause = f"byte {data[error.start]:#04x} is not {encoding.upper()} text; save the file as UTF-8"
         raise BadFile(cause, line) from error
@@ -94,6 +106,16 @@ def decode(data: bytes) -> str:
     return text
 
 
+def _decode_latin_1(data: bytes) -> str:
+    """Decode ISO-8859-1, in which all bytes are valid. Raises BadFile if control characters reveal a binary file."""
+    binary = _BINARY_BYTE.search(data)
+    if binary:
+        line = data.count(b"\n", 0, binary.start()) + 1
+        cause = f"the file has the byte {binary[0][0]:#04x}, so it is binary, damaged or UTF-16; save it as UTF-8"
+        raise BadFile(cause, line)
+    return data.decode("latin-1")
+
+
 def detect(text: str, name: str) -> Format:
     """Choose a format. Exports are known by their content, whatever their name. Raises BadFile."""
     export_format = format_of_lines(text)
@@ -102,20 +124,37 @@ def detect(text: str, name: str) -> Format:
         if not is_one_settings_object:
             return export_format
 
+    found = _format_of_name(name) or _format_of_start(text)
+    return _format_of_document(text) if found is Format.json else found
+
+
+def _format_of_name(name: str) -> Format | None:
+    """Return the format that a file's name indicates, as `app.yaml` and `.env.local` do. A pipe's name gives None."""
     path = PurePath(name.lower())
     if path.suffix in _SUFFIXES:
-        found = _SUFFIXES[path.suffix]
-    elif ".env" in f".{path.name}":  # such as `.env.local`
-        found = Format.env
-    else:
-        found = _format_of_start(text)
-
-    return _format_of_document(text) if found is Format.json else found
+        return _SUFFIXES[path.suffix]
+    return Format.env if ".env" in f".{path.name}" else None
 
 
 def is_properties(text: str, name: str) -> bool:
     """Return whether to read a file as Java does: it has that suffix, and does not start like JSON or a table."""
-    return name.lower().endswith(".properties") and not re.match(r"\s*[{\[]", text)
+    return name.lower().endswith(".properties") and not _starts_with_bracket(text)
+
+
+def warn_of_java_escapes(text: str, name: str) -> str | None:
+    """Return a warning if input without a telling name, as from a pipe, has the escapes of Java's properties."""
+    if _format_of_name(name) or _starts_with_bracket(text):
+        # JSON has `\uXXXX` too, and is read correctly.
+        return None
+    escape = _JAVA_ESCAPE.search(text)
+    if escape is None:
+        return None
+    return f"the input has {escape[0]}, as Java's properties do; to read it as Java does, pass --format properties"
+
+
+def _starts_with_bracket(text: str) -> bool:
+    """Return whether the text starts like JSON or a TOML table, which Java's properties do not."""
+    return re.match(r"\s*[{\[]", text) is not None
 
 
 def format_of_lines(text: str) -> Format | None:

@@ -1,5 +1,5 @@
 """Java's `.properties` files, as `java.util.Properties` reads them. They look like `.env` files, but their escapes,
-comments and quotes differ. They are only imported, and only recognized by their name."""
+comments and quotes differ. They are only imported. Without `--format`, only their name identifies them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 
 from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, unix_lines
 
-__all__ = ["read"]
+__all__ = ["read", "refuse_shell_syntax"]
 
 _BLANKS: Final = " \t\f"
 _ENTRY: Final = re.compile(r"((?:\\.|[^\\=: \t\f])*)[ \t\f]*[=:]?[ \t\f]*(.*)")
@@ -19,25 +19,34 @@ _QUOTED: Final = re.compile(r"""("(\\.|[^"\\])*"|'(\\.|[^'\\])*')\s*(#.*)?$""", 
 
 
 def read(text: str) -> Contents:
-    """Parse the file. Raises BadFile, also if it seems to be written for a shell, which would read other values."""
+    """Parse the file. Raises BadFile."""
     rows = []
+    for number, line in _join_lines(unix_lines(text).split("\n")):
+        name, value = _split_entry(line)
+        rows.append(Row(_unescape(name, number), _unescape(value, number), number))
+    return Contents(Format.properties, rows)
+
+
+def refuse_shell_syntax(text: str) -> None:
+    """Raise BadFile if the file seems to be written for a shell, which would read other values than Java."""
     lines = unix_lines(text).split("\n")
     for number, line in _join_lines(lines):
-        entry = _ENTRY.fullmatch(line)
-        assert entry is not None
-        name, value = entry.groups()
+        _name, value = _split_entry(line)
         if re.match(r"export\s+[\w.-]+=", line):
             raise BadFile("Java reads `export` as a name; pass --format env to read this as a shell does", number)
         if _is_quoted(value, lines, number):
             raise BadFile(
-                "Java keeps the quotes around this value, but a .env file does not; write a backslash before the "
-                "first quote to keep them, or pass --format env to drop them",
+                "Java keeps the quotes around this value, but a .env file does not; pass --format properties to keep "
+                "them, or --format env to drop them",
                 number,
             )
 
-        rows.append(Row(_unescape(name, number), _unescape(value, number), number))
 
-    return Contents(Format.env, rows)
+def _split_entry(line: str) -> tuple[str, str]:
+    """Return the name and the value of an entry, both still with their escapes."""
+    entry = _ENTRY.fullmatch(line)
+    assert entry is not None
+    return entry[1], entry[2]
 
 
 def _is_quoted(value: str, lines: list[str], number: int) -> bool:

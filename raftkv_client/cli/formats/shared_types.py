@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv_client.errors import InvalidRequest
 
-__all__ = ["BadFile", "Contents", "Format", "Row", "Unfit", "check_prefix", "key_name", "unix_lines"]
+__all__ = ["BadFile", "Contents", "ExportFormat", "Format", "Row", "Unfit", "check_prefix", "key_name", "unix_lines"]
 
 
 class Format(str, Enum):
-    """The choices of `--format`."""
+    """A file format. These are the choices of `raftkv import --format`."""
 
     ndjson = "ndjson"
     env = "env"
@@ -23,11 +23,12 @@ class Format(str, Enum):
     tsv = "tsv"
     consul = "consul"
     etcd = "etcd"
+    properties = "properties"
 
     @property
     def is_relative(self) -> bool:
         """Whether this is a configuration file format, in which keys are relative to the prefix."""
-        return self in (Format.env, Format.json, Format.yaml, Format.toml)
+        return self in (Format.env, Format.json, Format.yaml, Format.toml, Format.properties)
 
     @property
     def has_types(self) -> bool:
@@ -37,7 +38,17 @@ class Format(str, Enum):
     @property
     def is_line_based(self) -> bool:
         """Whether a truncated file in this format may still parse."""
-        return self in (Format.env, Format.yaml, Format.toml, Format.csv, Format.tsv)
+        return self in (Format.env, Format.yaml, Format.toml, Format.csv, Format.tsv, Format.properties)
+
+
+if TYPE_CHECKING:
+    # Type checkers cannot follow an enum whose members are computed.
+    ExportFormat = Format
+else:
+    ExportFormat = Enum(
+        "ExportFormat", {each.name: each.value for each in Format if each is not Format.properties}, type=str
+    )
+    """The choices of `raftkv export --format`."""
 
 
 class BadFile(Exception):

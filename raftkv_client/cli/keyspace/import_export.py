@@ -21,7 +21,7 @@ from raftkv_client.cli.confirm_changes import Yes, confirm, count_differences, d
 from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command
 from raftkv_client.cli.formats import etcd_file
 from raftkv_client.cli.formats.detection import format_of_lines, may_be_settings, refuse_other_files, warn_of_base64
-from raftkv_client.cli.formats.shared_types import BadFile, Format, Row, Unfit, check_prefix, key_name
+from raftkv_client.cli.formats.shared_types import BadFile, ExportFormat, Format, Row, Unfit, check_prefix, key_name
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.cli.keyspace.etcd_json_import import import_etcd, skip_revisions
 from raftkv_client.cli.keyspace.ndjson_streams import stream_export, stream_import
@@ -42,7 +42,7 @@ def export_keys(
     prefix: Annotated[str, typer.Argument(help="Only keys that begin with this.")] = "",
     *,
     given: Annotated[
-        Format | None,
+        ExportFormat | None,
         typer.Option(
             "--format", help="The format to write; default: ndjson, or json with --typed.", show_default=False
         ),
@@ -62,7 +62,8 @@ def export_keys(
     The formats env, json, yaml and toml leave the prefix out of the keys; give it
     to `raftkv import --prefix`. Only NDJSON includes keys with a lease.
     """
-    chosen = given or (Format.json if typed else Format.ndjson)
+    default = Format.json if typed else Format.ndjson
+    chosen = Format(given.value) if given else default
     if typed and not chosen.has_types:
         raise InvalidRequest(f"{chosen.value} has no types; --typed needs --format json, yaml or toml")
     if as_json and chosen not in (Format.ndjson, Format.json):
@@ -140,7 +141,8 @@ def import_keys(
 ) -> None:
     """Set many keys from a file.
 
-    It may be .env, JSON, YAML, TOML, CSV, TSV, or an export of RaftKV, etcd or Consul.
+    It may be .env, JSON, YAML, TOML, CSV, TSV, Java's properties, or an export of
+    RaftKV, etcd or Consul.
 
     Only keys that differ are written, in one transaction if they fit. Keys that
     have a time to live or a lease in the file are skipped.

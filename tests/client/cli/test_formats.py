@@ -175,7 +175,7 @@ PIECES = [
 TEXTS = st.lists(st.sampled_from(PIECES), max_size=4).map("".join)
 
 
-@pytest.mark.parametrize("chosen", [each for each in Format if each is not Format.ndjson])
+@pytest.mark.parametrize("chosen", [each for each in Format if each not in (Format.ndjson, Format.properties)])
 @settings(max_examples=15)
 @given(data=st.data())
 def test_export_round_trips_byte_for_byte(chosen: Format, data: st.DataObject) -> None:
@@ -323,3 +323,60 @@ def test_properties_file_that_is_also_toml_warns_if_its_keys_differ() -> None:
     (note,) = formats.read(b"db.port = 1\n", "a.properties", None).notes
     assert "--format toml for keys such as 'db/port'" in note
     assert formats.read(b"port = 1\n", "a.properties", None).notes == []
+
+
+@pytest.mark.parametrize("name", ["-", "app.yaml", "app.properties"])
+def test_format_properties_applies_javas_rules_whatever_the_name(name: str) -> None:
+    """The option also settles that quotes are part of a value."""
+    text = 'url=jdbc\\:h2\nname=M\\u00fcller\nsecret=ab #1\nquoted="x"\n'
+    expected = {"url": "jdbc:h2", "name": "Müller", "secret": "ab #1", "quoted": '"x"'}
+    assert read(name, text, Format.properties) == expected
+
+
+@pytest.mark.parametrize("name", ["-", "/dev/fd/63"])
+@pytest.mark.parametrize("value", ["a\\:b", "a\\=b", "M\\u00fcller"])
+def test_piped_java_escapes_are_kept_and_warned_of(name: str, value: str) -> None:
+    """The warning names the option, and so does the error if the guessed format does not fit."""
+    contents = formats.read(f"a={value}\n".encode(), name, None)
+    assert [row.value.decode() for row in contents.rows] == [value]
+    (note,) = contents.notes
+    assert "--format properties" in note
+    with pytest.raises(BadFile, match="--format properties"):
+        read(name, f"a = {value}\n")
+
+
+@pytest.mark.parametrize(
+    ("name", "data", "chosen"),
+    [
+        ("-", b'{"a": "M\\u00fcller"}', None),
+        ("-", b"a=C:\\users\n", None),
+        ("-", b"a=b\\:c\n", Format.env),
+        (".env", b"a=b\\:c\n", None),
+    ],
+)
+def test_no_warning_of_java_escapes_if_the_format_is_clear(name: str, data: bytes, chosen: Format | None) -> None:
+    """JSON, other backslashes, a given format and a known name are imported silently."""
+    assert formats.read(data, name, chosen).notes == []
+
+
+@pytest.mark.parametrize("encoding", ["latin-1", "utf-8", "utf-8-sig", "utf-16"])
+def test_properties_are_read_in_each_encoding(encoding: str) -> None:
+    """ISO-8859-1 gives the same values as Unicode, from a named file and from a pipe."""
+    data = "# für\r\ngreeting=Grüße\r\n".encode(encoding)
+    assert read("a.properties", data) == read("-", data, Format.properties) == {"greeting": "Grüße"}
+
+
+@pytest.mark.parametrize(
+    ("name", "data", "cause"),
+    [
+        ("a.properties", b"\xef\xbb\xbfa=\xfc\n", "not UTF-8"),
+        ("a.properties", b'{"a": "\xfc"}', "not UTF-8"),
+        ("a.env", b"a=\xfc\n", "not UTF-8"),
+        ("a.properties", b"\xff\xd8\xff\xe0\x10JFIF\x01", "binary"),
+        ("a.properties", "a=ü\n".encode("utf-16-le"), "UTF-16"),
+    ],
+)
+def test_latin_1_is_only_a_fallback_for_properties_text(name: str, data: bytes, cause: str) -> None:
+    """A byte order mark, another format and binary content each rule it out."""
+    with pytest.raises(BadFile, match=cause):
+        read(name, data)

@@ -307,3 +307,12 @@ def test_env_export_warns_of_names_that_a_shell_cannot_set(run: Run, db: Client,
     db.put(f"my-app/{name}", "5")
     result = run("export", "my-app/", "--format", "env")
     assert (result.stdout.decode(), b"a shell cannot set" in result.stderr) == (f"{name}=5\n", name != "pool_size")
+
+
+def test_format_properties_is_offered_only_for_import(run: Run, db: Client) -> None:
+    """Piped properties get Java's values below the prefix, and an export lists its other choices."""
+    run("import", "--format", "properties", "--prefix", "app/", stdin=b"name=M\\u00fcller \xe4\n")
+    assert db.get("app/name").text == "Müller ä"
+    refused = run("export", "--format", "properties")
+    assert refused.returncode == ExitCode.CONFIGURATION
+    assert b"is not one of" in refused.stderr
