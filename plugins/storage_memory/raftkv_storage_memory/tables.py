@@ -12,8 +12,9 @@ older one. As a result,
 
 A key that exists only in some pin's notes stays in the index as a *tombstone*, so that all snapshots share one index.
 
-Threads: one writer, any number of readers. The lock is held for one look-up, one chunk of a scan or one slice of a
-commit, never for a whole scan or commit.
+Threads: one writer, any number of readers. The lock is held for one chunk of a scan or one slice of a commit, never
+for a whole scan or commit. A get takes no lock, because a signal handler may interrupt it and then wait for the
+writer. It relies on the order of the writer's steps instead; see `_row_at`.
 """
 
 from __future__ import annotations
@@ -89,8 +90,7 @@ class MemoryTables:
         """Return a row as of the snapshot `pin`."""
         found = self._tables[table]
         self.check_open()
-        with self._lock:
-            return _row_at(found, key, pin)
+        return _row_at(found, key, pin)
 
     def scan(
         self, table: str, start: bytes, end: bytes | None, reverse: bool, pin_now: Callable[[], Pin]
@@ -160,8 +160,9 @@ class MemoryTables:
                 self._newest_pin = older
 
             if older is not None:
-                older.newer = newer
+                # Merge first, or a concurrent get could find the notes in neither pin.
                 _merge_notes(pin.notes, older.notes)
+                older.newer = newer
             else:
                 self._drop_tombstones(pin)
 
@@ -271,13 +272,19 @@ class MemoryTables:
 
 
 def _row_at(table: _Table, key: bytes, pin: Pin | None) -> bytes | None:
-    """Return a row as the snapshot `pin` sees it: from the oldest undo log since then, or else the live row."""
+    """Return a row as the snapshot `pin` sees it: from the oldest undo log since then, or else the live row.
+
+    This needs no lock, as it reads in the opposite order of the writer. The writer saves a note before it replaces
+    the live row, and merges a closed pin's notes into the older pin before it unlinks the closed pin.
+    """
+    live_row = table.rows.get(key)
     while pin is not None:
+        newer = pin.newer
         notes = pin.notes.get(table.name)
         if notes is not None and key in notes:
             return notes[key]
-        pin = pin.newer
-    return table.rows.get(key)
+        pin = newer
+    return live_row
 
 
 def _merge_notes(notes: dict[str, _Rows], older: dict[str, _Rows]) -> None:
