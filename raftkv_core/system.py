@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 __all__ = [
     "IS_LINUX",
     "MAPS_FILL_FILES",
+    "address_space_limit",
     "allocate",
     "allocated_bytes",
     "boottime",
@@ -81,6 +82,7 @@ def sync_file(descriptor: int) -> None:
 
 if sys.platform != "win32":
     import fcntl
+    import resource
 
     def open_file(path: Path, flags: int) -> int:
         """Open a file or directory so that it can be renamed or removed while open. A new file gets mode 0600."""
@@ -118,6 +120,11 @@ if sys.platform != "win32":
     def allocated_bytes(status: os.stat_result) -> int:
         """Return the disk space that a file takes."""
         return status.st_blocks * 512
+
+    def address_space_limit() -> int | None:
+        """Return the process's limit on address space (`ulimit -v`) in bytes, or None if it has none."""
+        limit_bytes, _hard_limit = resource.getrlimit(resource.RLIMIT_AS)
+        return None if limit_bytes == resource.RLIM_INFINITY else limit_bytes
 
     def can_map(size: int) -> bool:
         """Return whether the process has `size` bytes of address space left for a memory map."""
@@ -196,6 +203,9 @@ else:
 
     def allocated_bytes(status: os.stat_result) -> int:
         return status.st_size
+
+    def address_space_limit() -> int | None:
+        return None
 
     def can_map(size: int) -> bool:
         return size < sys.maxsize // 2

@@ -20,7 +20,7 @@ import lmdb
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.storage import TABLES
-from raftkv_core.system import can_map, open_file, read_at
+from raftkv_core.system import address_space_limit, can_map, open_file, read_at
 from raftkv_storage_lmdb.btree_reader import IS_SUPPORTED, BTreeReader, LeafSizes
 from raftkv_storage_lmdb.environment import (
     DATA_NAME,
@@ -44,6 +44,7 @@ _CLOSED: Final = "lmdb: the storage was closed; open it again"
 
 _EXCESS_STEP_BYTES: Final = 16 << 20
 """Beyond `size_max`, the map grows in these steps."""
+_SMALL_STEP_BYTES_MIN: Final = 1 << 20
 _FULL_BYTES: Final = 1 << 20
 """With less free space, a file system counts as full when a commit fails."""
 
@@ -61,14 +62,18 @@ class Database:
     ) -> None:
         self._folder = folder
         self._size_max = settings.size_max
-        self.lock = threading.Lock()
-        """Held to begin and end read transactions, and to resize the memory map."""
+        self.lock = threading.RLock()
+        """Held to begin and end read transactions, and to resize the memory map.
+
+        It is reentrant because a finalizer may read an embedded store on the thread that is resizing the map.
+        """
         self.reads: set[LmdbRead] = set()
         """The open read transactions."""
         self._writing = False
         self._closed = False
         self._refuses_reads = False
         self._map_fixed = False
+        """Whether the address space was too small at the last attempt to enlarge the map."""
         self.may_exceed_limit = False
         """Whether the next write transaction may grow the file beyond `size_max`."""
 
@@ -83,7 +88,8 @@ class Database:
             self._env.close()
             raise
 
-        self._map_bytes = self._env.info()["map_size"]
+        self._map_bytes: int = self._env.info()["map_size"]
+        self._next_map_bytes = self._map_bytes
         self._page_bytes = self._env.stat()["psize"]
         self._has_known_format = IS_SUPPORTED and settings.engine == "0.9"
         self._leaf_sizes: LeafSizes | None = None
@@ -217,7 +223,7 @@ class Database:
         """
         info = self._env.info()
         left = self._map_bytes - (info["last_pgno"] + 1) * self._page_bytes
-        if left >= self._map_bytes // 4 or self._map_fixed or self._is_at_limit:
+        if left >= self._map_bytes // 4 or self._is_at_limit:
             return
         old_snapshots = any(read.txn.id() != info["last_txnid"] for read in self.reads)
         if old_snapshots and left >= self._map_bytes // 16:
@@ -230,20 +236,33 @@ class Database:
         return 0 < self._size_max < self._map_bytes + self._page_bytes  # a map has whole pages
 
     @property
-    def _next_map_bytes(self) -> int:
+    def _wanted_map_bytes(self) -> int:
         if self._is_at_limit:
             return self._map_bytes + _EXCESS_STEP_BYTES
         return min(2 * self._map_bytes, self._size_max or 2 * self._map_bytes)
 
     def can_grow(self) -> bool:
-        """Return whether the memory map can be enlarged.
+        """Return whether the memory map can be enlarged, and choose its next size.
 
         Check before resizing: LMDB unmaps the old map first, and would be left with none if the new mapping failed.
         """
         if self._is_at_limit and not self.may_exceed_limit:
             return False
-        self._map_fixed = self._map_fixed or not can_map(self._next_map_bytes)
+        self._next_map_bytes = self._largest_possible_map_bytes()
+        self._map_fixed = self._next_map_bytes == self._map_bytes
         return not self._map_fixed
+
+    def _largest_possible_map_bytes(self) -> int:
+        """Return the map's wanted size, a smaller step if address space is short, or else its current size."""
+        wanted_bytes = self._wanted_map_bytes
+        if can_map(wanted_bytes):
+            return wanted_bytes
+
+        # Under `ulimit -v`, only the added bytes count. As much again must stay free for the rest of the process.
+        step_bytes = max(_SMALL_STEP_BYTES_MIN, self._map_bytes // 8 // self._page_bytes * self._page_bytes)
+        if address_space_limit() is not None and can_map(2 * step_bytes):
+            return min(wanted_bytes, self._map_bytes + step_bytes)
+        return self._map_bytes
 
     def grow_and_begin(self) -> Transaction[bytes]:
         """Enlarge the map and begin a write transaction, after the previous one failed because the map was full."""
@@ -272,7 +291,8 @@ class Database:
     @property
     def limit_bytes(self) -> int | None:
         """Maximum size of the data file; None if only the file system limits it."""
-        if self._map_fixed and not self._is_at_limit:
+        # Check again, as the process may have freed memory since, and a full store gets no write that would notice.
+        if self._map_fixed and not self._is_at_limit and self._largest_possible_map_bytes() == self._map_bytes:
             return self._map_bytes
         return self._size_max or None
 

@@ -63,6 +63,7 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
     If the system refuses the map's size, halve it until the file would barely fit.
     """
     map_size = _map_size(folder, settings)
+    smallest_size = _file_bytes(folder) + (1 << 20)
     while True:
         try:
             return lmdb.open(
@@ -78,8 +79,8 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
                 lib_version=_LIB_VERSIONS[settings.engine],
             )
         except lmdb.Error as error:
-            if error.code in _TOO_LARGE_FOR_THE_SYSTEM and map_size // 2 >= _file_bytes(folder) + (1 << 20):
-                map_size //= 2
+            if error.code in _TOO_LARGE_FOR_THE_SYSTEM and map_size > smallest_size:
+                map_size = max(map_size // 2, smallest_size)
                 continue
 
             # LMDB maps as much as the file's header says. If our own size would fit, the header claims too much.

@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from threading import Lock
+from threading import RLock
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import lmdb
@@ -54,7 +54,7 @@ _Rows = Iterator[tuple[bytes, bytes]]
 class Owner(Protocol):
     """The part of `Database` that its transactions use."""
 
-    lock: Lock
+    lock: RLock
     reads: set[LmdbRead]
     read_ahead: ReadAhead
 

@@ -226,3 +226,42 @@ def test_limited_address_space_gets_a_smaller_map(directory: Path) -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
     assert done.stdout == "done\n"
+
+
+SHORT_ADDRESS_SPACE = """
+import mmap, pathlib, resource, sys
+from raftkv_core.errors import StorageFull
+from raftkv_testing.storage import fill
+from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
+from raftkv_storage_lmdb.plugin import LmdbSettings
+
+MIB = 1 << 20
+settings = LmdbSettings(reserve_bytes=0, map_size=32 * MIB)
+storage = LmdbStorage(pathlib.Path(sys.argv[1]), settings)
+limit = int(open("/proc/self/statm").read().split()[0]) * mmap.PAGESIZE + 30 * MIB
+resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
+programs_memory = mmap.mmap(-1, 24 * MIB)
+
+def fill_up():
+    try:
+        while True:
+            fill(storage, {"kv": {b"%d" % storage.figures()["rows"]: bytes(250_000)}})
+    except StorageFull:
+        return storage.figures()["map_bytes"]
+
+assert fill_up() == storage.space().limit_bytes == 32 * MIB
+programs_memory.close()
+assert not storage.space().limit_bytes
+assert fill_up() > 40 * MIB
+rows = storage.figures()["rows"]
+storage.close()
+assert LmdbStorage(pathlib.Path(sys.argv[1]), settings).figures()["rows"] == rows
+"""
+
+
+@pytest.mark.long
+def test_map_grows_in_small_steps_once_the_program_frees_address_space(directory: Path) -> None:
+    """A map that cannot double still grows, and the larger store opens again under the same limit."""
+    command = [sys.executable, "-c", SHORT_ADDRESS_SPACE, str(directory)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
