@@ -1,4 +1,4 @@
-"""Ctrl-C on one thread keeps no other thread from the store."""
+"""Ctrl-C on one thread keeps no other thread from the store, and leaves no lock held."""
 
 from __future__ import annotations
 
@@ -69,3 +69,40 @@ def test_interrupted_open_releases_the_directory_lock(tmp_path, monkeypatch, thr
             with pytest.raises(KeyboardInterrupt):
                 db.get("a")
         assert db.add("a") == 1
+
+
+def interrupt_block_exit(number, lock):
+    """Run a block, and interrupt the nth function that its `__exit__` enters. Returns False if there are fewer."""
+    entered = count()
+
+    def profile(frame, event, _argument):
+        # Python ignores an interrupt in a callback of `weakref`, so only the client's own functions count.
+        is_in_client = frame.f_globals["__name__"].startswith("raftkv_client")
+        if event == "call" and is_in_client and next(entered) == number:
+            raise KeyboardInterrupt
+
+    gc.disable()
+    try:
+        with lock:
+            sys.setprofile(profile)
+    except KeyboardInterrupt:
+        return True
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    return False
+
+
+def test_interrupted_block_exit_releases_the_lock(tmp_path):
+    """Only an interrupt before the first statement of `__exit__` leaves it held, and `release()` then frees it."""
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        lock = db.lock("job", ttl=3_600, wait=DEADLINE_S / 2)
+        assert interrupt_block_exit(0, lock)
+        assert lock.locked()
+        lock.release()
+
+        # These calls cover the bookkeeping before the request. Each round must first acquire the same lock again.
+        for number in range(1, 30):
+            assert interrupt_block_exit(number, lock)
+        with lock:
+            pass
