@@ -83,7 +83,7 @@ def os_errors(name: str, operation: str) -> Iterator[None]:
         yield
     except OSError as error:
         if error.errno in _NO_SPACE:
-            raise StorageFull(f"{name}: {operation}: the file system is full: free space on it") from error
+            raise StorageFull(f"{name}: {operation}: the file system is full; free space on it") from error
         raise StorageError(f"{name}: {operation} failed: {error}") from error
 
 

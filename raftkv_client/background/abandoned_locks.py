@@ -82,7 +82,9 @@ def limit_releases(operations: Operations) -> None:
 
 
 def pending_releases(operations: Operations | None = None) -> list[_Release]:
-    """Return the background releases whose grace period has not expired, for one client or by default for all."""
+    """Return the background releases that the caller should wait for, for one client or by default for all."""
+    if operations and operations.nodes.would_deadlock:
+        return []
     return [release for release in _list_releases(operations) if release.grace_s > 0]
 
 

@@ -10,6 +10,7 @@ import typer
 
 from raftkv_client.cli.printing import printable
 from raftkv_client.connections.local import folder_of, is_local, lacks_store
+from raftkv_client.connections.nodes import split_urls
 from raftkv_client.errors import InvalidRequest
 
 __all__ = ["IfMissing", "choose_store"]
@@ -31,8 +32,9 @@ def choose_store(url: str, if_missing: IfMissing) -> str:
 
     Raises InvalidRequest, or ValueError for an invalid URL.
     """
-    address = url.strip().rstrip("/")
-    is_one_file_url = address.startswith("file:") and is_local(address) and "," not in url
+    urls = split_urls(url)
+    address = urls[0].rstrip("/") if len(urls) == 1 else ""
+    is_one_file_url = address.startswith("file:") and is_local(address)
     if if_missing is IfMissing.CREATE or not is_one_file_url:
         return url
 

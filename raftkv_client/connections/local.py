@@ -13,7 +13,7 @@ import socket
 import sys
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Final, Protocol
@@ -56,6 +56,9 @@ class Store(Protocol):
 
     def is_removed(self) -> bool:
         """Return whether the open store's files are gone. `connect` then reports that, once."""
+
+    def needs_this_thread(self) -> bool:
+        """Return whether the store runs on the calling thread, or is being opened by it. New in 0.1.12."""
 
     def get(self, key: bytes) -> tuple[Entry | None] | None:
         """Read a key directly, without HTTP.
@@ -185,6 +188,9 @@ class LocalStore:
         """The normalized URL, which is the same for all spellings of a path."""
         self._shared = _STORES.get(self.address) or _STORES.setdefault(self.address, _Shared(_load(scheme, name)))
         self._user = object()
+        # A separately installed `raftkv` may be older than this client, and lack the method.
+        self.needs_this_thread: Callable[[], bool] = getattr(self._shared.store, "needs_this_thread", lambda: False)
+        """Returns whether the caller is a finalizer or signal handler that has interrupted the store's own work."""
         weakref.finalize(self, self._shared.release_soon, self._user).atexit = False
 
     def connect(self, timeout_s: float) -> socket.socket:
@@ -230,7 +236,8 @@ class LocalStore:
         """
         if sys.is_finalizing():
             return
-        if threading.current_thread().name.startswith("raftkv-"):
+        # Before 0.1.12, a store's threads can only be recognized by their names.
+        if self.needs_this_thread() or threading.current_thread().name.startswith("raftkv-"):
             self._shared.release_soon(self._user)
         else:
             self._shared.release(self._user)
@@ -249,7 +256,8 @@ def folder_of(url: str) -> str:
     elif not path or path.startswith("//"):
         raise ValueError(f"expected a folder, as in file:./store or file:///var/store, not {url!r}")
 
-    folder = Path(path).expanduser().resolve()
+    # Before Python 3.13, `Path.resolve` raises RuntimeError for a loop of links. Opening the store reports that.
+    folder = Path(os.path.realpath(Path(path).expanduser()))
     if is_like_sqlite and not (folder / "node1").exists():  # release 0.1.5 made such folders
         raise ValueError(
             f"{url!r} is a SQLite URL; write file:FOLDER without options, or memory: for a store in memory"

@@ -20,7 +20,17 @@ from raftkv_client.connections.request_log import OUTAGE_MIN_S, REMINDER_S, Outa
 from raftkv_client.connections.tls import CERTIFICATE_FILE, TlsFiles
 from raftkv_client.system import clock
 
-__all__ = ["CERTIFICATE_FILE", "DEFAULT_URL", "NO_RIVALS", "Node", "Nodes", "Overtaken", "Rivals", "mask_passwords"]
+__all__ = [
+    "CERTIFICATE_FILE",
+    "DEFAULT_URL",
+    "NO_RIVALS",
+    "Node",
+    "Nodes",
+    "Overtaken",
+    "Rivals",
+    "mask_passwords",
+    "split_urls",
+]
 
 DEFAULT_URL: Final = "http://127.0.0.1:8080"
 _REFUSED_EPOCHS_MAX: Final = 8
@@ -34,6 +44,8 @@ _USERINFO: Final = r"""(?x)
     (?: (?!://) [^@] )* @          # the password, which may have unescaped commas and slashes
     (?: [^,]* @ )?                 # its rest, if it has an @
 """
+_NODE_ADDRESS: Final = r"\w+://.*|[^/\\]+:\d+/*"
+"""Matches a URL with a scheme, or `host:port`."""
 
 
 class Node:
@@ -107,7 +119,7 @@ class Nodes:
         OSError for an unreadable file."""
         if urls is None:
             urls = os.environ.get("RAFTKV_URL") or DEFAULT_URL
-        given = mask_passwords(urls).split(",") if isinstance(urls, str) else urls
+        given = split_urls(mask_passwords(urls)) if isinstance(urls, str) else urls
         if isinstance(given, os.PathLike):
             raise TypeError(f"expected URLs, not a path; for a store in that folder, write {f'file:{given}'!r}")
 
@@ -149,6 +161,11 @@ class Nodes:
     def have_answered(self) -> bool:
         """Whether any node has ever responded. Until then the URL may be wrong, so calls limit their retries."""
         return any(node.has_answered for node in self.all)
+
+    @property
+    def would_deadlock(self) -> bool:
+        """Whether the store is embedded and depends on the calling thread, which therefore must not wait for it."""
+        return self.local is not None and self.local.needs_this_thread()
 
     def leave(self, node: Node, to: Node | None = None, reason: str = "unreachable") -> None:
         """Switch to another node, by default the next, unless another thread has already done so."""
@@ -250,6 +267,15 @@ class Nodes:
         if self._tls is None:
             self._tls = TlsFiles(self._ca_file, os.environ.get(CERTIFICATE_FILE))
         return self._tls
+
+
+def split_urls(urls: str) -> list[str]:
+    """Split comma-separated URLs. In a `file:` or `memory:` URL, a comma is part of the name unless a URL follows."""
+    parts = [part.strip() for part in urls.split(",") if part.strip()]
+    if len(parts) < 2 or not is_local(parts[0].rstrip("/")):
+        return parts
+    has_second_url = any(is_local(part) or re.fullmatch(_NODE_ADDRESS, part) for part in parts[1:])
+    return parts if has_second_url else [urls.strip()]
 
 
 def mask_passwords(urls: str) -> str:

@@ -165,8 +165,8 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
 
     `timeout` applies unless the call has its own. Raises RequestError.
     """
-    if nodes.local and sys.is_finalizing():
-        raise Unavailable(f"{nodes} was closed at interpreter exit; make final calls in `atexit`", code="cannot_open")
+    if nodes.local:
+        _check_embedded_store_can_respond(nodes)
 
     began = clock()
     until = began + (timeout if call.timeout is None else seconds(call.timeout))
@@ -216,6 +216,18 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
     finally:
         if progress.overdue:
             progress.overdue.close()
+
+
+def _check_embedded_store_can_respond(nodes: Nodes) -> None:
+    """Raise Unavailable if the caller would wait for threads that cannot run."""
+    if sys.is_finalizing():
+        raise Unavailable(f"{nodes} was closed at interpreter exit; make final calls in `atexit`", code="cannot_open")
+    if nodes.would_deadlock:
+        raise Unavailable(
+            f"{nodes} would wait for itself: a finalizer (`__del__`) or signal handler has called it on a thread "
+            "that is running or opening the store. Nothing was sent; make the call from another thread",
+            code="would_deadlock",
+        )
 
 
 class _RetryState:

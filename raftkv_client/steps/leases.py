@@ -169,6 +169,9 @@ class Hold:
         self.end()
         if not self._unreleased:
             return True
+        if self.operations.nodes.would_deadlock:
+            # This is a finalizer on the store's thread. As in an outage, a background thread releases the lease.
+            return True
 
         timeout = timeout or min(self.ttl, self.operations.timeout)
         call = Call(self._removal(self._unreleased), lambda _answer: True, timeout=timeout, needs_outcome=False)

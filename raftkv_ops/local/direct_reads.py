@@ -26,6 +26,7 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.interfaces.transport import InProcessTransport
 from raftkv_core.limits import KEY_BYTES_MAX
 from raftkv_core.values import Record
+from raftkv_server._util.store_threads import current_store
 from raftkv_server.fsm.storage.buffer import MISSING
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.node.assembly import Assembly
@@ -73,6 +74,18 @@ class DirectReads(InProcessTransport):
 
     def get(self, key: bytes) -> tuple[Entry | None] | None:
         """Return the key's entry in a 1-tuple, or None if the caller must fall back to HTTP. Thread-safe."""
+        if current_store() is None:
+            return self._get(key)
+
+        # This is a finalizer on a store's thread. The lock's holder may be waiting for that thread.
+        if not self._view_lock.acquire(blocking=False):
+            return None
+        try:
+            return self._get(key)
+        finally:
+            self._view_lock.release()
+
+    def _get(self, key: bytes) -> tuple[Entry | None] | None:
         if not 0 < len(key) <= KEY_BYTES_MAX or self._scrubber.census.unreadable_tables or self._digest_check.faulty:
             return None
 

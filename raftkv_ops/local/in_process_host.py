@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import shlex
-import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Final
@@ -20,6 +19,7 @@ from raftkv_ops.local.client_import_fallbacks import Latch
 from raftkv_ops.local.node import NodeThread
 from raftkv_ops.local.store_layout import StoreFolder
 from raftkv_ops.up.layout import ClusterOptions, lay_out
+from raftkv_server._util.store_threads import StoreThread
 from raftkv_server.process.datadir import DirectoryLock, Layout
 
 __all__ = ["Host", "cannot_share"]
@@ -48,7 +48,7 @@ class Host:
             node = _start_node(folder, registry)
             self.node: Final = node
             self.folder_id: Final = folder.identify()
-            threading.Thread(target=self._watch, name="raftkv-host", daemon=True).start()
+            StoreThread(self._watch, "raftkv-host").start()
         except BaseException:  # Ctrl-C too: without its thread, a host would keep the folder for ever
             if node is not None:
                 node.stop()

@@ -7,7 +7,6 @@ import shlex
 import stat
 import subprocess
 import sys
-import threading
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +14,7 @@ from typing import Any, Final
 
 from raftkv_core import system
 from raftkv_ops.local.store_layout import StoreFolder
+from raftkv_server._util.store_threads import StoreThread
 
 __all__ = ["STARTED", "find_python", "is_closed_to_owner", "launch_server"]
 
@@ -76,7 +76,9 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
 
     def failure(reason: object) -> OSError:
         if not account:
-            return OSError(f"cannot start its server: {reason}")
+            cannot_run_python = isinstance(reason, (FileNotFoundError, PermissionError))
+            advice = f"; check that this user can run {python}" if cannot_run_python else ""
+            return OSError(f"cannot start its server: {reason}{advice}")
         return OSError(
             f"cannot start its server as user {account['user']}, who owns it: {reason}. That user must be able to "
             f"run {python} and to reach the folder. If only root uses the store, run `chown -R root "
@@ -114,7 +116,7 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
         else:
             started.set_result(None)
 
-    threading.Thread(target=report, name="raftkv-launch", daemon=True).start()
+    StoreThread(report, "raftkv-launch").start()
     return started
 
 

@@ -33,7 +33,7 @@ class MemoryLock:
         self.release()
         for program in (PROGRAM_ID, multiprocessing.current_process().authkey):
             digest = hashlib.sha256(program + self._name).hexdigest()
-            path = Path(tempfile.gettempdir(), f"raftkv-memory-{digest[:32]}.lock")
+            path = Path(_find_temporary_directory(), f"raftkv-memory-{digest[:32]}.lock")
             descriptor = system.open_file(path, os.O_RDWR | os.O_CREAT)
             try:
                 system.lock(descriptor)
@@ -52,3 +52,13 @@ class MemoryLock:
         """Close the lock descriptors without deleting the lock files, as a forked child must."""
         while self._held:
             os.close(self._held.popitem()[1])
+
+
+def _find_temporary_directory() -> str:
+    """Return the directory for temporary files. Raises OSError."""
+    try:
+        return tempfile.gettempdir()
+    except FileNotFoundError as error:
+        # Python also reports a missing directory if no file at all can be opened. This raises the real error then.
+        os.close(os.open(os.devnull, os.O_RDONLY))
+        raise OSError(f"{error.strerror}; set TMPDIR to a writable directory with free space") from error

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack, closing
@@ -19,6 +18,7 @@ from functools import partialmethod
 from typing import Any, Final
 
 from msgspec import structs
+from raftkv_storage_lmdb.plugin import LmdbSettings
 from raftkv_transport_http_falcon.serving.in_process import InProcessHttp
 
 from raftkv_core import system
@@ -30,6 +30,7 @@ from raftkv_core.registry import Registry
 from raftkv_ops.local.client_import_fallbacks import Latch
 from raftkv_ops.local.direct_reads import DirectReads
 from raftkv_ops.local.park_loops_at_exit import park_at_exit
+from raftkv_server._util.store_threads import StoreThread
 from raftkv_server._util.threads import thread_pool
 from raftkv_server.frontend.write_checks import selected_checks
 from raftkv_server.node.runtime import NodeRuntime
@@ -41,6 +42,8 @@ from raftkv_server.process.structured_logging import ignore_abandoned_requests
 __all__ = ["NodeThread"]
 
 _HELPER_THREADS: Final = 2
+_FIRST_MAP_SHARE: Final = 1 / 16
+"""The largest part of a limited address space that a small store takes for its map."""
 
 
 class _Logger:
@@ -70,6 +73,21 @@ def _fit_to_disk(config: Config, data: DataDirectory) -> Config:
     return structs.replace(config, limits=structs.replace(config.limits, space_low_bytes=low_bytes))
 
 
+def _fit_to_address_space(config: Config) -> None:
+    """Under `ulimit -v`, start LMDB with a small map, which grows when needed. The rest belongs to the program."""
+    limit_bytes = system.address_space_limit()
+    if limit_bytes is None or config.storage.name != "lmdb":
+        return
+
+    default_bytes = LmdbSettings().map_size
+    if config.storage.settings.get("map_size", default_bytes) != default_bytes:
+        return
+    map_bytes = default_bytes
+    while map_bytes > limit_bytes * _FIRST_MAP_SHARE:
+        map_bytes //= 2
+    config.storage.settings["map_size"] = map_bytes
+
+
 class _Runtime(NodeRuntime):
     """A node runtime that serves HTTP itself, without worker processes."""
 
@@ -77,6 +95,7 @@ class _Runtime(NodeRuntime):
         super().__init__(_fit_to_disk(config, data), registry, data, logger=_Logger())
         self._env = replace(self._env, is_embedded=True, make_checks=selected_checks(config, registry))
         self._listens = listens
+        _fit_to_address_space(config)
         reserve_bytes = config.storage.settings.get("reserve_bytes")
         if reserve_bytes:
             fitting = growing_segment_bytes(config.log, self._env.used_bytes(data.path))
@@ -114,7 +133,7 @@ class NodeThread:
         """Set by the thread itself: after Ctrl-C in `Thread.start`, it may never run."""
         self._stopping: Future[None] = Future()
         load_selected(config, registry)
-        thread = threading.Thread(target=self._run, args=(config, registry, listens), name="raftkv-node", daemon=True)
+        thread = StoreThread(lambda: self._run(config, registry, listens), "raftkv-node")
         try:
             thread.start()
             self._started.wait()

@@ -39,6 +39,7 @@ from raftkv_ops.local.server_connection import (
     retire_server,
 )
 from raftkv_ops.local.store_layout import StoreFolder
+from raftkv_server._util.error_advice import describe_with_advice
 from raftkv_server.frontend.sockets import allow_files
 from raftkv_server.process.datadir import DirectoryLock
 
@@ -180,7 +181,7 @@ class _Server:
 
         def tell(host: Future[Host]) -> None:
             error = host.exception()
-            reason = "" if error is None else str(error) or repr(error)
+            reason = "" if error is None else describe_with_advice(error) or repr(error)
             with suppress(OSError):  # the program has left
                 sock.sendall(reason.replace("\n", " ").encode(errors="replace") + b"\n")
 
@@ -258,7 +259,7 @@ def main() -> None:
         lock = _acquire_server_lock(folder)
         server = _prepare(folder) if lock else None
     except (RaftkvError, OSError) as error:
-        sys.exit(str(error).replace("\n", " "))
+        sys.exit(describe_with_advice(error).replace("\n", " "))
 
     _report_start()
     if lock and server:

@@ -18,6 +18,7 @@ from raftkv_core import system
 from raftkv_core._util.files import make_folder
 from raftkv_ops.local.client_import_fallbacks import may_open
 from raftkv_server.process.datadir import Layout
+from raftkv_server.process.datadir.lock import unusable_directory_error
 from raftkv_server.process.file_ownership import Owner, other_owner
 
 __all__ = ["FolderId", "StoreFolder"]
@@ -44,7 +45,7 @@ class StoreFolder:
     def create(self) -> None:
         """Create the store's directory and its `raftkv-sharing` subdirectory, both private, if missing.
 
-        Raises OSError.
+        Raises DataDirectoryError or OSError.
         """
         self.check_may_open()
         if os.path.islink(self.node) and not os.path.exists(self.node):  # noqa: PTH110, PTH114 - these never raise
@@ -66,10 +67,7 @@ class StoreFolder:
                     if owner:
                         owner.restore_ownership()
         except OSError as error:
-            raise OSError(
-                f"data directory {self.path} is unusable: {error.strerror}; make it writable for this user or choose "
-                "another directory"
-            ) from error
+            raise unusable_directory_error(self.path, error) from error
 
     def _refuse_foreign_link(self, maker: Owner) -> None:
         """Raise OSError if the `node1` symlink and the data have different owners.

@@ -28,6 +28,8 @@ from raftkv_ops.local.memory_store_lock import MemoryLock
 from raftkv_ops.local.node import NodeThread
 from raftkv_ops.local.server_connection import Purpose, dial, is_outdated, is_served, remove_dead_address
 from raftkv_ops.local.store_layout import FolderId, StoreFolder
+from raftkv_server._util.error_advice import describe_with_advice
+from raftkv_server._util.store_threads import call_for_store, current_store
 from raftkv_server.process.datadir import Layout
 
 __all__ = ["FileStore", "MemoryStore", "memory_config"]
@@ -35,6 +37,8 @@ __all__ = ["FileStore", "MemoryStore", "memory_config"]
 _RETRY_INTERVAL_S: Final = 0.02
 _SUCCESSOR_TIMEOUT_S: Final = 5.0
 """How long a program that cannot start a server waits for that of another program."""
+_OPEN_ERRORS: Final = (RaftkvError, OSError, RuntimeError)
+"""The errors that opening a store can meet. Python raises RuntimeError if the system refuses a thread."""
 
 _logger = logging.getLogger("raftkv")
 _logger.addHandler(logging.NullHandler())  # or Python would print warnings by itself
@@ -83,9 +87,9 @@ class FileStore:
                 time.sleep(_RETRY_INTERVAL_S)
         except TimeoutError as error:
             raise self.timeout_error() from error
-        except (RaftkvError, OSError) as error:
+        except _OPEN_ERRORS as error:
             self.release()
-            raise OSError(str(error)) from error
+            raise OSError(describe_with_advice(error)) from error
 
         return sock
 
@@ -100,6 +104,9 @@ class FileStore:
 
     def is_removed(self) -> bool:
         return self._folder_id is not None and self._folder_id != self._folder.identify()
+
+    def needs_this_thread(self) -> bool:
+        return current_store() is self
 
     def get(self, key: bytes) -> tuple[Entry | None] | None:
         host = self._host
@@ -181,7 +188,7 @@ class FileStore:
             self._is_opening = True
             try:
                 with suppress(DirectoryLocked):
-                    self._host = Host(folder, Registry.discover(), self._is_server_waiting)
+                    call_for_store(self, self._start_host)
                     return
             finally:
                 self._is_opening = False
@@ -199,12 +206,15 @@ class FileStore:
                 if not (self._is_shared and self._wait_for_successor(until)):
                     raise
 
+    def _start_host(self) -> None:
+        self._host = Host(self._folder, Registry.discover(), self._is_server_waiting)
+
     def _launch_server(self, python: str, timeout_s: float) -> bool:
         """Launch a server, and return whether it listens within `timeout_s`.
 
         Raises OSError if this environment cannot run it.
         """
-        launch = self._launch = self._launch or launch_server(python, self._folder)
+        launch = self._launch = self._launch or call_for_store(self, lambda: launch_server(python, self._folder))
         try:
             if not wait((launch,), timeout_s).done:
                 return False
@@ -281,26 +291,34 @@ class MemoryStore:
         """Return a new connection, starting the node on first use and after it has ended. Raises OSError."""
         if self._is_parents:
             raise OSError("the in-memory store belongs to the parent process; to share a store, use file:FOLDER")
+        try:
+            node = self._node
+            if node is None or (node.has_ended.is_set() and self._restarts):
+                node = call_for_store(self, self._start_node)
+            return node.connect()
+        except _OPEN_ERRORS as error:
+            raise OSError(describe_with_advice(error)) from error
+
+    def _start_node(self) -> NodeThread:
+        """Start the node, the first time in a new temporary directory."""
         if not self._folder:
             self._lock.acquire()
             self._folder = tempfile.mkdtemp(prefix="raftkv-memory-")
             if multiprocessing.parent_process() is not None:  # a forked one ends without the handlers of `atexit`
                 multiprocessing.util.Finalize(None, self.at_exit, exitpriority=-1)
 
-        if self._node is None or (self._node.has_ended.is_set() and self._restarts):
-            try:
-                registry = Registry.discover()
-                self._node = NodeThread(memory_config(self._folder, registry), registry)
-            except RaftkvError as error:
-                raise OSError(str(error)) from error
-
-        return self._node.connect()
+        registry = Registry.discover()
+        self._node = NodeThread(memory_config(self._folder, registry), registry)
+        return self._node
 
     def timeout_error(self) -> TimeoutError:
         return TimeoutError("another thread is still opening it; allow a longer timeout")
 
     def is_removed(self) -> bool:
         return False
+
+    def needs_this_thread(self) -> bool:
+        return current_store() is self
 
     def get(self, key: bytes) -> tuple[Entry | None] | None:
         return None if self._node is None or self._is_parents else self._node.direct_reads.get(key)

@@ -1,1 +1,1 @@
-"""Private helpers for event loops: deadlines, garbage collection, and pauses of the process."""
+"""Private helpers: deadlines, threads, garbage collection, pauses of the process, and advice on errors."""

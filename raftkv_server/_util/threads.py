@@ -11,6 +11,8 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final
 
+from raftkv_server._util.store_threads import StoreThread
+
 __all__ = ["switch_threads_often", "thread_pool"]
 
 SWITCH_INTERVAL_S: Final = 0.0005
@@ -38,9 +40,7 @@ class _DaemonPool(ThreadPoolExecutor):
     def __init__(self, count: int, name: str) -> None:
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._is_shut_down = False
-        self._daemons = [
-            threading.Thread(target=_work, args=[self._jobs], name=name, daemon=True) for _ in range(count)
-        ]
+        self._daemons = [StoreThread(partial(_work, self._jobs), name) for _ in range(count)]
         for thread in self._daemons:
             thread.start()
         weakref.finalize(self, self._jobs.put, None).atexit = False

@@ -12,7 +12,6 @@ import errno
 import mmap
 import os
 import queue
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -20,6 +19,7 @@ from typing import Final, Protocol
 
 from raftkv_core import system
 from raftkv_core._util.files import sync
+from raftkv_server._util.store_threads import StoreThread
 
 __all__ = ["Disk", "DiskFile", "RealDisk", "SyncExecutor", "ThreadExecutor", "Timer"]
 
@@ -221,7 +221,7 @@ class ThreadExecutor:
         self._loop = loop
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self.submit = self._jobs.put
-        self._thread = threading.Thread(target=self._work, name=name, daemon=True)
+        self._thread = StoreThread(self._work, name)
         self._thread.start()
 
     def call_soon(self, callback: Callable[[], None]) -> None:

@@ -11,6 +11,7 @@ from typing import Final
 
 from raftkv_core.errors import DataDirectoryError, DirectoryFull, LogDamaged
 from raftkv_core.values import Position
+from raftkv_server._util.error_advice import advice_for
 from raftkv_server.wal.disk import Disk
 from raftkv_server.wal.format import FRAME_ALIGN, MAGIC, Ballot, encode_frame, segment_seed
 from raftkv_server.wal.pointer_file import ID_BYTES, POINTER_NAME, REPLACE, Pointer, PointerFile
@@ -47,9 +48,8 @@ def open_directory(
             raise DirectoryFull(
                 f"the log in {directory} cannot be opened: the disk is full; free some space"
             ) from error
-        raise DataDirectoryError(
-            f"the log in {directory} cannot be opened: {error}; check the disk and the directory's owner"
-        ) from error
+        advice = advice_for(error) or "check the disk and the directory's owner"
+        raise DataDirectoryError(f"the log in {directory} cannot be opened: {error}; {advice}") from error
 
 
 def _create(disk: Disk, directory: Path, segment_bytes: int, random_bytes: Callable[[int], bytes]) -> PointerFile:

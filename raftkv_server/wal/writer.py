@@ -11,6 +11,7 @@ a failed write or sync has left, so it is never retried.
 
 from __future__ import annotations
 
+import errno
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -21,6 +22,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from raftkv_core.values import Entry, Position
+from raftkv_server._util.error_advice import advice_for
 from raftkv_server.wal.disk import SyncExecutor
 from raftkv_server.wal.format import Ballot, encode_frame, segment_seed
 from raftkv_server.wal.pointer_file import ID_BYTES, PointerFile
@@ -205,9 +207,7 @@ class Writer:
                 worked or self._files.prepare(self._at.segments[-1], self._at.offset, fill=self._sync)
             )
         except OSError as error:
-            full = is_full(error)
-            what = "the disk is full" if full else "the disk failed"
-            self._fail(f"the log cannot be written, {what}: {error}", full=full)
+            self._fail(_describe_failure(error), full=is_full(error))
         except Exception as error:  # noqa: BLE001 - nothing may be acknowledged after any error
             self._fail(f"the log cannot be written: {error!r}")
 
@@ -339,3 +339,11 @@ def _beyond_group(entries: list[Entry]) -> list[Entry]:
             del entries[count:]
             return beyond
     return []
+
+
+def _describe_failure(error: OSError) -> str:
+    """Say why the log cannot be written, without blaming the disk for a lack of file descriptors."""
+    if error.errno in (errno.EMFILE, errno.ENFILE):
+        return f"the log cannot be written: {error}; {advice_for(error)}"
+    what = "the disk is full" if is_full(error) else "the disk failed"
+    return f"the log cannot be written, {what}: {error}"

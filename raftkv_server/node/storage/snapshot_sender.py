@@ -27,6 +27,7 @@ from raftkv_core._util.files import free_bytes, used_bytes
 from raftkv_core.errors import Overloaded, StorageError, StorageFull
 from raftkv_core.interfaces.consensus import Position
 from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server._util.store_threads import StoreThread
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 
 __all__ = ["SenderLimits", "SnapshotSender"]
@@ -100,7 +101,7 @@ class SnapshotSender:
             raise Overloaded(f"this node is already sending {SENDERS_MAX} snapshots; retry when one has finished")
         sender = cls(asyncio.get_running_loop(), limits)
         limits.senders.add(sender)
-        threading.Thread(target=sender._run, args=(read,), name="raftkv-stream", daemon=True).start()
+        StoreThread(lambda: sender._run(read), "raftkv-stream").start()
         try:
             await sender._begun
         except asyncio.CancelledError:  # the caller never gets the snapshot, so it cannot close it

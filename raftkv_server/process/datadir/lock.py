@@ -11,19 +11,27 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Final
 
 from raftkv_core import system
 from raftkv_core._util.files import make_folder
 from raftkv_core.errors import DataDirectoryError, DirectoryLocked
+from raftkv_server._util.error_advice import advice_for
 from raftkv_server.process.datadir.layout import Layout
 from raftkv_server.process.datadir.pid_files import read_pid, write_pid
 from raftkv_server.process.file_ownership import Owner, other_owner
 
-__all__ = ["LOCK_FD", "DirectoryLock"]
+__all__ = ["LOCK_FD", "DirectoryLock", "unusable_directory_error"]
 
 LOCK_FD: Final = "RAFTKV_LOCK_FD"
 """Environment variable of the node: the lock's descriptors, with commas, if the supervisor holds it already."""
+
+
+def unusable_directory_error(path: Path, error: OSError) -> DataDirectoryError:
+    """Return the error for a data directory that cannot be created or locked, with advice that fits the cause."""
+    advice = advice_for(error) or "choose another directory"
+    return DataDirectoryError(f"data directory {path} is unusable: {error.strerror}; {advice}")
 
 
 class DirectoryLock:
@@ -54,10 +62,7 @@ class DirectoryLock:
                     "stop that process or choose another directory"
                 ) from None
             except OSError as error:
-                raise DataDirectoryError(
-                    f"data directory {layout.path} is unusable: {error.strerror}; "
-                    "make it writable for this user or choose another directory"
-                ) from error
+                raise unusable_directory_error(layout.path, error) from error
 
             lock = cls((guard, file), owner)
             lock._restore_ownership()  # now too, so that the next command still finds the owner if this one is killed
