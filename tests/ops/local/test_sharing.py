@@ -122,17 +122,15 @@ def test_hosting_process_keeps_working_after_a_fork(tmp_path: Path) -> None:
     assert python("-W", "ignore:This process", "-c", code, f"file:{tmp_path}") == (0, "3\n4\n", "")
 
 
-@pytest.mark.parametrize("step", ["_start_node", "lay_out", "NodeThread", "threading.Thread"])
+@pytest.mark.parametrize("step", ["_start_node", "lay_out", "NodeThread", "StoreThread"])
 def test_fork_during_open_inherits_no_directory_lock(tmp_path: Path, step: str) -> None:
     """The child uses the store after its parent has ended without a close, however far the opening had come."""
     code = """if True:
-        import os, sys, threading, types, raftkv_client
+        import os, sys, threading, raftkv_client
         from raftkv_ops.local import in_process_host
-        in_process_host.threading = types.SimpleNamespace(**vars(threading))
-        owner = in_process_host.threading if "." in sys.argv[2] else in_process_host
-        real = getattr(owner, name := sys.argv[2].rpartition(".")[2])
+        real = getattr(in_process_host, name := sys.argv[2])
         is_there, forked, (is_over, over) = threading.Event(), threading.Event(), os.pipe()
-        setattr(owner, name, lambda *words, **options: (is_there.set(), forked.wait(), real(*words, **options))[2])
+        setattr(in_process_host, name, lambda *words: (is_there.set(), forked.wait(), real(*words))[2])
         db = raftkv_client.Client(sys.argv[1], timeout=60)
         (opening := threading.Thread(target=db.add, args=("count",))).start()
         is_there.wait()
