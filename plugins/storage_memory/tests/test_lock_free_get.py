@@ -29,13 +29,15 @@ def run_interrupted(function, line_number, interruption):
     return bool(interruptions)
 
 
-def make_steps(change):
+def make_steps(change, is_changed_before):
     """Return a get that checks an old snapshot, and a writer that changes the row and closes a newer snapshot."""
     store = MemoryTables(Lifetime())
     store.apply({"kv": {b"key": b"old"}})
     oldest = store.pin()
     store.apply({"kv": {b"other": b"1"}})
     newer = store.pin()
+    if is_changed_before:
+        store.apply({"kv": {b"key": b"between"}})
 
     def get():
         assert store.get("kv", b"key", oldest) == b"old"
@@ -49,10 +51,11 @@ def make_steps(change):
 
 @pytest.mark.parametrize("change", [b"new", None])
 @pytest.mark.parametrize("interrupted", ["get", "writer"])
-def test_get_keeps_its_snapshot_at_each_point_of_a_commit(change, interrupted):
+@pytest.mark.parametrize("is_changed_before", [False, True])
+def test_get_keeps_its_snapshot_at_each_point_of_a_commit(change, interrupted, is_changed_before):
     """The writer runs between any two lines of a get, and a get between any two lines of the writer."""
     for line_number in count():
-        get, write = make_steps(change)
+        get, write = make_steps(change, is_changed_before)
         outer, inner = (get, write) if interrupted == "get" else (write, get)
         if not run_interrupted(outer, line_number, inner):
             break
