@@ -11,6 +11,7 @@ import pytest
 from raftkv_storage_memory import tables
 
 from raftkv_client import AsyncClient, Client, Unavailable
+from raftkv_ops.local import direct_reads
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import python
 
@@ -49,13 +50,17 @@ def test_request_on_the_stores_thread_is_refused_as_not_applied(db):
     assert db.get("a").text == "1"
 
 
-def test_get_on_the_stores_thread_does_not_wait_for_another_get(db):
+def test_get_on_the_stores_thread_does_not_wait_for_another_get(db, monkeypatch):
     """It is served directly, or refused while an interrupted get has the view."""
-    direct_reads = node_of(db).direct_reads
-    wait_for(lambda: direct_reads.get(b"a"), "a direct read")
-    assert on_store_thread(db, lambda: direct_reads.get(b"a") or direct_reads._view is None)
-    with direct_reads._view_lock, pytest.raises(Unavailable, match="finalizer"):
-        on_store_thread(db, lambda: db.get("a"))
+    reads = node_of(db).direct_reads
+    wait_for(lambda: on_store_thread(db, lambda: reads.get(b"a")), "a direct read on the store's thread")
+
+    def call_store_during_get(_view, _key):
+        with pytest.raises(Unavailable, match="finalizer"):
+            on_store_thread(db, lambda: db.get("a"))
+
+    monkeypatch.setattr(direct_reads, "_read_entry", call_store_during_get)
+    wait_for(lambda: reads.get(b"a"), "an interrupted direct read")
 
 
 def test_lock_released_on_the_stores_thread_is_freed_before_its_ttl(db):
