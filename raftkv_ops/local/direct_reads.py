@@ -83,17 +83,17 @@ class DirectReads(InProcessTransport):
             return None
 
         with self._view_lock:
-            view = self._view
-            if view is not None and view.revision == self._machine.revision:
-                self._gets_in_progress += 1
-                try:
+            self._gets_in_progress += 1
+            try:
+                view = self._view
+                if view is not None and view.revision == self._machine.revision:
                     entry = _read_entry(view, key)
-                except StorageError:  # the route meets the same error, and reports it
-                    return None
-                finally:
-                    self._gets_in_progress -= 1
-                self._watched.is_floor_outdated = True  # a stale read must see what a get has seen
-                return (entry,)
+                    self._watched.is_floor_outdated = True  # a stale read must see what a get has seen
+                    return (entry,)
+            except StorageError:  # the route meets the same error, and reports it
+                return None
+            finally:
+                self._gets_in_progress -= 1
 
         with suppress(RuntimeError):  # the node has stopped
             self._loop.call_soon_threadsafe(self._renew_if_behind)
