@@ -56,7 +56,10 @@ class StoreThread(Thread):
         self._owner = _OWNERS.get(get_ident())
 
     def _bootstrap(self) -> None:
-        """Record the owner as the thread's first step. Finalizers can run before `run`, while `start` still waits."""
+        """Record the owner as the thread's first step. Finalizers can run before `run`, while `start` still waits.
+
+        Python 3.10 can even collect while it allocates this method's frame. A request then waits for its timeout.
+        """
         _OWNERS[get_ident()] = self._owner
         try:
             super()._bootstrap()  # type: ignore[misc]

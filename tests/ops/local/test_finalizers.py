@@ -106,7 +106,9 @@ FINALIZERS_EVERYWHERE = """if True:
             self.cycle = self
 
         def __del__(self):
-            if threading.get_ident() != program:
+            # Python 3.10 can collect before a thread's first statement, where no thread can be recognized.
+            is_before_first_statement = sys.version_info < (3, 11) and sys._getframe().f_back is None
+            if threading.get_ident() != program and not is_before_first_statement:
                 try:
                     db.add("finalized")
                 except Unavailable as error:
