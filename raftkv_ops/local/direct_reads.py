@@ -26,6 +26,7 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.interfaces.transport import InProcessTransport
 from raftkv_core.limits import KEY_BYTES_MAX
 from raftkv_core.values import Record
+from raftkv_server._util.store_threads import current_store
 from raftkv_server.fsm.storage.buffer import MISSING
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.node.assembly import Assembly
@@ -68,6 +69,8 @@ class DirectReads(InProcessTransport):
         """The previous view, until its last reader has left."""
         self._view_lock = threading.RLock()
         """Serializes access to the read transaction. The event loop never blocks on this lock."""
+        self._gets_in_progress = 0
+        """The gets that are reading the view. There are several if a signal handler or finalizer interrupts one."""
         self._wanted = asyncio.Event()
         parts.on_acknowledged = self._follow_changes
 
@@ -75,16 +78,22 @@ class DirectReads(InProcessTransport):
         """Return the key's entry in a 1-tuple, or None if the caller must fall back to HTTP. Thread-safe."""
         if not 0 < len(key) <= KEY_BYTES_MAX or self._scrubber.census.unreadable_tables or self._digest_check.faulty:
             return None
+        if self._gets_in_progress and current_store() is not None:
+            # This is a finalizer on a store's thread. The other get's signal handler may be waiting for that thread.
+            return None
 
         with self._view_lock:
-            view = self._view
-            if view is not None and view.revision == self._machine.revision:
-                try:
+            self._gets_in_progress += 1
+            try:
+                view = self._view
+                if view is not None and view.revision == self._machine.revision:
                     entry = _read_entry(view, key)
-                except StorageError:  # the route meets the same error, and reports it
-                    return None
-                self._watched.is_floor_outdated = True  # a stale read must see what a get has seen
-                return (entry,)
+                    self._watched.is_floor_outdated = True  # a stale read must see what a get has seen
+                    return (entry,)
+            except StorageError:  # the route meets the same error, and reports it
+                return None
+            finally:
+                self._gets_in_progress -= 1
 
         with suppress(RuntimeError):  # the node has stopped
             self._loop.call_soon_threadsafe(self._renew_if_behind)
