@@ -122,8 +122,10 @@ async def test_adding_a_disconnected_member_times_out(rig: Rig) -> None:
         await node3_answers(rig, term, 5.0)
         assert not adding.done()
         link.connected = connected
+        if connected:
+            await rig.hear("node4", Ack(term, 0, False, 0))
     await node3_answers(rig, term, 20.0)
-    with pytest.raises(Unavailable, match=r"node4 at .* did not catch up"):
+    with pytest.raises(Unavailable, match=r"node4 at .* stopped responding"):
         adding.result()
 
 
