@@ -7,6 +7,7 @@ import os
 import threading
 import time
 from base64 import b64encode
+from importlib import import_module
 from typing import Annotated, Final
 
 import typer
@@ -58,6 +59,10 @@ def watch(
     """
     if state and after is not None:
         raise InvalidRequest("--state starts with the current keys; leave --after out")
+    if command:
+        # The first change may come after an upgrade in place, when this module would be that of another release.
+        import_module("raftkv_client.cli.locks.child_process")
+
     with connect() as db:
         if state:
             _follow_state(db, os.fsencode(prefix), command, limit)

@@ -12,13 +12,13 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import IO, Any, Final
 
 from raftkv_client import system
+from raftkv_client.cli.locks.terminal import Hangup, find_foreground_group
 from raftkv_client.client import Flag
 from raftkv_client.errors import InvalidRequest, Lost
 
@@ -33,10 +33,6 @@ _LOST_GRACE_S: Final = 5.0
 """Time from SIGTERM to SIGKILL after the lock is lost."""
 _WARNING_PART: Final = 4
 """The command gets SIGTERM when 1/4 of the time to live is left, or `_LOST_GRACE_S` if that is less."""
-_HANG_UP_EARLY_S: Final = 1.0
-"""How long before a terminal closes its SIGHUP may come. A shell signals its jobs before it exits."""
-_HANG_UP_LATE_S: Final = 5.0
-"""How long after a terminal has closed its SIGHUP may come."""
 _POLL_INTERVAL_S: Final = 0.5
 _READ_BYTES: Final = 4_096
 _WITHOUT_REAPER: Final = (
@@ -70,9 +66,9 @@ def run(
     if not system.IS_LINUX:
         return _run_without_reaper(command, environ, stdin_data, lost, ttl, on_stop=note_stop)
 
-    has_terminal = _find_foreground_group() == os.getpgrp()  # so this process gets Ctrl-C
+    has_terminal = find_foreground_group() == os.getpgrp()  # so this process gets Ctrl-C
     ours, theirs = socket.socketpair()
-    hangup = _Hangup(ours)
+    hangup = Hangup(partial(_report_hangup, ours))
     with ours, closing(hangup), _signals(ours, note_stop, hangup):
         with theirs:
             options = [str(theirs.fileno()), str(_GRACE_S), str(notice_s), str(has_terminal)]
@@ -205,56 +201,13 @@ def _read_all(reaping: socket.socket) -> bytes:
     return reason
 
 
-class _Hangup:
-    """Distinguishes the SIGHUP of a closed terminal, which ends all processes, from a request to reload.
-
-    Only their times tell them apart, as a background job may outlive its terminal and be reloaded later.
-    """
-
-    def __init__(self, reaping: socket.socket) -> None:
-        self.received_at = -math.inf
-        self._is_from_terminal = False
-        self._reaping = reaping
-        self._is_over = threading.Event()
-        self._thread = threading.Thread(target=self._follow_terminal, daemon=True)
-        self._thread.start()
-
-    def _follow_terminal(self) -> None:
-        """Wait for the terminal to close. If a SIGHUP comes at about that time, notify the reaper of the hangup."""
-        if _find_foreground_group() is None:
-            return
-        while _find_foreground_group() is not None:
-            if self._is_over.wait(_POLL_INTERVAL_S):
-                # The command has ended. After a recent SIGHUP, the terminal may still be about to close.
-                time.sleep(max(0.0, self.received_at + _HANG_UP_EARLY_S - system.clock()))
-                if _find_foreground_group() is not None:
-                    return
-
-        closed_at = system.clock()
-        earliest_signal_at = closed_at - _HANG_UP_EARLY_S - _POLL_INTERVAL_S
-        while self.received_at < earliest_signal_at:
-            if self._is_over.is_set() or system.clock() > closed_at + _HANG_UP_LATE_S:
-                return
-            self._is_over.wait(_POLL_INTERVAL_S)
-
-        self._is_from_terminal = True
-        with suppress(OSError):  # the reaper has exited
-            self._reaping.send(bytes([reaper.HANG_UP]))
-
-    def close(self) -> None:
-        """Stop following the terminal. It does not wait, as another SIGHUP would kill us with the lock still held."""
-        self._is_over.set()
-
-    def asks_to_exit(self, *, has_survived: bool) -> bool:
-        """After `close`, return whether a SIGHUP came that was no reload. It may wait for the terminal to close."""
-        if not has_survived:
-            return self.received_at > -math.inf
-        self._thread.join()
-        return self._is_from_terminal
+def _report_hangup(reaping: socket.socket) -> None:
+    with suppress(OSError):  # the reaper has exited
+        reaping.send(bytes([reaper.HANG_UP]))
 
 
 @contextmanager
-def _signals(reaping: socket.socket, on_stop: Callable[[int], None], hangup: _Hangup) -> Iterator[None]:
+def _signals(reaping: socket.socket, on_stop: Callable[[int], None], hangup: Hangup) -> Iterator[None]:
     """While the block runs, Python forwards the number of each signal to the reaper, whichever thread gets it.
     Ignored signals stay ignored, for example under nohup."""
 
@@ -274,12 +227,3 @@ def _signals(reaping: socket.socket, on_stop: Callable[[int], None], hangup: _Ha
         for number, handler in previous_handlers.items():
             signal.signal(number, handler)
         signal.set_wakeup_fd(previous_wakeup_fd)
-
-
-def _find_foreground_group() -> int | None:
-    """Return the process group in the foreground of this process's terminal, or None if it has no open terminal."""
-    with suppress(OSError), ExitStack() as undo:
-        terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY)
-        undo.callback(os.close, terminal)
-        return os.tcgetpgrp(terminal)
-    return None

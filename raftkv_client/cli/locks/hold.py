@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Callable
 from socket import gethostname
 from typing import Annotated
 
@@ -13,6 +14,7 @@ from raftkv_client.cli.connection_options import CliClient, Connect, client_comm
 from raftkv_client.cli.durations import duration_option
 from raftkv_client.cli.failures import HELD
 from raftkv_client.cli.locks.child_process import run
+from raftkv_client.cli.locks.standby import standing_by
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import printable
 from raftkv_client.client import Lock
@@ -80,14 +82,18 @@ def elect(
 ) -> None:
     """Run a command on one machine, and on another if that one fails. Without a command, print the leader.
 
+    While it waits, it ignores the reload signals SIGHUP, SIGUSR1 and SIGUSR2.
     Otherwise this works like `raftkv lock`.
     """
-    with connect(if_missing=IfMissing.CREATE if command else IfMissing.READ_EMPTY) as db:
-        if not command:
+    if not command:
+        with connect(if_missing=IfMissing.READ_EMPTY) as db:
             _print_holders(db, "elections", name, as_json=as_json)
-        else:
-            db.exchange_token()
-            _run_while(db.elect(name, holder or gethostname(), ttl=ttl, wait=wait), name, ttl, command)
+        return
+
+    with standing_by() as take_over, connect(if_missing=IfMissing.CREATE) as db:
+        db.exchange_token()
+        election = db.elect(name, holder or gethostname(), ttl=ttl, wait=wait)
+        _run_while(election, name, ttl, command, on_acquired=take_over)
 
 
 def _print_holders(db: CliClient, kind: str, name: str, *, as_json: bool) -> None:
@@ -101,10 +107,19 @@ def _print_holders(db: CliClient, kind: str, name: str, *, as_json: bool) -> Non
         raise ClientError(f"{name!r} has no holder")
 
 
-def _run_while(held: Lock, name: str, ttl: float, command: list[str], *, keep: bool = False) -> None:
+def _run_while(
+    held: Lock,
+    name: str,
+    ttl: float,
+    command: list[str],
+    *,
+    keep: bool = False,
+    on_acquired: Callable[[], None] = lambda: None,
+) -> None:
     """Run the command while holding the lock. Raises Exit with the command's status, or Lost if the lock was lost."""
     try:
         with held:
+            on_acquired()
             status = run(command, {"RAFTKV_LOCK_TOKEN": str(held.token)}, lost=held.lost, ttl=ttl)
             if keep:
                 held.keep_taken()

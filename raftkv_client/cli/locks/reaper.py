@@ -9,6 +9,9 @@ This program replies with the reason if the command cannot be run, and with `SUR
 
 The command runs in this program's session and process group. Every command waits for this program to start, so it is
 a separate file with few imports.
+
+After an upgrade in place, a running `raftkv` of an earlier release starts this file. So its path, its arguments and
+the bytes on the socket must stay compatible; `tests/released/test_upgrade_in_place.py` checks that.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ RELOADING = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PASSED_ON = (*STOPPING, *RELOADING)
 """The signals to forward to the command. They are blocked before the reaper starts, so they cannot kill it."""
 TYPED = (signal.SIGINT, signal.SIGQUIT)
-"""Signals of the keyboard, which the terminal also sends to the command."""
+"""Signals of the keyboard, which the terminal sends to the whole process group."""
 
 _PR_SET_CHILD_SUBREAPER = 36
 _PARENT, _GROUP, _SESSION, _IGNORED, _CAUGHT = 1, 2, 3, 30, 31
@@ -48,12 +51,23 @@ _POLL_INTERVAL_S = 1.0
 """Polling interval: there is no event when a process leaves the session, or when one ends that is not our child."""
 _KILL_INTERVAL_S = 0.05
 """Interval between SIGKILLs: a process may have forked while the others were listed."""
+_DELIVERY_S = 0.05
+"""How long a signal to the process group may take to arrive here after `raftkv` has forwarded its own copy."""
 
 
-def main(channel: int, grace_s: float, notice_s: float, has_terminal: bool, command: list[str]) -> int:
+def main(
+    channel: int,
+    grace_s: float,
+    notice_s: float,
+    has_terminal: bool,
+    command: list[str],
+    *,
+    can_reload_on_sighup: bool = True,
+) -> int:
     """Run the command. Returns its exit status, or 128 plus the number of the signal that killed it.
 
-    notice_s: how long to wait for its background jobs before telling the user.
+    notice_s: how long to wait for its background jobs before telling the user. can_reload_on_sighup: if false, SIGHUP
+    stops the command like SIGTERM, and `SURVIVED` is never sent.
     """
     os.set_inheritable(channel, False)
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -65,11 +79,13 @@ def main(channel: int, grace_s: float, notice_s: float, has_terminal: bool, comm
     sources = [channel, wakeup_reader]
 
     early_signals = os.read(channel, _READ_BYTES) if select.select([channel], [], [], 0)[0] else b""
+    # The command misses what was typed before it exists, so those signals must be forwarded.
+    _take_pending(TYPED, wait_s=0)
     pid = os.fork()
     if pid == 0:
         _exec(command, channel)
 
-    tree = _ProcessTree(pid, grace_s, notice_s, has_terminal)
+    tree = _ProcessTree(pid, grace_s, notice_s, has_terminal, can_reload_on_sighup=can_reload_on_sighup)
     for number in early_signals:  # signals from before the fork did not reach the command
         tree.handle(number, is_typed=False)
 
@@ -81,12 +97,21 @@ def main(channel: int, grace_s: float, notice_s: float, has_terminal: bool, comm
             orders = os.read(channel, _READ_BYTES)
             if not orders:
                 sources.remove(channel)
+            typed = _take_pending(set(orders) & set(TYPED), wait_s=_DELIVERY_S) if has_terminal else set()
             for number in orders or [signal.SIGKILL]:  # a closed socket counts as SIGKILL
-                tree.handle(number, is_typed=has_terminal and number in TYPED)
+                tree.handle(number, is_typed=number in typed)
 
     if tree.has_survived_sighup:
         _write(channel, SURVIVED)
     return 128 - tree.status if tree.status < 0 else tree.status
+
+
+def _take_pending(numbers: Iterable[int], wait_s: float) -> set[int]:
+    """Return those of the blocked signals `numbers` that this process has received, and clear them.
+
+    A typed signal reaches the whole process group, and so this process. One that `kill` sent to `raftkv` does not.
+    """
+    return {number for number in numbers if signal.sigtimedwait([number], wait_s) is not None}
 
 
 def _exec(command: list[str], channel: int) -> None:
@@ -107,7 +132,9 @@ def _exec(command: list[str], channel: int) -> None:
 class _ProcessTree:
     """The command and all processes that it started."""
 
-    def __init__(self, pid: int, grace_s: float, notice_s: float, has_terminal: bool) -> None:
+    def __init__(
+        self, pid: int, grace_s: float, notice_s: float, has_terminal: bool, *, can_reload_on_sighup: bool = True
+    ) -> None:
         self.status = 0
         self.has_survived_sighup = False
         """Whether the command handled the last SIGHUP and succeeded, or outlasted the grace period after it."""
@@ -115,6 +142,7 @@ class _ProcessTree:
         self._grace_s = grace_s
         self._notice_s = notice_s
         self._has_terminal = has_terminal
+        self._reloading = set(RELOADING) if can_reload_on_sighup else set(RELOADING) - {signal.SIGHUP}
         self._runs = True
         """Whether the command itself is running."""
         self._is_stopping = False
@@ -183,7 +211,7 @@ class _ProcessTree:
     def handle(self, number: int, *, is_typed: bool) -> None:
         """Handle a signal number, `END_ALL` or `HANG_UP` from the parent.
 
-        `is_typed`: the terminal already signalled the command.
+        `is_typed`: the process group has already received the signal, as it does from the keyboard.
         """
         if number == signal.SIGKILL:
             self._kill_at = -math.inf
@@ -192,12 +220,12 @@ class _ProcessTree:
             self._is_stopping = True
         elif number == HANG_UP:
             self._hang_up()
-        elif self._runs and number in RELOADING:
+        elif self._runs and number in self._reloading:
             self._withheld[number] = time.monotonic(), self._list_group()
             if number == signal.SIGHUP:
                 self.has_survived_sighup = self._handles(number)
             _send(number, [self._pid])
-        elif self._runs and number in STOPPING:
+        elif self._runs and number in PASSED_ON:
             self._stop(number, is_typed=is_typed)
         elif number == signal.SIGHUP:  # it never counts as a second signal, as a closing terminal sends two
             self._is_stopping = True
@@ -213,10 +241,8 @@ class _ProcessTree:
         return fields is not None and bool((fields[_IGNORED] | fields[_CAUGHT]) >> (number - 1) & 1)
 
     def _list_group(self) -> set[int]:
-        """Return the other processes of the command's process group; none at a terminal, as `_stop` spares them."""
-        if self._has_terminal:
-            return set()
-        return {pid for pid, fields in _descendants().items() if fields[_GROUP] == os.getpgrp()} - {self._pid}
+        """Return the other processes of the command's process group; none at a terminal, where they are spared."""
+        return set() if self._has_terminal else _descendants_in_group() - {self._pid}
 
     def _hang_up(self) -> None:
         """Count the SIGHUP that the command got as a request to stop, and send it to the rest of its group."""
@@ -226,14 +252,22 @@ class _ProcessTree:
             _send(signal.SIGHUP, self._list_group())
 
     def _stop(self, number: int, *, is_typed: bool) -> None:
-        """Send a signal to the command's process group; at a terminal, only to the command, as `raftkv` is in that
-        group."""
+        """Send a signal once to the command and its process group. At a terminal, only the signals of the keyboard
+        go to the group."""
         self._is_stopping = True
-        self._note_signalled(number, is_for_all=is_typed or not self._has_terminal)
-        if is_typed:
+        is_for_all = number in TYPED or not self._has_terminal
+        self._note_signalled(number, is_for_all=is_for_all)
+
+        # Some commands, such as `timeout`, move to a process group of their own.
+        has_left_group = os.getpgid(self._pid) != os.getpgrp()
+        if has_left_group or not is_for_all:
+            _send(number, [self._pid])
+
+        if is_typed or not is_for_all:
             return
         if self._has_terminal:
-            _send(number, [self._pid])
+            # `killpg` would also signal `raftkv`, and the script or pipeline that it is part of.
+            _send(number, _descendants_in_group())
         else:
             os.killpg(0, number)
 
@@ -292,6 +326,10 @@ def _descendants() -> dict[int, list[int]]:
     return found
 
 
+def _descendants_in_group() -> set[int]:
+    return {pid for pid, fields in _descendants().items() if fields[_GROUP] == os.getpgrp()}
+
+
 def _send(number: int, pids: Iterable[int]) -> None:
     for pid in pids:
         try:  # noqa: SIM105 - contextlib takes longer to import
@@ -300,5 +338,20 @@ def _send(number: int, pids: Iterable[int]) -> None:
             pass
 
 
+def _run_with_arguments(channel: str, grace_s: str, *rest: str) -> int:
+    """Call `main` with the arguments of the command line, in the form of any release."""
+    # Up to 0.1.10, `raftkv` passes no NOTICE_S. It also never sends `HANG_UP`, and takes `SURVIVED` for an error.
+    is_before_0_1_11 = rest[0] in ("True", "False")
+    notice_s, has_terminal, *command = ("inf", *rest) if is_before_0_1_11 else rest
+    return main(
+        int(channel),
+        float(grace_s),
+        float(notice_s),
+        has_terminal == "True",
+        command,
+        can_reload_on_sighup=not is_before_0_1_11,
+    )
+
+
 if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3]), sys.argv[4] == "True", sys.argv[5:]))
+    sys.exit(_run_with_arguments(*sys.argv[1:]))

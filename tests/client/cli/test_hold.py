@@ -24,6 +24,7 @@ import pytest
 
 from plugins.transport_http_falcon.tests.conftest import Run
 from raftkv_client.cli.locks import child_process, reaper, registration
+from raftkv_client.cli.locks import terminal as terminals
 from raftkv_client.client import Client, Flag
 from raftkv_client.errors import Lost
 from raftkv_client.steps import keepalive
@@ -376,10 +377,9 @@ def test_second_sighup_does_not_interrupt_the_cleanup() -> None:
 def test_sighup_long_after_a_logout_is_a_reload(monkeypatch: Any) -> None:
     """A background job that has outlived its terminal does not take a later SIGHUP for that of the terminal."""
     groups = iter([1])
-    monkeypatch.setattr(child_process, "_find_foreground_group", lambda: next(groups, None))
-    monkeypatch.setattr(child_process, "_HANG_UP_LATE_S", 0.0)
-    ours, theirs = socket.socketpair()
-    with ours, theirs, closing(child_process._Hangup(ours)) as hangup:
+    monkeypatch.setattr(terminals, "find_foreground_group", lambda: next(groups, None))
+    monkeypatch.setattr(terminals, "_HANG_UP_LATE_S", 0.0)
+    with closing(terminals.Hangup(lambda: None)) as hangup:
         hangup._thread.join(DEADLINE_S)
         hangup.received_at = clock()
     assert not hangup.asks_to_exit(has_survived=True)
@@ -387,12 +387,11 @@ def test_sighup_long_after_a_logout_is_a_reload(monkeypatch: Any) -> None:
 
 def test_sighup_just_before_the_terminal_closes_is_no_reload(monkeypatch: Any) -> None:
     """The terminal is checked once more, even if the command has exited before the shell that signalled it."""
-    ours, theirs = socket.socketpair()
     is_closed = threading.Event()
-    monkeypatch.setattr(child_process, "_find_foreground_group", lambda: None if is_closed.is_set() else 1)
-    monkeypatch.setattr(child_process, "time", SimpleNamespace(sleep=lambda _seconds: is_closed.set()))
-    monkeypatch.setattr(child_process, "_HANG_UP_EARLY_S", DEADLINE_S)
-    with ours, theirs, closing(child_process._Hangup(ours)) as hangup:
+    monkeypatch.setattr(terminals, "find_foreground_group", lambda: None if is_closed.is_set() else 1)
+    monkeypatch.setattr(terminals, "time", SimpleNamespace(sleep=lambda _seconds: is_closed.set()))
+    monkeypatch.setattr(terminals, "_HANG_UP_EARLY_S", DEADLINE_S)
+    with closing(terminals.Hangup(lambda: None)) as hangup:
         hangup.received_at = clock()
     assert hangup.asks_to_exit(has_survived=True)
 
@@ -405,8 +404,9 @@ def test_lock_is_released_without_waiting_for_the_terminal(monkeypatch: Any) -> 
         has_returned.wait(DEADLINE_S)
         has_waited.set()
 
-    monkeypatch.setattr(child_process, "_find_foreground_group", lambda: 1)
-    monkeypatch.setattr(child_process, "time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(terminals, "find_foreground_group", lambda: 1)
+    monkeypatch.setattr(child_process, "find_foreground_group", lambda: 1)
+    monkeypatch.setattr(terminals, "time", SimpleNamespace(sleep=sleep))
     script = f"trap exit HUP; kill -HUP {os.getpid()}; while :; do sleep 0.01; done"
     child_process.run(["sh", "-c", script], {})
     assert not has_waited.is_set()

@@ -1,0 +1,107 @@
+"""A running process of an earlier release can start today's files, as it does after `pip install --upgrade`."""
+
+import json
+import os
+import runpy
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from plugins.transport_http_falcon.tests.conftest import serve, served  # noqa: F401 - fixtures
+from raftkv_client import Client
+from raftkv_testing.deployment import DEADLINE_S, wait_for
+from tests.released.archives import unpack
+from tests.released.versions import code_of, versions_from
+from tools.docs.check import ROOT
+
+RELEASES = versions_from("0.1.10")
+VALIDATION = "plugins/check_schema/raftkv_check_schema/validation.py"
+
+
+@pytest.fixture(scope="module")
+def release(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp(request.param)
+    unpack(code_of(request.param), folder)
+    return folder
+
+
+class Installation:
+    """A release's client in a folder, and the commands that run from it."""
+
+    def __init__(self, release, folder, port, undo):
+        self._folder, self._port, self._undo = folder, port, undo
+        self._package = folder / "raftkv_client"
+        shutil.copytree(release / "raftkv_client", self._package)
+        self.db = undo.enter_context(Client(f"127.0.0.1:{port}"))
+
+    def start(self, *words, script):
+        """Start `raftkv WORDS -- sh -c SCRIPT`. Python finds the package in the current folder first."""
+        command = [sys.executable, "-m", "raftkv_client.cli", *words, "--", "sh", "-c", script]
+        environ = {**os.environ, "RAFTKV_URL": f"127.0.0.1:{self._port}", "PYTHONPATH": str(self._folder)}
+        process = subprocess.Popen(command, cwd=self._folder, env=environ, start_new_session=True)
+        self._undo.enter_context(process)
+        self._undo.callback(process.kill)
+        return process
+
+    def upgrade(self):
+        shutil.rmtree(self._package)
+        shutil.copytree(ROOT / "raftkv_client", self._package, ignore=shutil.ignore_patterns("__pycache__"))
+
+
+@pytest.fixture
+def installation(release, tmp_path, served):  # noqa: F811
+    with ExitStack() as undo:
+        yield Installation(release, tmp_path, served.port, undo)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES, indirect=True)
+@pytest.mark.parametrize("has_delivered", [True, False], ids=["busy", "idle"])
+def test_running_watch_delivers_changes_after_an_upgrade(installation, served, tmp_path, has_delivered):  # noqa: F811
+    """A watch that has delivered nothing yet also imports today's modules for running its command."""
+    delivered = tmp_path / "delivered"
+    delivered.touch()
+    watch = installation.start("watch", "a", "--after", "0", "--limit", "2", script="cat >>delivered")
+    wait_for(lambda: any(what == "changes" for what, _options in served.store.asked), "the watch")
+    if has_delivered:
+        installation.db.put("a", "1")
+        wait_for(delivered.read_text, "the first change")
+
+    installation.upgrade()
+    if not has_delivered:
+        installation.db.put("a", "1")
+    installation.db.put("a", "2")
+    assert watch.wait(DEADLINE_S) == 0
+    assert delivered.read_text() == "12"
+
+
+@pytest.mark.parametrize(
+    "release", [RELEASES[0], *(pytest.param(each, marks=pytest.mark.long) for each in RELEASES[1:])], indirect=True
+)
+def test_standby_takes_over_after_an_upgrade(installation, tmp_path):
+    """It runs its command, forwards SIGHUP, and exits with the status of the command, which handles that signal."""
+    with installation.db.elect("job", "leader"):
+        script = "trap 'exit 0' HUP; touch started; while :; do sleep 0.01; done"
+        standby = installation.start("elect", "job", script=script)
+        wait_for(lambda: installation.db.line("job", kind="elections").waiting, "the standby's claim")
+        installation.upgrade()
+
+    wait_for(lambda: (tmp_path / "started").exists() or standby.poll() is not None, "the command")
+    standby.send_signal(signal.SIGHUP)
+    assert standby.wait(DEADLINE_S) == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES, indirect=True)
+def test_running_worker_can_use_todays_schema_validation(release):
+    """A worker starts that program at its first checked write, and again after a timeout."""
+    encode = runpy.run_path(str(release / VALIDATION))["encode"]
+    requests = b"".join(encode(b'{"type": "integer"}', b"key", value) for value in (None, b"1", b'"text"'))
+    done = subprocess.run([sys.executable, ROOT / VALIDATION], input=requests, capture_output=True, check=True)
+    errors = [json.loads(line) for line in done.stdout.splitlines()]
+    assert errors[:2] == ["", ""]
+    assert "integer" in errors[2]
