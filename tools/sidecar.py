@@ -155,7 +155,7 @@ def test(*, race: bool) -> int:
 
 
 def _run_tests(go: Go, *, race: bool, short: bool) -> tuple[Counter[str], dict[str, list[str]], str]:
-    environ = {**go_environ(), "CGO_ENABLED": str(int(race))}
+    environ = {**go_environ(go.path), "CGO_ENABLED": str(int(race))}
     options = ["-json", "-count=1", "-timeout", "600s", "-parallel", "4"]  # most tests wait for elections
     options.append("-vet=off")  # `test` has run all of vet's checks
     command = [str(go.path), "test", *options, f"-race={race}", f"-short={short}", "./..."]

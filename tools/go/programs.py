@@ -13,6 +13,7 @@ Uses only the standard library.
 from __future__ import annotations
 
 import fcntl
+import filecmp
 import hashlib
 import json
 import os
@@ -174,12 +175,24 @@ def run_go(
 ) -> str:
     """Run Go and return its output. With a `title`, show progress. Raises RuntimeError with the output if it
     fails."""
-    return _run([str(go.path), *arguments], cwd=module, env={**go_environ(), **(environ or {})}, title=title)
+    return _run([str(go.path), *arguments], cwd=module, env={**go_environ(go.path), **(environ or {})}, title=title)
 
 
-def go_environ() -> dict[str, str]:
-    """Return the variables for running Go. Its tools are faster with fewer garbage collections."""
-    return {"GOGC": "400", **os.environ, "GOFLAGS": FLAGS, "GOTOOLCHAIN": "local", "CGO_ENABLED": "0"}
+def go_environ(path: Path) -> dict[str, str]:
+    """Return the variables for running the Go at `path`. Its tools are faster with fewer garbage collections."""
+    environ = {"GOGC": "400", **os.environ, "GOFLAGS": FLAGS, "GOTOOLCHAIN": "local", "CGO_ENABLED": "0"}
+    if "GOROOT" in environ and not _is_root_of(path, Path(environ["GOROOT"])):
+        # Version managers export the root of their own Go, whose compiler would not match this one.
+        del environ["GOROOT"]
+    return environ
+
+
+def _is_root_of(path: Path, root: Path) -> bool:
+    """Return whether the Go at `path` is that of `root`. It may be a copy, which cannot find its root by itself."""
+    try:
+        return filecmp.cmp(path, root / "bin" / "go")
+    except OSError:
+        return False
 
 
 def run_program(program: GoProgram, arguments: Sequence[str | Path]) -> str:
@@ -278,14 +291,13 @@ def _fetch_go(module: Path) -> Go:
 
 def go_here(module: Path) -> Go | None:
     """Like `find_go`, but without a download; None if there is none."""
-    asked = _asked_version(module)
     own = Path(sys.executable).parent
     # Try virtual environments after the machine, or their Go would make all programs build once more. They come
     # first in PATH, where tox also puts the one that it runs from.
     places = [Path(each).absolute() for each in os.environ.get("PATH", "").split(os.pathsep) if each]
     places.sort(key=_is_in_virtual_environment)
     for folder in (*places, own, FETCHED_BIN):
-        found = _usable(shutil.which("go", path=folder), asked)
+        found = _usable(shutil.which("go", path=folder), module)
         if found is not None:
             return found
     return None
@@ -295,12 +307,17 @@ def _is_in_virtual_environment(folder: Path) -> bool:
     return os.access(folder.parent / "pyvenv.cfg", os.F_OK)  # `exists` raises for an unreadable directory
 
 
-def _usable(path: str | None, asked: Version) -> Go | None:
+def _usable(path: str | None, module: Path) -> Go | None:
+    """Return the Go at `path` if it is new enough for the module."""
     if path is None:
         return None
-    done = subprocess.run([path, "version"], capture_output=True, text=True, check=False)  # noqa: S603
+
+    # The variables and the directory can both select a version, so they must be those of the build.
+    done = subprocess.run(  # noqa: S603
+        [path, "version"], cwd=module, env=go_environ(Path(path)), capture_output=True, text=True, check=False
+    )
     version = _parsed(done.stdout)
-    return Go(Path(path), version) if version is not None and version >= asked else None
+    return Go(Path(path), version) if version is not None and version >= _asked_version(module) else None
 
 
 def _asked_version(module: Path) -> Version:

@@ -210,6 +210,35 @@ def test_system_go_is_preferred_to_the_go_from_a_wheel(
     assert find_go(program.module).path == active / "go"
 
 
+def install_fake_go(root: Path, script: str) -> Path:
+    go = root / "bin" / "go"
+    go.parent.mkdir(parents=True)
+    go.write_text(f"#!/bin/sh\n{script}\n")
+    go.chmod(0o755)
+    return go
+
+
+@pytest.mark.parametrize("is_newer", ['[ "$GOTOOLCHAIN" != local ]', "[ ! -e main.go ]"], ids=["variable", "folder"])
+def test_go_that_is_too_old_during_the_build_is_skipped(program, monkeypatch, tmp_path, is_newer) -> None:
+    """GOTOOLCHAIN or a version manager's shim may report a newer Go than the build would get."""
+    old = install_fake_go(tmp_path / "old", f"{is_newer} && echo go version go1.25.0 || echo go version go1.20.0")
+    new = install_fake_go(tmp_path / "new", "echo go version go1.25.0")
+    monkeypatch.setenv("PATH", f"{old.parent}:{new.parent}")
+    monkeypatch.setenv("GOTOOLCHAIN", "go1.25.0+auto")
+    assert find_go(program.module).path == new
+
+
+@pytest.mark.parametrize(("root", "is_inherited"), [("old", False), ("removed", False), ("original", True)])
+def test_go_inherits_only_its_own_goroot(program, monkeypatch, tmp_path, root, is_inherited) -> None:
+    """The root of another Go would break the build, while a copied binary needs the root of its original."""
+    install_fake_go(tmp_path / "old", "echo go version go1.20.0")
+    for name in ("original", "copy"):
+        install_fake_go(tmp_path / name, 'echo go version go1.25.0 "$GOROOT"')
+    monkeypatch.setenv("PATH", f"{tmp_path}/old/bin:{tmp_path}/copy/bin")
+    monkeypatch.setenv("GOROOT", str(tmp_path / root))
+    assert (str(tmp_path / root) in run_go(find_go(program.module), ["version"], program.module)) == is_inherited
+
+
 @pytest.mark.needs("go")
 def test_outdated_go_toolchain_is_skipped(
     program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
@@ -236,7 +265,7 @@ def test_outdated_download_of_go_is_replaced(
     monkeypatch.setattr(go_programs, "FETCHED_BIN", outdated.parent)
     usable = go_programs._usable
     monkeypatch.setattr(
-        go_programs, "_usable", lambda path, asked: usable(path, asked) if path == str(outdated) else None
+        go_programs, "_usable", lambda path, module: usable(path, module) if path == str(outdated) else None
     )
     assert find_go(program.module).version >= (1, 21, 0)
 
