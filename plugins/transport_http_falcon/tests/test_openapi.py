@@ -144,3 +144,31 @@ def test_schema_has_64_bit_numbers_and_typed_msgpack_bodies(shared: Any) -> None
         numbers = {(part["type"], part.get("format")) for part in parts if part.get("type") in ("integer", "number")}
         assert numbers == {("integer", "int64"), ("number", "double")}
         assert {part[MSGPACK] == part[JSON] for part in parts if MSGPACK in part and JSON in part} == {True}
+
+
+UNTYPED = {
+    ("/v1/kv/{key}", "*/*"),
+    ("/v1/export", "application/x-ndjson"),
+    ("/v1/watch", "text/event-stream"),
+    ("/metrics", "*/*"),
+}
+"""The paths and media types of the responses that are a stream, or that can have any media type."""
+
+
+def test_every_media_type_of_every_response_has_a_schema(shared: Any) -> None:
+    """TypeScript clients unite the media types of a response, so all encodings of a document have the same schema."""
+    untyped = set()
+    for endpoint in (shared, shared.management):
+        document = endpoint.get("/openapi.json").json()
+        responses = [*document["components"]["responses"].items()]
+        for path, operations in document["paths"].items():
+            responses += [
+                (path, each) for operation in operations.values() for each in operation["responses"].values()
+            ]
+
+        for path, response in responses:
+            content = response.get("content", {})
+            untyped |= {(path, name) for name, media in content.items() if not media.get("schema")}
+            if JSON in content:
+                assert all(media == content[JSON] for media in content.values()), path
+    assert untyped == UNTYPED

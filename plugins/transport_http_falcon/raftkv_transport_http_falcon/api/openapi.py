@@ -14,7 +14,7 @@ import raftkv_core
 from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages.parameters import HEADERS, PARAMETERS
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.messages.responses import JSON, MSGPACK, OCTETS
+from raftkv_transport_http_falcon.api.messages.responses import JSON, OCTETS
 from raftkv_transport_http_falcon.api.messages.schemas import Problem, Status
 from raftkv_transport_http_falcon.api.route_decorators import ANY_REQUEST, ERRORS, Answer, Operation, reports
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, title_of
@@ -135,10 +135,9 @@ def _content(content: Mapping[str, Any]) -> dict[str, Any]:
     """Build an OpenAPI `content` object with a schema for every media type.
 
     Client generators drop a body that has no schema, or no concrete media type. They also unite the types of all
-    media, so msgpack gets the schema of JSON.
+    media, so every other encoding of a JSON document, such as msgpack, gets the schema of that document.
     """
-    if MSGPACK in content:
-        content = {**content, MSGPACK: content[MSGPACK] or content.get(JSON)}
+    content = {name: shape or content.get(JSON) for name, shape in content.items()}
     return {
         name: {"schema": _raw_schema(name) if shape is None else _schema(shape)} for name, shape in content.items()
     }
