@@ -16,6 +16,8 @@ WARNING = f'raftkv_node_findings{{{MEMBER}, check="writes_fail", severity="warni
 CRITICAL = f'raftkv_node_findings{{{MEMBER}, check="writes_fail", severity="critical"}}'
 READY = f"raftkv_node_ready{{{MEMBER}}}"
 REFUSED = f"raftkv_node_figures_proposer_refused{{{MEMBER}}}"
+OVERLOADED = f"raftkv_node_figures_proposer_overloaded_total{{{MEMBER}}}"
+CONNECTIONS_REFUSED = f"raftkv_http_connections_refused_total{{{MEMBER}}}"
 MINUTES = [*range(11), *range(12, 20)]
 """The faults end at minute 10. Whether the window of minute 11 still has them depends on Prometheus' version."""
 
@@ -30,7 +32,9 @@ HEALTHY = {
 }
 A_TENTH_FAILS = "0+100x10 1000x9"
 REPORTED = "1x10 stale"
+A_BURST = "0 0 20 40x17"
 FAILS = "RaftkvRequestsFail"
+OVERLOAD = "RaftkvOverloaded"
 
 CASES = {
     "callers' mistakes": ({}, {}),
@@ -42,7 +46,16 @@ CASES = {
     "the share and the warning": ({HTTP_ERRORS: A_TENTH_FAILS, WARNING: REPORTED}, {FAILS: range(5, 11)}),
     "every write fails": ({HTTP_ERRORS: A_TENTH_FAILS, CRITICAL: REPORTED}, {"RaftkvFinding": range(2, 11)}),
     "a member catches up": ({HTTP_ERRORS: A_TENTH_FAILS, READY: "0x10 1x9"}, {"RaftkvNodeNotReady": range(2, 11)}),
-    "an overload": ({HTTP_ERRORS: A_TENTH_FAILS, REFUSED: "0+100x20"}, {"RaftkvOverloaded": range(6, 20)}),
+    "a queue stays full": ({HTTP_ERRORS: A_TENTH_FAILS, OVERLOADED: A_TENTH_FAILS}, {OVERLOAD: range(6, 11)}),
+    "too many connections": ({CONNECTIONS_REFUSED: A_TENTH_FAILS, READY: "1x20"}, {OVERLOAD: range(6, 11)}),
+    "an overload fails some probes": ({OVERLOADED: A_TENTH_FAILS, READY: "1 1 0 " * 7}, {OVERLOAD: range(6, 11)}),
+    "a short loss of the network": ({REFUSED: A_BURST, OVERLOADED: "0x20"}, {}),
+    "a short loss fills the queue": (dict.fromkeys((REFUSED, OVERLOADED, CONNECTIONS_REFUSED), A_BURST), {}),
+    "a long loss fills the queue": (
+        {REFUSED: A_TENTH_FAILS, OVERLOADED: A_TENTH_FAILS, READY: "0x10 1x9"},
+        {"RaftkvNodeNotReady": range(2, 11)},
+    ),
+    "writes keep missing their deadline": ({REFUSED: "0+1x20", OVERLOADED: "0x20"}, {}),
     "another warning": ({WARNING.replace("writes_fail", "elections"): REPORTED}, {"RaftkvFinding": range(2, 11)}),
 }
 """The series that differ from `HEALTHY`, and the minutes in which each alert fires."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raftkv_core.errors import RequestError
+from raftkv_core.errors import Overloaded, RequestError
 from raftkv_server.node.writes.batches import Batch, Proposal
 from raftkv_server.node.writes.slow_writes import SlowWrites
 
@@ -19,8 +19,8 @@ class ProposerStats:
         self.slow_writes = slow_writes
         self._now = now
         self._loop = asyncio.get_running_loop()
-        self._counts = dict.fromkeys(("commands", "entries", "refused", "unknown"), 0)
-        """`commands` and `entries` count only what was applied."""
+        self._counts = dict.fromkeys(("commands", "entries", "refused", "overloaded_total", "unknown"), 0)
+        """`commands` and `entries` count only what was applied. `overloaded_total` is a part of `refused`."""
         self._entry_s_total = 0.0
         """The sum of all entries' commit latency and apply time."""
         self._entry_s_max = 0.0
@@ -41,6 +41,8 @@ class ProposerStats:
 
     def count_failed(self, error: RequestError, commands: int) -> None:
         self._counts["unknown" if error.outcome == "unknown" else "refused"] += commands
+        if error.code == Overloaded.code:
+            self._counts["overloaded_total"] += commands
 
     def log_if_slow(self, batches: list[Batch], outcome: str, proposal: Proposal | None = None) -> None:
         """Log one line if any of these completing batches was slow. `proposal` is None if they were never sent."""

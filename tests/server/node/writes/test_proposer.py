@@ -162,6 +162,20 @@ def test_full_queue_refuses_commands_immediately(virtual: Virtual) -> None:
     virtual(work())
 
 
+def test_only_a_full_queue_counts_as_overload(virtual: Virtual) -> None:
+    """The alert for overload ignores the commands that are refused for other reasons, such as a stop."""
+
+    async def work() -> None:
+        bench = Bench(queue_commands=1)
+        bench.add(b"aa", b"bb", b"cc")
+        await bench.proposer.stop()
+        bench.add(b"dd")
+        metrics = bench.proposer.metrics()
+        assert metrics["refused"] > metrics["overloaded_total"] == 2
+
+    virtual(work())
+
+
 def test_outcome_of_an_entry_from_before_a_restart_is_not_given_to_a_new_command(virtual: Virtual) -> None:
     """Sequence numbers begin again at each start, so an outcome counts only for its own incarnation."""
 
