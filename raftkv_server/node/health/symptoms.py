@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv_core.interfaces.consensus import ConsensusStatus
 from raftkv_core.values import Finding
@@ -69,20 +69,40 @@ class FailingRequests:
         yield from self._streaks.reads.findings()
 
 
+class _LeaderLoss(NamedTuple):
+    at: float
+    is_election: bool
+    """If false, only this member lost contact, and found the same leader again."""
+
+
 class RepeatedElections:
-    """Counts elections that were no leadership transfer. All rounds of a split vote count as one."""
+    """Counts how often this member lost its leader: by an election that was no transfer, or by a broken link.
+
+    All rounds of a split vote count as one.
+    """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._counted_term: int | None = None
         self._led_term = 0
         """The term of the last known leader if that was this member; otherwise 0."""
-        self._times: deque[float] = deque(maxlen=ELECTIONS_MIN)
+        self._leader_term: int | None = None
+        """The term of the last known leader; None if the engine has restarted since."""
+        self._is_leaderless = False
+        self._losses: deque[_LeaderLoss] = deque(maxlen=ELECTIONS_MIN)
 
     def poll(self, status: ConsensusStatus) -> None:
-        """Record the time of the election that began the current term, if it was no leadership transfer."""
+        """Record a loss of the leader once there is a leader again, so that a long interruption counts once."""
+        if status.role in ("starting", "stopped"):
+            self._leader_term = None
         if status.leader is None:
+            self._is_leaderless = True
             return
+
+        has_found_same_leader = self._is_leaderless and status.term == self._leader_term
+        self._is_leaderless = False
+        self._leader_term = status.term
+
         # A leader that was paused or cut off has missed the vote.
         was_deposed = status.figures.get("transfer_term", inf) < self._led_term < status.term
         self._led_term = status.term if status.role == "leader" else 0
@@ -93,13 +113,26 @@ class RepeatedElections:
         has_new_unrequested_election = self._counted_term < status.figures.get("unrequested_term", 0) <= status.term
         if was_deposed or has_new_unrequested_election:
             self._counted_term = status.term
-            self._times.append(self._now())
+            self._losses.append(_LeaderLoss(self._now(), is_election=True))
+        elif has_found_same_leader:
+            self._losses.append(_LeaderLoss(self._now(), is_election=False))
 
     def findings(self) -> Iterator[Finding]:
-        if len(self._times) == ELECTIONS_MIN and self._now() - self._times[0] < WINDOW_S:
+        """Yield a warning about frequent losses, which describes their most common kind."""
+        if len(self._losses) < ELECTIONS_MIN or self._now() - self._losses[0].at >= WINDOW_S:
+            return
+
+        elections = sum(loss.is_election for loss in self._losses)
+        if elections > ELECTIONS_MIN / 2:
             summary = f"the leader was lost {ELECTIONS_MIN} times or more in the last ten minutes"
             remedy = (
                 "Requests wait or fail during each election. Unless leaders have crashed, their network, disk or CPU "
                 'is too slow for the timeouts; see "Slow networks" in docs/run/clustering.md'
             )
-            yield Finding("elections", "warning", summary, remedy)
+        else:
+            summary = f"it lost contact with the leader {ELECTIONS_MIN} times or more in the last ten minutes"
+            remedy = (
+                "Its requests wait or fail each time. Check the network between this member and the leader, and "
+                'whether either machine stalls; see "Slow networks" in docs/run/clustering.md'
+            )
+        yield Finding("elections", "warning", summary, remedy)

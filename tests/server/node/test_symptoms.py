@@ -265,3 +265,40 @@ def test_split_votes_and_transfers_do_not_warn(member):
     for term in range(9, 20):
         member.observe(term, 9)
     assert member.severities() == {}
+
+
+def test_member_that_loses_the_same_leader_five_times_is_warned_about_its_link(member):
+    """Each interruption counts once, however long it is, and the warning blames no election."""
+    member.observe(1, 1)
+    for _ in range(5):
+        assert member.severities() == {}
+        for leader in [None] * 7 + ["a"] * 5:
+            member.observe(1, 1, leader=leader)
+    (finding,) = member.elections.findings()
+    assert (finding.check, finding.severity) == ("elections", "warning")
+    assert finding.summary.startswith("it lost contact with the leader 5 times")
+    assert "election" not in finding.remedy
+    member.now += 600
+    assert member.severities() == {}
+
+
+@pytest.mark.parametrize(("role", "terms"), [("follower", range(2, 12)), ("starting", [1] * 10)])
+def test_transfers_and_engine_restarts_are_no_lost_contact(member, role, terms):
+    """A member has no leader for a moment during a leadership transfer, and after its engine has restarted."""
+    member.observe(1, 1)
+    for term in terms:
+        member.observe(term, 1, leader=None, role=role)
+        member.observe(term, 1, leader=None)
+        member.observe(term, 1)
+    assert member.severities() == {}
+
+
+def test_elections_and_lost_contacts_add_up(member):
+    """An election counts once although the member also had no leader, and the more common kind is reported."""
+    member.observe(1, 1)
+    for term in (1, 2, 3, 4, 4):
+        assert member.severities() == {}
+        member.observe(term, term, leader=None)
+        member.observe(term, term)
+    (finding,) = member.elections.findings()
+    assert finding.summary.startswith("the leader was lost 5 times")
