@@ -79,14 +79,17 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
 
     now_s = int(time())
     status = await store.status()
-    has_older_members = status["format"] < _FORMAT and bool(status.get("members_to_upgrade"))
+    # A new store may use its format before the leader has raised it. Until all members have reported that they read
+    # that format, the node refuses the command as retryable.
+    can_record_origin = max(status["format"], status.get("new_cluster_format", 0)) >= _FORMAT
+    has_older_members = not can_record_origin and bool(status.get("members_to_upgrade"))
     if has_older_members:  # the job may log in again at a member of 0.1.5
         token = derive_token(credential, expires_s, identity.person)
     else:
         [token] = derive_tokens(credential, now_s, expires_s, identity.person, [salt])
 
     with_origin = partial(commands.name_add_exchanged, issuer=identity.issuer, person=identity.person)
-    add = with_origin if status["format"] >= _FORMAT else commands.name_add
+    add = with_origin if can_record_origin else commands.name_add
     command = add(caller.name, digest=digest_of(token), now_s=now_s, expires_s=expires_s)
     # Sent as the user itself, so the state machine rejects it rather than recreate a removed user or token.
     outcome = await store.propose(caller.head + command)

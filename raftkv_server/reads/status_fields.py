@@ -95,6 +95,8 @@ class NodeFacts(TypedDict):
     compacted_revision: Annotated[int, _USERS]
     history: Annotated[Mapping[str, int | None], _USERS]
     format: Annotated[int, _USERS]
+    new_cluster_format: Annotated[int, _Shown(Audience.NODES)]
+    """The format that a new store gets without `finish-upgrade`; 0 unless this process has bootstrapped it."""
     format_max: Annotated[int, _USERS]
     sizes: Annotated[_Object, _USERS]
     digest: Annotated[str, _ADMINS]

@@ -167,6 +167,16 @@ async def test_exchanged_token_records_its_issuer_only_from_data_format_8_on(tea
     assert (await teams.store.status())["format"] == format_version
 
 
+@pytest.mark.parametrize(("new_cluster_format", "issuer"), [(10, "mine"), (7, None)])
+async def test_new_store_records_the_issuer_before_its_format_is_raised(teams, new_cluster_format, issuer):
+    """A revocation by issuer finds the token, unless the cluster was formed by a release that records no issuers."""
+    teams.store.facts["new_cluster_format"] = new_cluster_format
+    assert (await teams.store.status())["format"] < 7
+    async with access_with(teams, mine=jobs()) as access:
+        await access.door(names=True).exchange(b"job")
+    assert (await teams.names.list())["names"][-1]["tokens"][-1].get("issuer") == issuer
+
+
 async def test_tokens_of_a_removed_issuer_cause_a_health_finding_until_revoked(teams):
     """The tokens cause no finding while the node trusts their issuer."""
     await teams.access.close()
