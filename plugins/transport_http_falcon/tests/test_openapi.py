@@ -170,5 +170,6 @@ def test_every_media_type_of_every_response_has_a_schema(shared: Any) -> None:
             content = response.get("content", {})
             untyped |= {(path, name) for name, media in content.items() if not media.get("schema")}
             if JSON in content:
-                assert all(media == content[JSON] for media in content.values()), path
+                encodings = content.keys() - {"application/problem+json"}
+                assert all(content[name] == content[JSON] for name in encodings), path
     assert untyped == UNTYPED
