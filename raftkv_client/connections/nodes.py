@@ -240,7 +240,8 @@ class Nodes:
         has_unsupported_part = port == 0 or parts.path or parts.query or parts.username
         if parts.scheme not in ("http", "https") or not parts.hostname or has_unsupported_part:
             local_hint = "" if "://" in given else "; for a store without a server, write file:FOLDER or memory:"
-            raise ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {given!r}{local_hint}")
+            masked = re.sub(r"\?.+", "?***", given)
+            raise ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {masked!r}{local_hint}")
 
         if parts.scheme == "https":
             return Node(url, parts.hostname, port or 443, self._tls_files())

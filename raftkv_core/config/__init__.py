@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from raftkv_core._util.masking import mask_secrets
 from raftkv_core._util.text_files import read_tokens
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, NODE_ID_PATTERN
 
@@ -49,6 +50,7 @@ __all__ = [
     "StorageSection",
     "TransportSection",
     "load_config",
+    "mask_secrets",
     "read_tokens",
 ]
 

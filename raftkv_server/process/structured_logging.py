@@ -14,6 +14,7 @@ first use; the supervisor, which logs only a few lines, does not use it (`proces
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Mapping, MutableMapping
 from math import inf
@@ -38,6 +39,9 @@ _COLOURS: Final = {"debug": "2", "info": "32", "warning": "33", "error": "31", "
 _SELF_REPORTING: Final = frozenset({"raftkv.service", "raftkv.sign_in"})
 """Loggers whose errors are not incidents, because they report plugin failures to `raftkv doctor` themselves."""
 _SECRET_HEADERS: Final = frozenset({"authorization", "cookie", "set-cookie", "proxy-authorization"})
+_URL_QUOTING_LOGGERS: Final = ("opentelemetry.", "urllib3.")
+"""When an export of spans fails, these libraries quote the collector's URL, whose query may be a credential."""
+_QUERY: Final = re.compile(r"\?\S+")
 
 
 def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **bound: object) -> None:
@@ -69,6 +73,7 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
             processors=[
                 structlog.stdlib.ProcessorFormatter.remove_processors_meta,
                 structlog.processors.format_exc_info,
+                _mask_queries,
                 _json_line if settings.format == "json" else _ConsoleLine(colours=stream.isatty()),
             ],
         )
@@ -178,6 +183,14 @@ def _masked(key: str, value: Any) -> Any:
     if isinstance(value, Mapping) and not key.startswith("_"):
         return {inner: _masked(str(inner), item) for inner, item in value.items()}
     return value
+
+
+def _mask_queries(_logger: object, _method: str, event: Event) -> Event:
+    """Mask the queries of URLs in the message and the traceback of a library that quotes them."""
+    if str(event.get("logger")).startswith(_URL_QUOTING_LOGGERS):
+        for key in event.keys() & {"event", "exception"}:
+            event[key] = _QUERY.sub(f"?{MASK}", str(event[key]))
+    return event
 
 
 def _json_line(_logger: object, _method: str, event: Event) -> str:

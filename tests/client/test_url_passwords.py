@@ -21,6 +21,12 @@ def test_error_for_an_invalid_url_masks_its_password(url, password):
         assert "secret" not in str(raised.value)
 
 
+def test_error_for_a_url_with_a_query_masks_the_query():
+    """Other stores take a token there."""
+    with pytest.raises(ValueError, match=r"not 'http://a:1/\?\*\*\*'$"):
+        Client("http://a:1/?token=secret")
+
+
 def test_url_with_only_a_password_works(served):
     """`repr` and the commands that the command line suggests mask the password."""
     url = f"http://:secret@127.0.0.1:{served.port}"

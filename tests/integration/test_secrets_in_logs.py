@@ -18,8 +18,10 @@ from plugins.backup.tests.rig import write_credentials
 from plugins.transport_etcd.tests.clients import Failed, Grpc
 from raftkv_core.addresses import Address
 from raftkv_testing.deployment import DEADLINE_S, wait_for
+from raftkv_testing.ports import free_ports
 from tests.support.certificates import Authority
 from tests.support.cluster import ClusterNode, form_cluster
+from tests.support.commands import raftkv
 from tests.support.options import both_transports, section
 
 pytestmark = pytest.mark.long
@@ -168,3 +170,32 @@ def test_verbose_node_logs_no_secret_and_no_value(tmp_path: Path, engine: str) -
     encoded = [b64encode(VALUE.encode()).decode(), MARKER.encode().hex()]
     secrets = [MARKER, *tokens, *private_key, *encoded]
     assert [line for line in output.splitlines() if any(secret in line for secret in secrets)] == []
+
+
+def test_failed_requests_show_no_credential_from_the_query_of_a_url(tmp_path: Path) -> None:
+    """The log, the status and `doctor` report an issuer and a collector that are down, with their queries masked."""
+    (closed_port,) = free_ports(1)
+    keys_url, spans_url = (f"http://127.0.0.1:{closed_port}/{path}" for path in ("keys", "spans"))
+    environ = {"OTEL_EXPORTER_OTLP_TRACES_ENDPOINT": f"{spans_url}?key={MARKER}", "OTEL_BSP_SCHEDULE_DELAY": "10"}
+    node = ClusterNode(tmp_path, consensus="pysyncobj", environ=environ)
+    (tmp_path / "tokens").write_text(ADMIN)
+    options = {
+        "middleware.use": ["opentelemetry"],
+        "transport.http.token_file": "tokens",
+        "sign_in.use": ["jwt"],
+        **section("sign_in.jwt", **jwts.table(jwks_url=f"{keys_url}?key={MARKER}")),
+    }
+    form_cluster(node, options=options)
+
+    def read_status() -> str:
+        return node.request("GET", "/v1/status", headers={"Authorization": f"Bearer {ADMIN}"}).body.decode()
+
+    with node.started():
+        wait_for(lambda: keys_url in read_status(), "the finding")
+        node.wait_for_output("/spans?")
+        status = read_status()
+        doctor = raftkv("doctor", "--url", f"127.0.0.1:{node.port}", "--token-file", tmp_path / "tokens")
+
+    for output in (node.output(), status, doctor.stdout + doctor.stderr):
+        assert f"{keys_url}?********" in output
+        assert MARKER not in output

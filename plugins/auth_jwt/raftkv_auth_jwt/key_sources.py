@@ -14,7 +14,7 @@ from raftkv_auth_jwt.public_keys import RSA_BITS_MIN, Key, parse_keys
 from raftkv_auth_jwt.settings import IssuerSettings, check_url, is_local
 from raftkv_core import ConfigError, __version__
 from raftkv_core.authorities import client_context
-from raftkv_core.config import read_tokens
+from raftkv_core.config import mask_secrets, read_tokens
 
 __all__ = ["FETCH_TIMEOUT_S", "check_files", "no_keys", "read_keys"]
 
@@ -28,6 +28,9 @@ def read_keys(settings: IssuerSettings) -> list[Key]:
         if settings.keys_file:
             return parse_keys(Path(settings.keys_file).read_bytes(), settings.algorithms)
         return parse_keys(_fetch(settings, settings.jwks_url or _discover(settings)), settings.algorithms)
+    except http.client.InvalidURL:
+        # This error quotes the URL's query, which may be a credential.
+        raise ConfigError(f"{_source(settings)} cannot be read: remove spaces and control characters") from None
     except (OSError, ValueError, http.client.HTTPException) as error:
         if isinstance(error, HTTPError):
             error.close()
@@ -52,9 +55,15 @@ def check_files(settings: IssuerSettings) -> None:
 
 
 def _source(settings: IssuerSettings) -> str:
+    """Describe where the keys come from, without the credential that a URL may contain."""
     if settings.keys_file:
         return f"keys_file {settings.keys_file}"
-    return f"jwks_url {settings.jwks_url}" if settings.jwks_url else f"the JWKS of {settings.issuer}"
+    if settings.jwks_url:
+        return f"jwks_url {mask_secrets(settings.jwks_url)}"
+
+    # An issuer's path is in every token, and often has the long id that tells two tenants apart.
+    issuer = mask_secrets(settings.issuer) if "?" in settings.issuer else settings.issuer
+    return f"the JWKS of {issuer}"
 
 
 def _discover(settings: IssuerSettings) -> str:

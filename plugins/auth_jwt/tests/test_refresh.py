@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 from raftkv_auth_jwt import key_cache
-from raftkv_auth_jwt.key_sources import read_keys
+from raftkv_auth_jwt.key_sources import no_keys, read_keys
 from raftkv_auth_jwt.plugin import JWT
-from raftkv_auth_jwt.settings import JwtSettings
+from raftkv_auth_jwt.settings import IssuerSettings, JwtSettings
 from raftkv_auth_jwt.sign_in import JwtSignIn
 
 from plugins.auth_jwt.tests.issuer import Issuer, jwk, table, token
@@ -130,6 +130,21 @@ def test_worker_starts_without_the_keys_file(tmp_path):
                 sign_in.identify(token())
 
     run(scenario)
+
+
+@pytest.mark.parametrize("option", ["jwks_url", "issuer"])
+@pytest.mark.parametrize("query", ["key=sesame", "key=sesame\x7f"], ids=["refused", "invalid"])
+def test_errors_mask_the_query_of_a_configured_url(option, query):
+    """The errors reach the log, the status and `raftkv doctor`, and still name the host and the path."""
+    with Issuer() as issuer:
+        issuer.answer = 403, {}, b""
+        settings = IssuerSettings(**{option: f"{issuer.url}?{query}"})
+        with pytest.raises(ConfigError) as unreadable:
+            read_keys(settings)
+
+    for error in (unreadable.value, no_keys(settings)):
+        assert f"{issuer.url}?********" in str(error)
+        assert "sesame" not in str(error)
 
 
 def test_jwks_fetch_verifies_tls_and_sends_the_bearer_token(tmp_path):
