@@ -237,7 +237,7 @@ STORAGE = [
         "second_close_frees_writer",
         "test_ended_write_does_not_affect_the_next",
         "refused at once",
-        [("if not self.ended:", "if True:"), ("uri=True", "uri=True, timeout=1.1")],
+        [("if not self.ended:\n            super()", "if True:\n            super()"), ("uri=True", "uri=True, timeout=1.1")],
     ),
     Mistake(
         "commits_after_close",
@@ -282,7 +282,7 @@ STORAGE = [
         "keeps_reserve",
         "test_the_reserve_comes_and_goes",
         "a released reserve",
-        [("disk.f_frsize)", "disk.f_frsize, 4096)")],
+        [("file_bytes=", "reserve_bytes=4096, file_bytes=")],
     ),
     Mistake(
         "camel_case_metric",

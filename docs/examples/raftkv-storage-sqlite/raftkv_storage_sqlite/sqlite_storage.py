@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 from weakref import WeakSet
 
 from raftkv_core import (
@@ -25,6 +25,9 @@ from raftkv_core import (
     WriteTransaction,
 )
 from raftkv_storage_sqlite.plugin import SqliteSettings
+
+LOG_BYTES: Final = 4 << 20
+"""When the write-ahead log has grown beyond this size, the next write tries to reuse it from its start."""
 
 
 @contextmanager
@@ -50,9 +53,12 @@ class Database:
 
     def __init__(self, folder: Path, settings: SqliteSettings, mode: str = "rw") -> None:
         self.uri = f"{(folder / 'rows.db').absolute().as_uri()}?mode={mode}"
+        self.log_file = folder / "rows.db-wal"
         self.cache_kib = settings.cache_bytes >> 10
-        self.lock = threading.Lock()
+        self.lock = threading.RLock()
         self.closed = self.writing = False
+        self.fresh_reads: WeakSet[Read] = WeakSet()
+        """The transactions that began after the last write, and therefore see the latest commit."""
         self.kept = self.connect()
 
     def connect(self) -> sqlite3.Connection:
@@ -62,12 +68,34 @@ class Database:
             connection = sqlite3.connect(self.uri, uri=True, isolation_level=None, check_same_thread=False)
             connection.execute(f"PRAGMA cache_size = -{self.cache_kib}")
             connection.execute("PRAGMA synchronous = FULL")  # a commit returns when it is on the disk
+            connection.execute(f"PRAGMA journal_size_limit = {LOG_BYTES}")
         return connection
+
+    def log_bytes(self) -> int:
+        try:
+            return self.log_file.stat().st_size
+        except FileNotFoundError:
+            return 0
+
+    def recycle_log(self) -> None:
+        """Let the next write overwrite the log, instead of appending to it. Call this only between writes.
+
+        SQLite reuses its log only if every open snapshot began after a complete checkpoint. The node always holds a
+        snapshot, so that never happens by itself. An older snapshot, as of a backup, still delays the reuse.
+        """
+        with errors():
+            self.kept.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+        with self.lock:
+            fresh_reads = list(self.fresh_reads)
+        for read in fresh_reads:
+            read.retake_snapshot()
 
     def move_to(self, other: "Database") -> None:
         """Begin new transactions in the other database's file; open ones stay in the old file."""
         with self.lock:
             old, self.uri, self.kept = self.kept, other.uri, other.kept
+            self.log_file = other.log_file
+            self.fresh_reads.clear()
         old.close()
 
     def close(self) -> None:
@@ -82,17 +110,30 @@ class Read(ReadTransaction):
         self.database = database
         self.ended = False
         self.scans: WeakSet[sqlite3.Cursor] = WeakSet()
+        self.lock = threading.RLock()
+        """Keeps the transaction's own thread out while the writer's thread calls `retake_snapshot`."""
         with database.lock:
             self.connection = database.connect()
-            self.run(begin)
-            self.run("SELECT 1 FROM rows LIMIT 1")  # the snapshot is taken by the first read, not by BEGIN
+            self.take_snapshot(begin)
+            database.fresh_reads.add(self)
+
+    def take_snapshot(self, begin: str) -> None:
+        self.run(begin)
+        self.run("SELECT 1 FROM rows LIMIT 1")  # the snapshot is taken by the first read, not by BEGIN
+
+    def retake_snapshot(self) -> None:
+        """Replace the snapshot by a new one. It has the same rows, provided that nothing was committed meanwhile."""
+        with self.lock:
+            if not self.ended:
+                self.run("END")  # an unfinished scan keeps the old snapshot, and continues
+                self.take_snapshot("BEGIN")
 
     def run(self, sql: str, *values: object) -> sqlite3.Cursor:
         """The first error ends the transaction: SQLite may have rolled back, so later writes would be partial."""
         if self.ended or self.database.closed:
             raise StorageError("sqlite: this transaction has ended, or its storage was closed: begin another")
         try:
-            with errors():
+            with self.lock, errors():
                 return self.connection.execute(sql, values)
         except StorageError:
             self.close()
@@ -122,16 +163,19 @@ class Read(ReadTransaction):
             yield from cursor
 
     def close(self) -> None:
-        self.ended = True
-        for cursor in list(self.scans):  # an unfinished scan would keep the snapshot
-            cursor.close()
-        self.connection.close()  # which rolls back uncommitted writes
+        with self.lock:
+            self.ended = True
+            for cursor in list(self.scans):  # an unfinished scan would keep the snapshot
+                cursor.close()
+            self.connection.close()  # which rolls back uncommitted writes
 
 
 class Write(Read, WriteTransaction):
     def __init__(self, database: Database) -> None:
         if database.writing:
             raise StorageError("sqlite: a write transaction is open already: commit or close it first")
+        if database.log_bytes() > LOG_BYTES:
+            database.recycle_log()
         super().__init__(database, "BEGIN IMMEDIATE")
         database.writing = True
 
@@ -150,6 +194,8 @@ class Write(Read, WriteTransaction):
     def close(self) -> None:
         if not self.ended:
             super().close()
+            with self.database.lock:
+                self.database.fresh_reads.clear()
             self.database.writing = False
 
 
@@ -200,7 +246,11 @@ class SqliteStorage(Storage):
                 txn.run(f"PRAGMA {name}").fetchone()[0] for name in ("page_count", "freelist_count", "page_size")
             )
         disk = os.statvfs(self.directory)
-        return Space((pages - unused) * size, unused * size + disk.f_bavail * disk.f_frsize)
+        return Space(
+            used_bytes=(pages - unused) * size,
+            free_bytes=unused * size + disk.f_bavail * disk.f_frsize,
+            file_bytes=pages * size + self.database.log_bytes(),
+        )
 
     def maintain(self) -> None:
         self.generations.tidy()
