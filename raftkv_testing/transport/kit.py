@@ -284,13 +284,17 @@ class TransportKit(ABC):
     @contextmanager
     def serving(self, folder: Path, **more: Any) -> Iterator[Served]:
         """Run a dedicated instance of the transport, instead of the shared one."""
-        with self.hosting(folder, **more) as host:
-            host.start()
-            served = Served(self, host)
-            try:
-                yield served
-            finally:
-                served.hang_up()
+        with self.hosting(folder, **more) as host, self._started(host) as served:
+            yield served
+
+    @contextmanager
+    def _started(self, host: Host) -> Iterator[Served]:
+        host.start()
+        served = Served(self, host)
+        try:
+            yield served
+        finally:
+            served.hang_up()
 
     @pytest.fixture(scope="class")
     @classmethod

@@ -6,6 +6,7 @@ Both serve one `MachineStore`, which lives on a loop in this process.
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import signal
 import subprocess
@@ -14,7 +15,7 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
@@ -23,7 +24,7 @@ import uvloop
 
 from raftkv_core._util.schema import to_plain
 from raftkv_core.addresses import Address
-from raftkv_core.config import Config, NodeSettings, Selected
+from raftkv_core.config import Config, LoggingSettings, NodeSettings, Selected
 from raftkv_core.hookspecs import Listener, TransportPlugin
 from raftkv_core.interfaces.transport import InProcessTransport, Store
 from raftkv_server.process import socketdir
@@ -33,6 +34,7 @@ from raftkv_server.process.launch_commands import RESOLVED
 from raftkv_server.rates.messages import Accountant
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.in_memory_store import MachineStore
+from raftkv_testing.transport.captured_log import captured_debug_log
 from raftkv_testing.transport.fake_node import StandInNode
 from raftkv_testing.transport.sockets import listening, members, numeric, open_files
 from raftkv_testing.transport_client import DEADLINE_S, accepts
@@ -41,6 +43,7 @@ __all__ = ["Host", "InProcessHost", "ProcessHost", "Refused"]
 
 ResultT = TypeVar("ResultT")
 
+_LOOP_THREAD: Final = "raftkv-kit-loop"
 _LOOP_TURNS: Final = 10
 """Event loop iterations that cancelled tasks get to finish."""
 
@@ -61,7 +64,7 @@ class Loop:
 
     def __init__(self) -> None:
         self._loop = uvloop.new_event_loop()
-        self._thread = threading.Thread(target=self._run, name="raftkv-kit-loop", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=_LOOP_THREAD, daemon=True)
         self._thread.start()
 
     def _run(self) -> None:
@@ -147,6 +150,10 @@ class Host(ABC):
         """Describe the tasks or processes that the transport left running."""
 
     @abstractmethod
+    def enable_debug_log(self) -> None:
+        """Make `output` include everything that the transport logs, at any level. Call this before `start`."""
+
+    @abstractmethod
     def output(self) -> str:
         """Return the output of the transport's processes."""
 
@@ -192,6 +199,8 @@ class InProcessHost(Host):
         self._transport: InProcessTransport | None = None
         self._others: set[str] = set()
         self._tasks_before: set[asyncio.Task[Any]] = set()
+        self._log = io.StringIO()
+        self._capturing = ExitStack()
         self.misused: list[str] = []
         """Attributes of the store that the transport tried to use although they are not in the protocol."""
 
@@ -222,14 +231,18 @@ class InProcessHost(Host):
     def left(self) -> list[str]:
         return [f"task {task.get_coro()}" for task in self.loop.tasks() - self._tasks_before]
 
+    def enable_debug_log(self) -> None:
+        self._log = self._capturing.enter_context(captured_debug_log(_LOOP_THREAD))
+
     def output(self) -> str:
-        return ""
+        return self._log.getvalue()
 
     def close(self) -> None:
         if self._transport is not None:
             self.loop.call(self.store.reset)
             with suppress(Exception):  # other tests cover stopping; do not hide an earlier failure
                 self.stop(1.0)
+        self._capturing.close()
         super().close()
 
 
@@ -245,18 +258,24 @@ class ProcessHost(Host):
         self._process: subprocess.Popen[bytes] | None = None
         self._socket = socketdir.create(self._layout.run)
         self._layout.socket_file.write_text(str(self._socket), encoding="utf-8")
-        self._layout.resolved_file.write_bytes(
-            Config(
-                node=NodeSettings(data_dir=str(self._layout.path)),
-                storage=Selected(name="memory"),
-                consensus=Selected(name="solo"),
-                transports=[Selected(name=plugin.name, settings=to_plain(settings))],
-            ).to_json()
-        )
+        self._write_config(LoggingSettings())
         self._node = self.loop.call(lambda: StandInNode(self.store))
         self.loop.run(self._node.start(self._socket))
         self.environ = {PARENT_PID: str(os.getpid())}
         """Extra environment variables. `PARENT_PID` makes the transport exit with the tests, even after a kill."""
+
+    def _write_config(self, logging: LoggingSettings) -> None:
+        config = Config(
+            node=NodeSettings(data_dir=str(self._layout.path)),
+            storage=Selected(name="memory"),
+            consensus=Selected(name="solo"),
+            transports=[Selected(name=self.plugin.name, settings=to_plain(self.settings))],
+            logging=logging,
+        )
+        self._layout.resolved_file.write_bytes(config.to_json())
+
+    def enable_debug_log(self) -> None:
+        self._write_config(LoggingSettings(level="debug"))
 
     def start(self) -> None:
         assert self.plugin.command is not None

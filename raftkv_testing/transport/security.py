@@ -31,6 +31,8 @@ __all__ = ["SecurityContract"]
 SECRET: Final = b"confidential"
 """The value of the key `k`, which the standard operations use."""
 DATA_CALLS: Final = frozenset({"propose", "get", "get_many", "range", "query", "changes", "history", "backup"})
+ADMIN_TOKEN: Final = "Vq7TzL2mXw9RkB4d"  # noqa: S105 - only for tests
+UNKNOWN_TOKEN: Final = "Hn3PcY8sJf5WgD6u"  # noqa: S105 - only for tests
 OVERLAPPING_CLIENTS: Final = 4
 """Clients for each user: enough for both users to meet in one worker."""
 OVERLAPPING_ROUNDS: Final = 40
@@ -45,7 +47,7 @@ class _Users(NamedTuple):
 
 
 class SecurityContract(TransportKit):
-    """Tests of `token_file`, `access` and the TLS settings."""
+    """Tests of `token_file`, `access` and the TLS settings, and that no token is logged."""
 
     unchecked = ""
     """What the running test could not check, for the summary."""
@@ -104,6 +106,34 @@ class SecurityContract(TransportKit):
             assert not any(attempt.result() for attempt in attempts), f"{rule} read another user's key"
             assert any(admin.result() for admin in admins), "an admin must be served beside a user's refused requests"
 
+    @pytest.mark.parametrize("setting", ["token_file", "access"])
+    def test_tokens_are_not_logged(self, tmp_path: Path, setting: str) -> None:
+        """Neither an accepted nor a refused token appears in the transport's output, even at the level `debug`."""
+        has_setting = setting in self.plugin.settings.__struct_fields__
+        if type(self).connect_with_token is TransportKit.connect_with_token:
+            if has_setting or "credentials" in self.claims:
+                self.unchecked = "that no token is logged: implement `connect_with_token` in the test class"
+            return
+
+        (tmp_path / "tokens").write_text(ADMIN_TOKEN)
+        value = "names" if setting == "access" else str(tmp_path / "tokens")
+        with self._serving_if_accepted(tmp_path, {setting: value}, logs_debug=True) as served:
+            if not served:
+                return
+            token = ADMIN_TOKEN
+            if setting == "access":
+                token = served.host.loop.run(Administration(served.store).add("boss", admin=True))["token"]
+            if not self._accepts_token(served, token):
+                self.unchecked = f"that no accepted token is logged: with `{setting}`, even an admin's is refused"
+
+            for each in (token, UNKNOWN_TOKEN):
+                list(self._try_operations(partial(self.connect_with_token, served.address, each)))
+
+            # A transport may log a request after its response, or buffer its output.
+            served.host.stop(1.0)
+            leaks = [line for line in served.host.output().splitlines() if token in line or UNKNOWN_TOKEN in line]
+            assert not leaks, f"a transport must never log a token, but its output has: {leaks[0]}"
+
     @contextmanager
     def _serving_users(self, folder: Path) -> Iterator[_Users | None]:
         """Run the transport with `access = "names"` and two users. Yields None if permissions cannot be tested."""
@@ -127,7 +157,9 @@ class SecurityContract(TransportKit):
         return _Users(served, partial(connect, user), partial(connect, admin))
 
     @contextmanager
-    def _serving_if_accepted(self, folder: Path, settings: dict[str, str]) -> Iterator[Served | None]:
+    def _serving_if_accepted(
+        self, folder: Path, settings: dict[str, str], *, logs_debug: bool = False
+    ) -> Iterator[Served | None]:
         """Run the transport with more settings. Yields None if it lacks them, or refuses to start with them."""
         served = None
         with ExitStack() as stack:
@@ -136,7 +168,10 @@ class SecurityContract(TransportKit):
             elif settings.keys() <= set(self.plugin.settings.__struct_fields__):
                 with suppress(ConfigError, msgspec.ValidationError, Refused):
                     self.plugin.check(self.make_settings(**settings))
-                    served = stack.enter_context(self.serving(folder / "transport", **settings))
+                    host = stack.enter_context(self.hosting(folder / "transport", **settings))
+                    if logs_debug:
+                        host.enable_debug_log()
+                    served = stack.enter_context(self._started(host))
                     served.put(b"k", SECRET)
                     served.put(b"red", b"ends a watch that leaves out forbidden keys")
             yield served

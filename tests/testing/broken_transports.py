@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
+import sys
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -319,3 +321,15 @@ class DeduplicatesByContent(ReferenceTransport):
         key, value = request["key"], request["value"]
         command = commands.put(key, value, idempotency_key=hashlib.sha256(key + value).digest()[:16])
         return self.outcome("put", await self.store.propose(command))
+
+
+class LogsRequests(ReferenceTransport):
+    def token(self, request: Answer) -> bytes | None:
+        logging.getLogger("mine").debug("request %r", request)
+        return super().token(request)
+
+
+class PrintsRequests(ReferenceTransport):
+    def token(self, request: Answer) -> bytes | None:
+        sys.stderr.write(f"{request}\n")
+        return super().token(request)

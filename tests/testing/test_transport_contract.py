@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -11,18 +12,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import structlog
 
 from raftkv_core.commands import Status
 from raftkv_core.errors import NoSpace, OutcomeUnknown
 from raftkv_core.hookspecs import Listener
 from raftkv_core.interfaces.transport import InProcessTransport
+from raftkv_server.frontend import in_workers
 from raftkv_testing import transport_client
 from raftkv_testing.transport import Operation, TransportContract, runner
 from raftkv_testing.transport import kit as transport_kit
 from raftkv_testing.transport.lifecycle import REFUSAL_ROUNDS_MAX
 from tests.testing import broken_transports as broken
 from tests.testing.reference_contract import ReferenceContract
-from tests.testing.reference_transport import IN_PROCESS, PROCESS, ReferenceClient
+from tests.testing.reference_transport import IN_PROCESS, PROCESS, ReferenceClient, ReferenceTransport
 from tests.testing.wrapped_transports import ClientWithHandshake, WithHandshake
 
 ROOT = Path(__file__).parents[2]
@@ -292,6 +295,50 @@ def test_permission_test_is_reported_as_unchecked_if_connect_with_token_is_missi
     contract = type("Old", (ReferenceContract,), {"connect_with_token": TransportContract.connect_with_token})()
     contract.test_user_cannot_access_keys_of_another_user(tmp_path)
     assert "implement `connect_with_token`" in contract.unchecked
+
+
+@pytest.mark.parametrize("setting", ["token_file", "access"])
+@pytest.mark.parametrize("transport", [broken.LogsRequests, broken.PrintsRequests])
+def test_contract_fails_for_a_transport_that_logs_tokens(transport, setting, tmp_path):
+    """It finds a token in a debug record and in printed text, and leaves the logging of the tests as it was."""
+    root = logging.getLogger()
+    before = (root.level, [*root.handlers], structlog.get_config())
+    with pytest.raises(AssertionError, match="must never log a token"):
+        _contract(transport).test_tokens_are_not_logged(tmp_path, setting)
+    assert (root.level, root.handlers, structlog.get_config()) == before
+
+
+@pytest.mark.long
+def test_contract_fails_for_a_worker_process_that_logs_tokens(tmp_path):
+    """Workers run at the level `debug` in this test, and their output is searched."""
+    plugin = in_workers(PROCESS.settings, load="tests.testing.broken_transports:LogsRequests")
+    contract = type("Contract", (ReferenceContract,), {"plugin": plugin})()
+    with pytest.raises(AssertionError, match="must never log a token"):
+        contract.test_tokens_are_not_logged(tmp_path, "token_file")
+
+
+def test_contract_ignores_tokens_that_never_reach_a_nodes_log(tmp_path):
+    """The node masks a field named `token`, and what the test's client logs is not the transport's output."""
+
+    class LogsMaskedField(ReferenceTransport):
+        def token(self, request):
+            structlog.get_logger("mine").info("request", token=request["token"])
+            return super().token(request)
+
+    def connect_and_log(_self, address, token):
+        logging.getLogger("client").info("sending %s", token)
+        return ReferenceClient(address, token)
+
+    contract = type("Contract", (type(_contract(LogsMaskedField)),), {"connect_with_token": connect_and_log})()
+    contract.test_tokens_are_not_logged(tmp_path, "token_file")
+    assert contract.unchecked == ""
+
+
+def test_log_is_reported_as_unchecked_if_connect_with_token_is_missing(tmp_path):
+    """A test class of an earlier release passes, and its summary names the missing method."""
+    contract = type("Old", (ReferenceContract,), {"connect_with_token": TransportContract.connect_with_token})()
+    contract.test_tokens_are_not_logged(tmp_path, "token_file")
+    assert "no token is logged: implement `connect_with_token`" in contract.unchecked
 
 
 def test_unclaimed_operations_are_not_tested() -> None:
