@@ -104,6 +104,8 @@ class RealLife:
         self.log: DurableLog | None = None
         self.log_lines: list[dict[str, Any]] = []
         self.tasks: set[asyncio.Task[None]] = set()
+        self.task_failures: list[str] = []
+        """The uncaught exceptions of the engine's tasks, as opposed to its own calls of `fatal`."""
         self.on_end: Callable[[], None] = lambda: None
         self._on_fatal = on_fatal
         self._stored = stored
@@ -157,7 +159,9 @@ class RealLife:
             self.tasks.discard(task)
             error = None if task.cancelled() else task.exception()
             if error is not None:
-                self._on_fatal(f"{name} failed: {error!r}")
+                failure = f"{name} failed: {error!r}"
+                self.task_failures.append(failure)
+                self._on_fatal(failure)
 
         task.add_done_callback(ended)
         return task

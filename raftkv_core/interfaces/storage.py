@@ -20,9 +20,9 @@ it. All calls are synchronous, and none may touch an event loop. The node calls
 
 Before the first and after the last of these calls, a single thread opens the engine, loads data and closes it.
 
-Snapshots: the node always holds a read transaction open, even while it is idle. After each commit it begins a new one,
-and only then closes the previous one. Backups, and snapshots for other members, hold older ones for minutes. An engine
-must therefore reclaim space while snapshots are open: one that waits for a moment without readers fills the disk.
+Snapshots: the node always holds a read transaction open, even while it is idle. After each commit it begins a new
+one, and only then closes the previous one. Backups, and snapshots for other members, hold older ones for minutes. An
+engine must therefore reclaim space while snapshots are open. If it waits until it has no readers, it fills the disk.
 
 Errors: `StorageFull` if there is no space, `StorageError` for every other failure. A commit that raises `StorageFull`
 did not happen, and a `sync` that raises it lost nothing: the node releases the engine's reserve, if it has one, and
@@ -86,7 +86,7 @@ class Space:
     limit_bytes: int = 0
     """Maximum size of the store in the engine's own settings; 0 if there is none."""
     file_bytes: int = 0
-    """Size of the engine's files, with their free pages and any write-ahead log; 0 if it is no more than `used_bytes`."""
+    """Size of the engine's files, with free pages and any write-ahead log; 0 if it is at most `used_bytes`."""
     page_bytes: int = 4_096
     """How much the engine copies to change one small row. The node estimates the space for deletes from it."""
 

@@ -15,8 +15,8 @@ members, each other claim adds tests, and the engine must refuse by name what it
 
 An engine that claims `simulatable` runs in simulated time, on simulated disks and a simulated network (see
 `raftkv_testing.simulation.context`): with crashes and power losses at any disk operation, partitions and frozen
-nodes. Other engines run on real files, sockets and time, with short deadlines and members that stop. The summary of
-`raftkv_testing.plugin` lists the promises that were not checked; test those yourself.
+nodes. Other engines run on real files, sockets and time, with short deadlines, members that stop and connections that
+break. The summary of `raftkv_testing.plugin` lists the promises that were not checked; test those yourself.
 
 If your engine needs additional objects, override one method:
 
@@ -33,6 +33,7 @@ its seed, and the same seed reproduces it; set `first_seed` on a class for other
 from __future__ import annotations
 
 from raftkv_testing.consensus.basics import BasicsContract
+from raftkv_testing.consensus.broken_connections import BrokenConnectionsContract
 from raftkv_testing.consensus.catch_up import CopiesContract
 from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest, until
 from raftkv_testing.consensus.durability import DurabilityContract
@@ -60,6 +61,7 @@ __all__ = [
 class ConsensusContract(
     # pytest runs the last base first, so the quick parts are last.
     FaultsContract,
+    BrokenConnectionsContract,
     MembershipContract,
     ReplicationContract,
     DurabilityContract,

@@ -5,8 +5,9 @@ restarts.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any, Final, Protocol, TypeVar
 
@@ -23,7 +24,7 @@ from raftkv_testing.simulation.clock import SimulatedClock
 from raftkv_testing.simulation.context import EPOCH, Life, SimulatedNode, Simulation
 from raftkv_testing.simulation.executor import SimulatedCrash
 
-__all__ = ["ClusterMember", "ClusterUnderTest", "MakesMembers", "until", "within"]
+__all__ = ["CURRENT_MEMBER", "ClusterMember", "ClusterUnderTest", "MakesMembers", "until", "within"]
 
 LIMIT_S: Final = 30.0
 """Seconds in which every expected event must happen."""
@@ -43,6 +44,9 @@ SHORT_TIMEOUTS_S: Final = tuple(1e-5 * 1.5**step for step in range(21))
 """Request timeouts from 10 µs to 33 ms, so that a deadline passes at each step of a request."""
 
 OTHER_EPOCH: Final = "78" * 16
+
+CURRENT_MEMBER: Final[ContextVar[str]] = ContextVar("member", default="")
+"""The id of the member whose engine is running. The tasks that an engine starts inherit it."""
 
 T = TypeVar("T")
 
@@ -178,9 +182,10 @@ class ClusterMember:
 
     async def _begin(self, bootstrap: Sequence[Member] | None, room: int | None) -> None:
         """Create the engine, bootstrap the cluster if `bootstrap` lists its members, and start the engine."""
-        self.make(room=room, begins_log=bootstrap is not None and self._stored.position != NOTHING)
-        if bootstrap is not None:
-            await within(self.engine.bootstrap(bootstrap, self._stored.position), "bootstrap must end by itself")
+        with self._as_current_member():
+            self.make(room=room, begins_log=bootstrap is not None and self._stored.position != NOTHING)
+            if bootstrap is not None:
+                await within(self.engine.bootstrap(bootstrap, self._stored.position), "bootstrap must end by itself")
         self.running = True
         await self._call(within(self._start(), "`start` returns when the engine runs"))
 
@@ -426,7 +431,8 @@ class ClusterMember:
 
     async def _call(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` in a task that is cancelled when the member's process ends, and raise Unavailable then."""
-        task = asyncio.ensure_future(work)
+        with self._as_current_member():
+            task = asyncio.ensure_future(work)
         self._calls.add(task)
         task.add_done_callback(self._calls.discard)
         try:
@@ -438,6 +444,14 @@ class ClusterMember:
         if task.cancelled():
             raise Unavailable(f"{self} died")
         return task.result()
+
+    @contextmanager
+    def _as_current_member(self) -> Iterator[None]:
+        token = CURRENT_MEMBER.set(self.node_id)
+        try:
+            yield
+        finally:
+            CURRENT_MEMBER.reset(token)
 
     def where(self) -> str:
         """Describe the member's state, for the message of a failed assertion."""

@@ -89,6 +89,11 @@ def listening(pids: set[int], besides: Iterable[str] = ()) -> set[Address]:
     return {address for inode, address in _accepting() if f"socket:[{inode}]" in own}
 
 
+def listening_ports() -> set[int]:
+    """Return the TCP ports on which any process of this machine accepts connections."""
+    return {address.port for _inode, address in _accepting() if address.port != -1}
+
+
 def _accepting() -> Iterator[tuple[str, Address]]:
     """Yield inode and address of every listening socket in this network namespace."""
     for table in ("tcp", "tcp6"):

@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -468,6 +468,18 @@ class LeadsOnFaultyDataWhenAsked(ReferenceRaft):
 class NeverStepsDown(ReferenceRaft):
     def _sent_s_ago(self) -> float:
         return 0.0
+
+
+class CrashesWhenAConnectionBreaks(ReferenceRaft):
+    async def start(self, machine: Machine) -> None:
+        await super().start(machine)
+        self.context.spawn(self._listen(), "listen")
+
+    async def _listen(self) -> None:
+        """Hold a connection to its own port, as to a server, and fail when it ends."""
+        reader, writer = await self.context.network.connect(self.context.advertise, 5.0)
+        with closing(writer):
+            await reader.readexactly(1)
 
 
 class LeavesStragglersBehind(ReferenceRaft):

@@ -237,7 +237,10 @@ STORAGE = [
         "second_close_frees_writer",
         "test_ended_write_does_not_affect_the_next",
         "refused at once",
-        [("if not self.ended:\n            super()", "if True:\n            super()"), ("uri=True", "uri=True, timeout=1.1")],
+        [
+            ("if not self.ended:\n            super()", "if True:\n            super()"),
+            ("uri=True", "uri=True, timeout=1.1"),
+        ],
     ),
     Mistake(
         "commits_after_close",

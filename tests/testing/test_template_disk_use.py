@@ -59,7 +59,7 @@ def test_log_is_bounded_although_a_snapshot_is_always_open(writer):
 
 
 def test_log_is_reported_and_shrinks_after_a_long_snapshot(writer):
-    """A backup keeps its rows while the log grows. `space` counts the log, which shrinks once the backup has ended."""
+    """A backup keeps its rows while the log grows. `space` counts the log, which shrinks after the backup."""
     writer.overwrite(1)
     old_value = writer.value
     with writer.storage.read() as backup:

@@ -27,6 +27,7 @@ class TestOnFakeSidecar(ConsensusContract):
         "test_a_term_is_never_used_twice",
         "test_apply_waits_for_room",
         "test_backlog_is_applied_in_batches",
+        "test_broken_connections_neither_repeat_nor_lose_writes",
         "test_hints_do_not_stop_replication",
         "test_member_statuses_match_the_cluster",
         "test_reads_work_right_after_an_election_without_writes",
