@@ -46,6 +46,7 @@ from raftkv_server.fsm.apply import Applier
 from raftkv_server.fsm.context import Check, FormatRaise
 from raftkv_server.fsm.keys.range_txn import Steps
 from raftkv_server.fsm.size_limits import held_by
+from raftkv_server.fsm.snapshots.new_epoch import OLD_OUTSIDE_LOG
 from raftkv_server.fsm.storage.buffer import Layer, WriteBuffer
 from raftkv_server.fsm.storage.compaction import (
     TRIM_ROWS_MIN,
@@ -303,14 +304,14 @@ class StateMachine(Applier):
         self.work = self.wide.work = 0
         done = self.applied.index
         if prev_index > done:
-            raise MachineFault(f"log gap: got entries after index {prev_index}, but the applied index is {done}")
+            raise self._gap_fault(f"got entries after index {prev_index}, but the applied index is {done}")
 
         results: list[AppliedEntry] = []
         for entry in entries:
             if entry.index <= done:
                 continue
             if entry.index != done + 1:
-                raise MachineFault(f"log gap: got entry {entry.index} after entry {done}")
+                raise self._gap_fault(f"got entry {entry.index} after entry {done}")
 
             at = new(Position, (entry.index, entry.term))
             proposal = None
@@ -405,6 +406,15 @@ class StateMachine(Applier):
         if isinstance(error, RaftkvError):
             raise error
         raise MachineFault(f"entry {at.index} could not be applied, which is a bug: {error!r}") from error
+
+    @property
+    def is_newly_restored(self) -> bool:
+        """Whether the store has data from a backup or a recovery, and has applied no entry since."""
+        return self.revision > 0 and self.applied.index == 0
+
+    def _gap_fault(self, gap: str) -> MachineFault:
+        cause = f". {OLD_OUTSIDE_LOG}" if self.is_newly_restored else ""
+        return MachineFault(f"log gap: {gap}{cause}")
 
     def _check_epoch(self, history_id: bytes, commands: Sequence[bytes]) -> None:
         """Raise MachineFault for an entry from a different Raft log (epoch), unless it is a genesis command.

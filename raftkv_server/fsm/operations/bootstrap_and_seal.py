@@ -13,6 +13,7 @@ from raftkv_server.fsm.context import ApplyContext
 from raftkv_server.fsm.operations.cluster import change_settings
 from raftkv_server.fsm.operations.handler_registry import applies
 from raftkv_server.fsm.revision_times import TIMES_FORMAT
+from raftkv_server.fsm.snapshots.new_epoch import OLD_OUTSIDE_LOG
 from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.storage.compaction import HistoryBound
 from raftkv_server.fsm.storage.meta import SEAL_KEY, EpochIdentity, encode_seal
@@ -59,7 +60,8 @@ def _check_base(context: ApplyContext, stated: Base) -> None:
     raise MachineFault(
         f"the cluster was bootstrapped from {stated}, but this store holds {mine} (different: {differing}): it was "
         "restored from another backup, or with another --min-revision. If the others have a leader, replace this "
-        "node. Otherwise stop all members, empty every data directory, and restore the same backup on each"
+        "node. Otherwise stop all members, empty every data directory, and restore the same backup on each. "
+        f"{OLD_OUTSIDE_LOG}"
     )
 
 

@@ -30,6 +30,7 @@ from raftkv_server.fsm.storage.meta import (
 )
 
 __all__ = [
+    "OLD_OUTSIDE_LOG",
     "REVISIONS_PER_S",
     "REVISIONS_SKIPPED",
     "SHORT_BASE_MAX",
@@ -38,6 +39,12 @@ __all__ = [
     "begin_new_epoch",
     "continue_after_seal",
 ]
+
+OLD_OUTSIDE_LOG: Final = (
+    "If the consensus engine keeps its log outside the data directory, that log may be from before the restore: stop "
+    "all members, give the engine an empty log, and restore the backup again on each, into an empty data directory"
+)
+"""A possible cause, with its remedy, for each error about a restored store that does not fit the log."""
 
 REVISIONS_PER_S: Final = 1 << 20
 """A restored store starts at the revision given by this factor times the Unix time."""

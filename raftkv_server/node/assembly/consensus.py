@@ -22,6 +22,7 @@ from raftkv_core.interfaces.consensus import (
     SurvivingLog,
 )
 from raftkv_core.values import Outcome
+from raftkv_server.fsm.snapshots.new_epoch import OLD_OUTSIDE_LOG
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.corruption.peer_rpc import query_health
@@ -30,6 +31,7 @@ from raftkv_server.node.join import find_member
 from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.node.status_exchange import member_ids
 from raftkv_server.node.storage.log_consistency import (
+    StoreLost,
     check_core_log,
     check_engine,
     check_log,
@@ -340,13 +342,22 @@ class ConsensusParts:
         """
         log = await self.engine.surviving_log()
         if log is not None:
-            name = f"the log of consensus {self._env.config.consensus.name!r}"
             if not self._state.triage.is_repairing:
-                check_log(log, name, self._machine.applied, self._machine.history_id)
+                self._check_engine_log(log)
             self._machine.settle()
         elif self._log is not None:
             log = describe_log(self._log)
         return log
+
+    def _check_engine_log(self, log: SurvivingLog) -> None:
+        """Raise DataDirectoryError unless the engine's own log continues the store."""
+        name = f"the log of consensus {self._env.config.consensus.name!r}"
+        try:
+            check_log(log, name, self._machine.applied, self._machine.history_id)
+        except StoreLost as error:
+            if self._machine.is_newly_restored:
+                raise StoreLost(f"{error}. {OLD_OUTSIDE_LOG}") from None
+            raise
 
     @property
     def is_log_full(self) -> bool:

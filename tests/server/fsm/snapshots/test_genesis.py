@@ -180,6 +180,24 @@ def test_genesis_raises_a_fault_on_a_member_restored_from_a_different_backup(sto
         assert node.machine.applied == (0, 0)
 
 
+@pytest.mark.parametrize("trimmed", [0, 1], ids=["complete", "trimmed"])
+def test_fault_after_a_restore_names_an_old_outside_log(storages: Storages, begun: Node, trimmed: int) -> None:
+    """An engine whose log is in a database still has the old cluster's entries after a restore."""
+    begun.do(commands.put(b"a", b"1"))
+    node, _model = restored(storages)
+    with node, pytest.raises(MachineFault, match="log may be from before the restore"):
+        node.machine.apply(trimmed, begun.log[trimmed:])
+
+
+def test_gap_without_a_restore_blames_no_restore(storages: Storages, begun: Node) -> None:
+    """A store that is empty, or has applied entries, reports only the gap."""
+    with Node(storages) as empty:
+        begun.do(commands.put(b"a", b"1"))
+        for node in (empty, begun):
+            with pytest.raises(MachineFault, match=r"log gap: .* the applied index is \d$"):
+                node.machine.apply(9, [])
+
+
 def test_stores_that_differ_only_in_idempotency_keys_have_different_restore_bases(storages: Storages) -> None:
     """The same write with and without an idempotency key gives equal records, but a different base."""
     bases = []

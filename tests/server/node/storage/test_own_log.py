@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +14,10 @@ from raftkv_core import commands
 from raftkv_core.config import Selected
 from raftkv_core.errors import DataDirectoryError, IdentityMismatch, PluginError
 from raftkv_core.hookspecs import ConsensusPlugin
+from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.storage import log_trimmer
+from raftkv_server.node.storage.non_durable_storage import make_storage
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.registry import registry_of
 from tests.server.node.journal import Journal
@@ -92,6 +94,33 @@ def test_node_refuses_to_start_if_the_engine_log_does_not_match_the_store(
         else:
             journal.write_bytes(msgpack.packb([history, [[101, *entries[0][1:]]]]))
         with pytest.raises(error, match=f"the log of consensus 'journal' {says}|but the log .* {says}"):
+            async with start():
+                pass
+
+    run(work())
+
+
+def test_refusal_after_a_restore_names_an_old_outside_log(
+    run: Any, start: Start, config_of: Any, tmp_path: Path
+) -> None:
+    """The engine's trimmed log has outlived a restore, as a log in a database does."""
+
+    async def work() -> None:
+        journal = await fill(start)
+        history, entries = msgpack.unpackb(journal.read_bytes())
+        journal.write_bytes(msgpack.packb([history, entries[1:]]))
+        config = config_of(tmp_path / "data")
+        config.consensus = Selected(name="journal")
+        with DataDirectory.open(config, environ={}) as data:
+            storage, snapshot_file = make_storage(config, registry_of(), data)
+            with closing(storage):
+                snapshot_file.load()
+                with storage.write() as txn:
+                    begin_new_epoch(txn)
+                    txn.commit()
+                snapshot_file.write()
+
+        with pytest.raises(DataDirectoryError, match=r"begins after 1.*log may be from before the restore"):
             async with start():
                 pass
 
