@@ -4,6 +4,9 @@ The node creates an engine with `factory(context, settings)` and runs it on its 
 on every member: followers forward requests to the leader. An engine takes time, randomness, files, sockets and tasks
 only from its context, so that tests can simulate it; one that runs Raft in another process does not declare the
 capability `simulatable`.
+
+An engine implements `Consensus`, and calls `Machine`. The methods of both are grouped by who needs them, so start
+with the first group of each.
 """
 
 from __future__ import annotations
@@ -151,24 +154,11 @@ class Machine(Protocol):
     Only pass it entries that this node's own log has synced. Make all calls on the node's event loop.
     """
 
+    # ---------------------------------------------------------------- every engine
+
     @property
     def applied(self) -> Position:
         """The position of the last applied log entry."""
-
-    @property
-    def durable(self) -> Position:
-        """The position up to which storage survives a power loss. The log must keep everything after it."""
-
-    @property
-    def cluster_id(self) -> bytes:
-        """The cluster's id, 16 bytes; b"" until the first command is applied or a snapshot is installed."""
-
-    @property
-    def history_id(self) -> bytes:
-        """The 16-byte id of the epoch, which identifies the cluster's current Raft log; b"" while unknown.
-
-        `Consensus.set_history` passes it to an engine's own log; the node updates its own log itself.
-        """
 
     @property
     def room(self) -> int:
@@ -188,7 +178,7 @@ class Machine(Protocol):
 
         If a cluster was started from restored data, its log does not contain that data. Only the initial members,
         which have the data, can apply such a log from entry 1. Any other node needs a snapshot first; given entry 1,
-        it stops with the error "needs a stream".
+        it stops with an error that says "needs a snapshot".
 
         Once the engine or the node has reported an unrecoverable error through `fatal`, no more entries are applied
         and `applied` no longer advances.
@@ -197,8 +187,40 @@ class Machine(Protocol):
     def advance(self, index: int, term: int) -> None:
         """Advance the applied position past no-op entries that were not passed to `apply`."""
 
+    def on_role(self, role: Role, term: int, leader: str | None) -> None:
+        """Notify the node of a change of role, term or leader. Call this for every change, including "stopped".
+
+        A term has only one leader: after a restart, a node never leads again in a term in which it led before.
+
+        A leader that is cut off from its quorum, or from the server that holds its log, must give up its role by
+        itself, at about the time when another member can take over. Services with `leader_only` stop only then, so
+        they would otherwise run on two nodes for as long as the leader is cut off.
+        """
+
+    def fatal(self, reason: str) -> None:
+        """Stop the node and log the reason. Nothing is acknowledged afterwards."""
+
+    # ---------------------------------------------------------------- engines with their own log
+
+    @property
+    def durable(self) -> Position:
+        """The position up to which storage survives a power loss. The log must keep everything after it."""
+
     async def make_durable(self, index: int) -> None:
         """Wait until storage has durably committed all entries up to `index`."""
+
+    @property
+    def cluster_id(self) -> bytes:
+        """The cluster's id, 16 bytes; b"" until the first command is applied or a snapshot is installed."""
+
+    @property
+    def history_id(self) -> bytes:
+        """The 16-byte id of the epoch, which identifies the cluster's current Raft log; b"" while unknown.
+
+        `Consensus.set_history` passes it to an engine's own log; the node updates its own log itself.
+        """
+
+    # ---------------------------------------------------------------- membership, and members that lag
 
     async def snapshot(self) -> Snapshot: ...
 
@@ -223,11 +245,7 @@ class Machine(Protocol):
         """Change `engine_state` in the same storage transaction as the entry at `at`.
         Call this before applying that entry."""
 
-    def on_role(self, role: Role, term: int, leader: str | None) -> None:
-        """Notify the node of a change of role, term or leader. Call this for every change, including "stopped".
-
-        A term has only one leader: after a restart, a node never leads again in a term in which it led before.
-        """
+    # ---------------------------------------------------------------- tuning
 
     def on_alone(self, alone: bool) -> None:
         """Notify the node whether it forms a quorum by itself, as in a single-voter cluster.
@@ -236,9 +254,6 @@ class Machine(Protocol):
         node can lead or acknowledge anything without it. Reads then need no `read_index`. Call this with False before
         any of these conditions stops holding.
         """
-
-    def fatal(self, reason: str) -> None:
-        """Stop the node and log the reason. Nothing is acknowledged afterwards."""
 
 
 class Clock(Protocol):
@@ -384,13 +399,27 @@ class Refusal(NamedTuple):
 
 
 class Consensus(ABC):
-    """Base class of consensus plugins. Each cluster member runs one instance."""
+    """Base class of consensus plugins. Each cluster member runs one instance.
+
+    The methods are grouped by who needs them:
+
+    - Every engine implements the abstract methods and `trim`, and a replicated one also `refuse_to_lead`.
+    - An engine with its own log, which never calls `ConsensusContext.open_log`, adds `surviving_log` and
+      `set_history`.
+    - Membership is for engines whose members can change, or must agree on who starts the cluster.
+    - Diagnostics and repair serve `raftkv status`, `raftkv doctor` and the repair of a corrupt store.
+    - Tuning makes a cluster faster, or lets it recover sooner.
+
+    The last three groups have working defaults, which a first engine can keep.
+    """
 
     entry_bytes_max: int = ENTRY_BYTES_MAX
     """Size of the largest entry that the engine accepts.
 
     A node refuses to start with less than `limits.ENTRY_BYTES_MAX`.
     """
+
+    # ---------------------------------------------------------------- every engine
 
     @abstractmethod
     def __init__(self, context: ConsensusContext, settings: Any) -> None: ...
@@ -461,14 +490,47 @@ class Consensus(ABC):
     def members(self) -> Sequence[Member]:
         """Return the voting members."""
 
-    # The methods below are optional.
+    def refuse_to_lead(self, reason: str) -> None:  # noqa: B027
+        """Stop this member from leading until the process restarts, because its data is corrupt or diverged.
 
-    def place(self, entry: bytes) -> Position | None:  # noqa: ARG002
-        """Optional fast path of `submit` for entries that need no waiting, such as on a leader that appends to its
-        own log. Return None if it did nothing, also for an entry that `submit` would refuse; the node then calls
-        `submit`.
+        If it is the leader, transfer leadership at once, and ignore transfers back. Keep voting and keep the log.
+        Called after `start`, and only on engines that declare the capability `replicated`.
+        """
+
+    def trim(self, index: int) -> None:  # noqa: B027
+        """Drop log entries at or below `index` when convenient: the state machine has stored them durably.
+
+        The node has already left out the entries that slow followers need, according to `[log] keep_entries` and
+        `keep_bytes`. It measures those bytes in its own log (`ConsensusContext.open_log`); an engine that keeps its
+        own log must limit its size itself.
+
+        `index` holds for this member only. If members share one log, drop an entry only when all have passed it.
+        """
+
+    # ---------------------------------------------------------------- engines with their own log
+
+    async def surviving_log(self) -> SurvivingLog | None:
+        """Describe the log that the engine has on disk, or return None if it uses the node's.
+
+        Called before each start, after `bootstrap`, and by `recover`.
+
+        The node compares the described log with the store, as it does for its own log. It refuses to start if
+        acknowledged entries are lost, or if log and store belong to different nodes.
+
+        If the log is outside the data directory, keep a marker file in `ConsensusContext.directory` that identifies
+        the log. Without a matching marker, report a log that has not begun.
         """
         return None
+
+    def set_history(self, history_id: bytes) -> None:  # noqa: B027
+        """Persist the 16-byte id of the epoch (the cluster's current Raft log) when it is created or joined.
+
+        Called within `Machine.apply` or `restore`, before storage holds any of that epoch's data. An engine that
+        keeps its own log makes the id durable in that log before it returns; the node updates its own log itself.
+        If the log is outside the data directory, store the id in the marker file; see `surviving_log`.
+        """
+
+    # ---------------------------------------------------------------- membership
 
     async def ask_before_bootstrap(self, members: Sequence[Member]) -> bool:  # noqa: ARG002
         """Query the other members, and return whether this uninitialized node should call `bootstrap`.
@@ -480,22 +542,34 @@ class Consensus(ABC):
         """
         return True
 
-    async def surviving_log(self) -> SurvivingLog | None:
-        """Describe the log that the engine has on disk, or return None if it uses the node's.
+    async def add_member(self, member: Member, timeout_s: float) -> None:  # noqa: ARG002
+        """Add a member, and return when it has caught up.
 
-        Called before each start, after `bootstrap`, and by `recover`.
+        Engines with the capability `membership` override this method, `remove_member` and `transfer_leadership`.
 
-        The node compares the described log with the store, as it does for its own log. It refuses to start if
-        acknowledged entries are lost, or if log and store belong to different nodes.
+        A new member first receives a snapshot (`Machine.snapshot` on the sender, `Machine.restore` on the new
+        member), then the entries after the snapshot's position. The snapshot is needed even if the log still contains
+        entry 1: the cluster may have been started from restored data, which is in no log.
+
+        With the capability `observers`, a member gets the role that `member.is_observer` asks for, also if it has the
+        other role. A voter may be down when it loses its vote, and a leader transfers leadership first.
         """
-        return None
+        self._no_membership()
 
-    def set_history(self, history_id: bytes) -> None:  # noqa: B027
-        """Persist the 16-byte id of the epoch (the cluster's current Raft log) when it is created or joined.
+    async def remove_member(self, node_id: str, timeout_s: float) -> None:  # noqa: ARG002
+        self._no_membership()
 
-        Called within `Machine.apply` or `restore`, before storage holds any of that epoch's data. An engine that
-        keeps its own log makes the id durable in that log before it returns; the node updates its own log itself.
+    async def transfer_leadership(self, node_id: str | None, timeout_s: float) -> None:  # noqa: ARG002
+        self._no_membership()
+
+    def observers(self) -> Sequence[Member]:
+        """Return the non-voting members, excluding learners that are being added.
+
+        Engines with the capability `observers` override this.
+
+        An observer supports the same calls as a follower. It counts for no quorum, and never leads.
         """
+        return ()
 
     async def surviving_members(self, engine_state: bytes) -> Sequence[Member] | None:  # noqa: ARG002
         """Return the persisted voters, without starting the engine.
@@ -508,27 +582,13 @@ class Consensus(ABC):
         """
         return None
 
-    async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:  # noqa: ARG002
-        """Let this member start again after a peer (the *witness*) reported that the member has lost data.
+    def _no_membership(self) -> None:
+        raise InvalidRequest(
+            f"{type(self).__name__} cannot change members; use a consensus engine with the capability membership",
+            code="membership_unsupported",
+        )
 
-        Clears the persisted refusal to start and returns it, or returns None if there is none.
-
-        Optional. Called instead of `start`.
-
-        Call `confirm` before any change, and propagate its exceptions. Afterwards the member must not vote until it
-        has contacted the witness, or all members if the witness is unknown. Raises DataDirectoryError if the change
-        cannot be stored, or if the member's own records show that it has lost data.
-        """
-        return None
-
-    def observers(self) -> Sequence[Member]:
-        """Return the non-voting members, excluding learners that are being added.
-
-        Engines with the capability `observers` override this.
-
-        An observer supports the same calls as a follower. It counts for no quorum, and never leads.
-        """
-        return ()
+    # ---------------------------------------------------------------- diagnostics and repair
 
     def member_statuses(self) -> Sequence[MemberStatus]:
         """Return the local view of the voters, then the observers and learners. Sends no messages."""
@@ -558,6 +618,17 @@ class Consensus(ABC):
         """
         return b""
 
+    async def try_connections(self, context: ConsensusContext, settings: Any) -> Mapping[str, str] | None:  # noqa: ARG002
+        """Test whether this node could connect to its peers after a restart with this context and these settings.
+
+        Optional. Open and close a connection to each other member, or to `context.members` while no members are
+        known. Leave existing connections alone. May be called before `start`.
+
+        Return the reason of each failure by node id, within seconds; None if the engine cannot try. Raise ConfigError
+        if such an engine would not start.
+        """
+        return None
+
     async def ask_member(self, node_id: str, request: bytes, timeout_s: float) -> bytes:  # noqa: ARG002
         """Send an opaque request to another member, and return the result of its `ConsensusContext.answer_member`.
 
@@ -577,43 +648,27 @@ class Consensus(ABC):
         """
         return ()
 
-    async def try_connections(self, context: ConsensusContext, settings: Any) -> Mapping[str, str] | None:  # noqa: ARG002
-        """Test whether this node could connect to its peers after a restart with this context and these settings.
+    async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:  # noqa: ARG002
+        """Let this member start again after a peer (the *witness*) reported that the member has lost data.
 
-        Optional. Open and close a connection to each other member, or to `context.members` while no members are
-        known. Leave existing connections alone. May be called before `start`.
+        Clears the persisted refusal to start and returns it, or returns None if there is none.
 
-        Return the reason of each failure by node id, within seconds; None if the engine cannot try. Raise ConfigError
-        if such an engine would not start.
+        Optional. Called instead of `start`.
+
+        Call `confirm` before any change, and propagate its exceptions. Afterwards the member must not vote until it
+        has contacted the witness, or all members if the witness is unknown. Raises DataDirectoryError if the change
+        cannot be stored, or if the member's own records show that it has lost data.
         """
         return None
 
-    async def add_member(self, member: Member, timeout_s: float) -> None:  # noqa: ARG002
-        """Add a member, and return when it has caught up.
+    # ---------------------------------------------------------------- tuning
 
-        Engines with the capability `membership` override this method, `remove_member` and `transfer_leadership`.
-
-        A new member first receives a snapshot (`Machine.snapshot` on the sender, `Machine.restore` on the new
-        member), then the entries after the snapshot's position. The snapshot is needed even if the log still contains
-        entry 1: the cluster may have been started from restored data, which is in no log.
-
-        With the capability `observers`, a member gets the role that `member.is_observer` asks for, also if it has the
-        other role. A voter may be down when it loses its vote, and a leader transfers leadership first.
+    def place(self, entry: bytes) -> Position | None:  # noqa: ARG002
+        """Optional fast path of `submit` for entries that need no waiting, such as on a leader that appends to its
+        own log. Return None if it did nothing, also for an entry that `submit` would refuse; the node then calls
+        `submit`.
         """
-        self._no_membership()
-
-    async def remove_member(self, node_id: str, timeout_s: float) -> None:  # noqa: ARG002
-        self._no_membership()
-
-    async def transfer_leadership(self, node_id: str | None, timeout_s: float) -> None:  # noqa: ARG002
-        self._no_membership()
-
-    def refuse_to_lead(self, reason: str) -> None:  # noqa: B027
-        """Stop this member from leading until the process restarts, because its data is corrupt or diverged.
-
-        If it is the leader, transfer leadership at once, and ignore transfers back. Keep voting and keep the log.
-        Called after `start`, and only on engines that declare the capability `replicated`.
-        """
+        return None
 
     async def step_down(self, abstain_s: float) -> None:  # noqa: ARG002
         """Optional. Give up leadership without a successor, and do not campaign for about `abstain_s` seconds.
@@ -623,14 +678,6 @@ class Consensus(ABC):
         change shortly after this returns. Raises Unavailable if the engine cannot step down.
         """
         raise Unavailable(f"{type(self).__name__} cannot step down; restart this node to replace it as the leader")
-
-    def trim(self, index: int) -> None:  # noqa: B027
-        """Drop log entries at or below `index` when convenient: the state machine has stored them durably.
-
-        The node has already left out the entries that slow followers need, according to `[log] keep_entries` and
-        `keep_bytes`. It measures those bytes in its own log (`ConsensusContext.open_log`); an engine that keeps its
-        own log must limit its size itself.
-        """
 
     def set_log_budget(self, budget: LogBudget) -> None:  # noqa: B027
         """Set how much extra log to retain for lagging members.
@@ -645,9 +692,3 @@ class Consensus(ABC):
         Optional; initially False. While False, a follower may batch entries for a few milliseconds. May be called at
         any time.
         """
-
-    def _no_membership(self) -> None:
-        raise InvalidRequest(
-            f"{type(self).__name__} cannot change members; use a consensus engine with the capability membership",
-            code="membership_unsupported",
-        )
