@@ -47,6 +47,37 @@ def flip(path: Path) -> None:
     path.write_bytes(data[:-9] + bytes([data[-9] ^ 1]) + data[-8:])
 
 
+def test_each_recipient_can_restore_alone(play: Any) -> None:
+    """A spare key decrypts the full backup and the increments when all other keys are lost."""
+    keys = [cli_operations.make_key() for _ in range(3)]
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service(recipients=tuple(public_key for _private_key, public_key in keys)):
+            await rig.saved()
+            await rig.put("a")
+
+    rig = play(scenario)
+    for private_key, _public_key in keys:
+        rig.key_file.write_text(private_key)
+        assert rig.answer("verify")["keys"] == 1
+
+
+@pytest.mark.parametrize("position", range(3))
+def test_matching_key_may_be_anywhere_in_the_key_file(rig: Rig, position: int) -> None:
+    """After two rotations, the key file has three keys, and any of them may be the one for a backup."""
+    private_keys = [cli_operations.make_key()[0] for _ in range(2)]
+    private_keys.insert(position, rig.key_file.read_text())
+    rig.key_file.write_text("".join(private_keys))
+    assert rig.answer("verify")["keys"] == 3
+
+
+def test_fetch_of_the_newest_backup_gives_no_warning(rig: Rig) -> None:
+    """An operator who restores an intact backup is not told to doubt its data."""
+    code, output = rig.command("backups", "fetch", str(rig.folder / "file"))
+    assert code == 0
+    assert "warning" not in output
+
+
 def test_fetch_saves_any_restore_point_as_a_valid_backup_file(rig: Rig) -> None:
     """The file is an ordinary backup, for its owner only, and `verify` takes it."""
     cuts, file = rig.catalog.cuts, rig.folder / "file"

@@ -53,6 +53,24 @@ def test_daily_retention_keeps_an_old_backup_that_covers_days_without_backups() 
     assert without(catalog, expired(catalog, rules, 72 * DAY, 0)).cuts == [mistake]
 
 
+def test_retention_keeps_the_whole_chain_of_a_recent_increment() -> None:
+    """The full backup and the increments that it builds on stay, although they are older than the rule."""
+    obsolete = [cut(1, 0), cut(2, HOUR, since=1)]
+    chain = [cut(3, DAY), cut(4, 2 * DAY, since=3), cut(5, 3 * DAY, since=4), cut(6, 4 * DAY, since=5)]
+    recent = [cut(7, 9 * DAY, since=6), cut(8, 9 * DAY + HOUR)]
+    catalog = catalog_of([*obsolete, *chain, *recent])
+    names = expired(catalog, parse_rules("all for 2 days"), 10 * DAY, 0)
+    assert without(catalog, names).cuts == [*chain, *recent]
+
+
+def test_retention_keeps_recent_backups_that_lack_a_part() -> None:
+    """An operator may still recover the missing object, and then needs the rest of the chain."""
+    broken = cut(2, DAY, since=1)
+    cuts = [cut(1, DAY - HOUR), broken, cut(3, DAY + HOUR, since=2), cut(4, DAY + 2 * HOUR)]
+    catalog = without(catalog_of(cuts), broken.part_names)
+    assert expired(catalog, parse_rules("all for 2 days"), 2 * DAY, 0) == []
+
+
 def test_retention_never_deletes_the_last_complete_backup() -> None:
     """A newer backup that lacks a part does not replace it. Parts without a manifest go once abandoned."""
     good, broken = cut(2, HOUR), cut(3, 2 * HOUR)

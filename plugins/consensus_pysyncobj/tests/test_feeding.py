@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -12,8 +13,9 @@ from unittest.mock import patch
 
 import msgspec
 import pytest
-from raftkv_consensus_pysyncobj import replication
+from raftkv_consensus_pysyncobj import replication, snapshot_transfer
 from raftkv_consensus_pysyncobj.follower_progress import Follower
+from raftkv_consensus_pysyncobj.membership import encode_members
 from raftkv_consensus_pysyncobj.messages import (
     Ack,
     Append,
@@ -544,12 +546,49 @@ class Incoming:
 
     closing = True
 
-    def __init__(self, term: int, position: Position, *entries: tuple[int, int, int, bytes]) -> None:
-        data = msgspec.msgpack.encode([position, entries, b""])
+    def __init__(self, term: int, position: Position, *entries: tuple[int, int, int, bytes], members: bytes = b"") -> None:
+        data = msgspec.msgpack.encode([position, entries, members])
         self._frames = [msgspec.msgpack.encode([term, len(data)]), data, b""]
 
     async def receive_bytes(self, _bytes_max: int) -> bytes:
         return self._frames.pop(0)
+
+
+@on_rig
+async def test_member_takes_the_voters_from_an_installed_snapshot(rig: Rig) -> None:
+    """A member that was replaced meanwhile no longer counts towards a majority, and its successor does."""
+    await rig.follow(entry(2, 5), commit=2)
+    members = {member.node_id: member.address for member in rig.members}
+    members["node4"] = members.pop("node3")
+    await rig.engine.snapshots.receive("node2", Incoming(5, Position(100, 5), members=encode_members(members)))
+    assert rig.machine.applied == (100, 5)
+    assert [voter.node_id for voter in rig.engine.raft.voters] == ["node2", "node4"]
+
+
+@on_rig
+async def test_snapshot_from_an_earlier_term_is_ignored(rig: Rig) -> None:
+    """A deposed leader cannot replace a member's store, or discard the entries of its successor."""
+    await rig.follow(entry(2, 5), commit=2)
+    await rig.engine.snapshots.receive("node3", Incoming(4, Position(100, 4)))
+    assert (rig.machine.applied, rig.engine.log.last) == ((2, 5), (2, 5))
+
+
+@on_rig
+async def test_receiver_sends_keepalives_while_it_installs_a_snapshot(rig: Rig) -> None:
+    """Without them, the sender would abort every snapshot that takes longer than its silence timeout."""
+    await rig.follow(entry(2, 5))
+    now = asyncio.get_running_loop().time
+    times = [now()]
+
+    async def restore_slowly(_chunks: AsyncIterator[bytes]) -> Position:
+        await asyncio.sleep(1.5 * snapshot_transfer.SILENCE_S)
+        return Position(100, 5)
+
+    rig.machine.restore = restore_slowly
+    connection = Given(msgspec.msgpack.encode([5, 0]))
+    connection.send_keepalive = lambda: times.append(now())
+    await rig.engine.snapshots.receive("node2", connection)
+    assert max(later - earlier for earlier, later in pairwise([*times, now()])) < snapshot_transfer.SILENCE_S
 
 
 @on_rig

@@ -401,6 +401,14 @@ async def test_commit_index_is_limited_to_matched_entries(rig: Rig) -> None:
 
 
 @on_rig
+async def test_append_commits_no_entry_beyond_its_own_end(rig: Rig) -> None:
+    """The follower's later entries are an older leader's, and the new one has committed others in their place."""
+    await rig.follow(entry(2, 4), entry(3, 4), entry(4, 4), term=4)
+    assert await rig.hear("node3", Append(5, 1, 1, 1, 4, [entry(2, 4)])) == [Ack(5, 1, True, 2)]
+    assert (rig.engine.raft.commit, rig.machine.applied.index, rig.engine.log.last_index) == (2, 2, 4)
+
+
+@on_rig
 async def test_followers_are_notified_of_a_commit_at_once(rig: Rig) -> None:
     """The leader tells them at once, without a round of appends and without an answer."""
     term = await rig.lead()

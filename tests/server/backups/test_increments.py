@@ -248,6 +248,38 @@ async def test_merge_refuses_invalid_parts_and_writes_nothing(node, store, tmp_p
         assert [*folder.iterdir()] == []
 
 
+async def test_merge_names_a_missing_increment_before_a_new_leaders_first(node, store, tmp_path):
+    """That increment has all users and leases, but only the keys that changed after the missing one."""
+    follower, full = await begin(store)
+    do(node, c.put(b"a", b""))
+    await take_increment(follower)
+    do(node, c.put(b"b", b""), c.name_add("red"))
+    increment = await take_increment(Follower(store, follower.position))
+    with pytest.raises(StreamInvalid, match="missing between the full backup"):
+        merged(tmp_path, full, increment)
+
+
+async def test_merged_backup_has_the_times_of_every_increment(node, store, tmp_path):
+    """A restored store knows when the revisions of earlier increments were written, not only those of the last."""
+    do(node, c.format_5())
+    follower, full = await begin(store)
+    increments = []
+    for revision in (1, 2, 3):
+        do(node, c.put(b"a", b""), c.time(revision - 1, revision, 1_000 * revision))
+        increments.append(await take_increment(follower))
+    with restored(node, merged(tmp_path, full, *increments)) as new, new.storage.read() as txn:
+        assert [time_of(txn, revision) for revision in (1, 2, 3)] == [1_000, 2_000, 3_000]
+
+
+async def test_full_backup_without_increments_is_copied_with_its_position(node, store, tmp_path):
+    """The file is unchanged, and the reported position is the one recorded when the backup was taken."""
+    do(node, c.put(b"a", b"1"), c.put(b"b", b"2"), c.name_add("red"), c.lease_grant(7, 1_000))
+    position, full = await take_full(Follower(store))
+    found = merge_backup([full], [], tmp_path / "merged")
+    assert (tmp_path / "merged").read_bytes() == full
+    assert found == msgspec.structs.replace(position, complete_s=int(position.complete_s))
+
+
 async def test_merge_verifies_the_resulting_digest(node, store, tmp_path):
     """A full backup with other keys, under the same epoch and revision, does not give the digest of the cut."""
     with Node(node.storages) as twin:

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import pairwise
 from random import Random
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -179,7 +179,6 @@ MANY_SEEDS = [pytest.param(range(first, first + 500), marks=pytest.mark.long) fo
 
 
 @pytest.mark.parametrize("seeds", [range(450, 600), *MANY_SEEDS], ids=str)
-@pytest.mark.long
 def test_no_page_skips_a_change(monkeypatch: pytest.MonkeyPatch, seeds: range) -> None:
     """Each page, also an empty one, has all changes up to its revision, and every watch reaches the last change."""
     monkeypatch.setattr(watch_feed, "HELD_BYTES", 3 * watch_feed.CHANGE_BYTES)
@@ -264,6 +263,94 @@ async def subscribed(world: World, ranges: Sequence[KeyRange]) -> list[asyncio.F
     pages = [asyncio.ensure_future(anext(world.feed.follow(0, *wanted, **options))) for wanted in ranges]
     await asyncio.sleep(1)
     return pages
+
+
+def test_slow_watch_continues_from_storage_without_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its queue is dropped to bound the memory, and it still gets each change once."""
+    monkeypatch.setattr(watch_feed, "HELD_BYTES", 3 * watch_feed.CHANGE_BYTES)
+
+    async def run() -> None:
+        world = World(1)
+        committing = asyncio.ensure_future(world.commit())
+        async with aclosing(world.feed.follow(0, b"", None, is_patient=True, heartbeat_s=1e9)) as pages:
+            first_page = asyncio.ensure_future(anext(pages))
+            for _ in range(10):
+                await asyncio.sleep(5)
+                await world.write(1)
+            await asyncio.sleep(5)
+            [watch] = world.feed._all()
+            assert len(watch.pages) <= 3
+
+            received = [*(await first_page).changes]
+            while received[-1] != world.history[-1]:
+                received += (await asyncio.wait_for(anext(pages), 60)).changes
+        committing.cancel()
+        assert received == world.history
+
+    run_virtual(run())
+
+
+def test_lost_node_fails_only_the_watches_that_are_not_patient() -> None:
+    """A long poll gets the error at once, so that its client can try another node. A stream waits for the restart."""
+
+    async def run() -> None:
+        world = World(1)
+        stream, *polls = (
+            asyncio.ensure_future(anext(world.feed.follow(0, *wanted, is_patient=is_patient, heartbeat_s=1e9)))
+            for wanted, is_patient in zip(RANGES, (True, False, False), strict=False)
+        )
+        await asyncio.sleep(1)
+        error = Unavailable("the node is down")
+        world.feed.fail(error, also_patient=False)
+        await asyncio.sleep(1)
+        assert [poll.exception() for poll in polls] == [error, error]
+        assert not stream.done()
+
+    run_virtual(run())
+
+
+def test_large_batch_is_reported_from_its_first_to_its_last_revision() -> None:
+    """The node does not match so many changes one by one, but the watch must still read all of their revisions."""
+    count = watch_registry.LOOKUPS_MAX + 1
+    wanted = (b"a", b"b")
+
+    async def run() -> None:
+        watcher = Mock()
+        node = WatchRegistry(0, lambda: 0, lambda: None)
+        node.subscribe(watcher, [wanted], [], wants_progress=False)
+        node.changed(0, lambda _after: [(revision, b"a") for revision in range(1, count + 1)], Mock())
+        node.notify_visible(count)
+        watcher.changed.assert_called_once_with(count, [RevisionSpan(wanted, 0, count)])
+
+    run_virtual(run())
+
+
+def test_failed_report_is_repeated_before_the_next_confirmation() -> None:
+    """A confirmation tells the worker that it knows all changes so far, so it must not overtake any."""
+    wanted = (b"a", b"b")
+
+    async def run() -> None:
+        watcher = Mock()
+        node = WatchRegistry(0, lambda: 0, lambda: None)
+        node.subscribe(watcher, [wanted], [], wants_progress=False)
+        watcher.changed.side_effect = [OSError("the socket is full"), None]
+        node.notify_visible(1, is_store_replaced=True)
+        watcher.reset_mock()
+        node.subscribe(watcher, [(b"c", b"d")], [], wants_progress=False)
+        assert watcher.mock_calls == [call.changed(1, [RevisionSpan(wanted, 0, 1)]), call.watching(1, 0)]
+
+    run_virtual(run())
+
+
+def test_watcher_that_leaves_frees_only_its_own_ranges() -> None:
+    """The node keeps no ranges of a dead worker, and goes on serving the other workers."""
+    leaving = Mock()
+    staying = Mock()
+    node = WatchRegistry(0, lambda: 0, lambda: None)
+    node.subscribe(leaving, RANGES, [], wants_progress=False)
+    node.subscribe(staying, RANGES[:1], [], wants_progress=False)
+    node.leave(leaving)
+    assert {wanted: [*watched.watchers] for wanted, watched in node.ranges.items()} == {RANGES[0]: [staying]}
 
 
 def test_watch_returns_to_the_write_buffer_after_reading_a_change_from_storage(

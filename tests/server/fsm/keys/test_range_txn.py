@@ -13,6 +13,7 @@ from raftkv_core.commands import Op, Operator, Status, Target, compare, op_put, 
 from raftkv_core.commands.decode import decode_command
 from raftkv_core.commands.row_encoding import decode_record
 from raftkv_core.errors import InvalidRequest
+from raftkv_server.fsm.keys import range_txn
 from tests.server.fsm.harness import Node, Storages
 from tests.server.fsm.rows import load
 
@@ -57,6 +58,61 @@ def test_range_compare_must_hold_for_every_key_in_the_range(
     """An empty range has numbers of 0 and no value."""
     (outcome,) = filled.do(txn([compare(key, target, operator, operand, end=b"")], []))
     assert outcome.payload == [expected, []]
+
+
+@pytest.mark.parametrize("step_rows", [1, 500], ids=["with pauses", "at once"])
+@pytest.mark.parametrize("changed", [b"a", b"b", b"c"])
+def test_range_compare_fails_wherever_the_changed_key_is(
+    filled: Node, monkeypatch: pytest.MonkeyPatch, changed: bytes, step_rows: int
+) -> None:
+    """A guarded write does not overwrite a concurrent write to the first, a middle or the last key of its range."""
+    monkeypatch.setattr(range_txn, "STEP_ROWS", step_rows)
+    filled.do(commands.put(b"c", b"3"))
+    unchanged = compare(b"a", Target.MOD, Operator.LESS, filled.machine.revision + 1, end=b"z")
+    filled.do(commands.put(changed, b"concurrent"))
+    (outcome,) = filled.do(txn([unchanged], [op_put(changed, b"guarded")]))
+    assert outcome.payload == [False, []]
+
+
+@pytest.mark.parametrize("step_rows", [2, 500], ids=["with pauses", "at once"])
+@pytest.mark.parametrize("deleted", [b"a", b"b", b"c", b"d"])
+def test_strict_range_compare_fails_wherever_the_deleted_key_was(
+    filled: Node, monkeypatch: pytest.MonkeyPatch, deleted: bytes, step_rows: int
+) -> None:
+    """It notices one new deletion among older ones, and holds again for a revision after that deletion."""
+    monkeypatch.setattr(range_txn, "STEP_ROWS", step_rows)
+    filled.do(commands.put(b"c", b"3"), commands.put(b"d", b"4"))
+    filled.do(*(commands.delete(key) for key in (b"a", b"b", b"c", b"d") if key != deleted))
+    (deletion,) = filled.do(commands.delete(deleted))
+
+    def is_unchanged_since(revision: int) -> bool:
+        unchanged = compare(b"a", Target.MOD, Operator.LESS, revision + 1, end=b"z")
+        (outcome,) = filled.do(txn([unchanged], [], is_strict=True))
+        return outcome.payload[0]
+
+    assert not is_unchanged_since(deletion.revision - 1)
+    assert is_unchanged_since(deletion.revision)
+
+
+@pytest.mark.parametrize("failing", range(3))
+def test_transaction_fails_whichever_range_compare_fails(filled: Node, failing: int) -> None:
+    """A compare that holds does not make up for an earlier or a later one that does not."""
+    versions = [2 if position == failing else 1 for position in range(3)]
+    compares = [compare(b"a", Target.VERSION, Operator.EQUAL, version, end=b"z") for version in versions]
+    (outcome,) = filled.do(txn(compares, []))
+    assert outcome.payload == [False, []]
+
+
+@pytest.mark.parametrize("limit", ["WIDE_EXAMINED_ROWS_MAX", "WIDE_EXAMINED_BYTES_MAX"])
+def test_limits_on_what_compares_examine_are_exact(filled: Node, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    """All members must agree on whether a transaction is too large. Each transaction is counted separately."""
+    rows = [row for _key, row in filled.machine.buffer.scan("kv", b"", None)]
+    needed = len(rows) if limit == "WIDE_EXAMINED_ROWS_MAX" else sum(map(len, rows))
+    command = txn([compare(b"", Target.VERSION, Operator.EQUAL, 1, end=b"")], [])
+    monkeypatch.setattr(range_txn, limit, needed)
+    assert [outcome.status for outcome in filled.do(command, command)] == [Status.OK, Status.OK]
+    monkeypatch.setattr(range_txn, limit, needed - 1)
+    assert filled.do(command)[0].status == Status.TOO_LARGE
 
 
 def test_put_can_keep_the_existing_value_or_lease(filled: Node) -> None:

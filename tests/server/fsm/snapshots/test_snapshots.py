@@ -11,9 +11,10 @@ import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv_core import commands
-from raftkv_core.errors import StreamInvalid
-from raftkv_server.fsm.snapshots.snapshot import END, HEAD, ROW, SnapshotSource, install, read_header
+from raftkv_core import commands, limits
+from raftkv_core.errors import StorageDamaged, StreamInvalid
+from raftkv_server.fsm.size_limits import LONG_KEYS
+from raftkv_server.fsm.snapshots.snapshot import END, HEAD, ROW, TABLES, SnapshotSource, install, read_header
 from raftkv_server.fsm.storage.meta import Meta
 from tests.server.fsm.checks import Pending, check_numbers, check_reads, dump, logical, same_outcome
 from tests.server.fsm.harness import CLUSTER, HISTORY, Node, Storages, genesis, position, small_bounds
@@ -95,6 +96,48 @@ def test_installed_snapshot_matches_its_source(
         check_numbers(Pending(copy.machine), model)
         check_reads(Pending(copy.machine), model, KEYS, random)
         assert copy.stream() == source.stream()
+
+
+@pytest.mark.parametrize("piece", [1, 150, 1 << 16])
+def test_tombstones_are_rebuilt_from_chunks_of_any_size(begun: Node, storages: Storages, piece: int) -> None:
+    """A key has a tombstone only if its last change is a delete, so older revisions list each key once."""
+    for key in (b"again", b"deleted", b"deleted twice"):
+        begun.do(commands.put(key, b"1"), commands.delete(key))
+    begun.do(commands.put(b"again", b"2"), commands.put(b"deleted twice", b"2"), commands.put(b"never", b"2"))
+    begun.do(commands.delete(b"deleted twice"))
+    with Node(storages) as copy:
+        copy.install(begun.stream(), piece=piece)
+        installed = dump(Pending(copy.machine))
+        assert installed == dump(Pending(begun.machine))
+        assert len(installed["tombstones"]) == 2
+
+
+@pytest.mark.parametrize("has_long_keys", [False, True])
+def test_snapshot_with_the_longest_keys_can_be_installed(
+    begun: Node, storages: Storages, has_long_keys: bool
+) -> None:
+    """A key and an idempotency key of the maximum length do not make a store's backups unusable."""
+    if has_long_keys:
+        begun.do(commands.raise_limits(LONG_KEYS))
+    key = b"k" * (limits.LONG_KEY_BYTES_MAX if has_long_keys else limits.KEY_BYTES_MAX)
+    (outcome,) = begun.do(commands.put(key, b"1", idempotency_key=b"i" * limits.IDEMPOTENCY_KEY_BYTES_MAX))
+    assert outcome.status == commands.Status.OK
+    with Node(storages) as copy:
+        copy.install(begun.stream())
+        assert copy.stream() == begun.stream()
+
+
+def test_store_with_an_undecodable_history_record_gives_no_snapshot(begun: Node) -> None:
+    """The backup fails when it is taken, not when it is needed."""
+    begun.do(commands.put(b"a", b"1"), commands.put(b"b", b"2"), commands.put(b"c", b"3"))
+    begun.commit()
+    with begun.storage.write() as txn:
+        _first, (key, row), _last = txn.scan("changes")
+        txn.delete("changes", key)
+        txn.put("changes", key + b"\0", row)
+        txn.commit()
+    with begun.storage.read() as txn, pytest.raises(StorageDamaged, match="history record cannot be decoded"):
+        list(SnapshotSource(txn).chunks())
 
 
 def test_snapshot_header_identifies_cluster_and_position(storages: Storages, sample: bytes) -> None:
@@ -206,6 +249,27 @@ def test_duplicate_row_is_rejected_despite_valid_checksum_and_length(storages: S
     for at in range(len(rows)):
         with pytest.raises(StreamInvalid):
             receive(storages, forged(with_length(sample[: HEAD.size], [*rows[: at + 1], *rows[at:]])))
+
+
+@pytest.mark.parametrize("table", ["members", "dedupe", "kv"])
+def test_changed_row_is_detected_despite_valid_checksum_and_length(
+    storages: Storages, sample: bytes, table: str
+) -> None:
+    """A value that was corrupt before the snapshot was taken is refused, because it does not match the digest."""
+    rows = rows_of(sample)
+    positions = [at for at, row in enumerate(rows) if row[0] == TABLES.index(table)]
+    assert len(positions) > 1
+    for at in positions:
+        changed = rows[at][:-1] + bytes([rows[at][-1] ^ 1])
+        with pytest.raises(StreamInvalid, match="do not match its digest"):
+            receive(storages, forged(with_length(sample[: HEAD.size], [*rows[:at], changed, *rows[at + 1 :]])))
+
+
+@pytest.mark.parametrize("length", [0, HEAD.size - 1, HEAD.size, -END.size, -1])
+def test_truncated_snapshot_is_called_truncated(storages: Storages, sample: bytes, length: int) -> None:
+    """The error tells an incomplete download from a corrupt one."""
+    with pytest.raises(StreamInvalid, match="truncated after"):
+        receive(storages, sample[:length])
 
 
 @pytest.mark.parametrize("field", range(3, 10))

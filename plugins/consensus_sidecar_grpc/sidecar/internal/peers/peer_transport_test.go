@@ -150,7 +150,7 @@ func pair(t *testing.T) (caller, called *peers.Transport, address raft.ServerAdd
 	return caller, called, peers.Address{HostPort: port.Listener(peerpb.Kind_KIND_RAFT).Addr().String(), NodeID: "n2"}.Encode()
 }
 
-// Raft learns that a member has an entry only once the leader has synced it too.
+// Raft learns that a member has entries only once the leader has synced the last of them too.
 func TestAcknowledgementWaitsForTheLeadersSync(t *testing.T) {
 	caller, called, address := pair(t)
 	go func() {
@@ -164,10 +164,11 @@ func TestAcknowledgementWaitsForTheLeadersSync(t *testing.T) {
 		<-synced
 	}
 	go func() {
-		request := &raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, Entries: []*raft.Log{{Index: 8, Type: raft.LogNoop}}}
+		entries := []*raft.Log{{Index: 8, Type: raft.LogNoop}, {Index: 9, Type: raft.LogNoop}}
+		request := &raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, Entries: entries}
 		heard <- caller.AppendEntries("n2", address, request, &raft.AppendEntriesResponse{})
 	}()
-	if index := <-asked; index != 8 {
+	if index := <-asked; index != 9 {
 		t.Fatal(index)
 	}
 	select {

@@ -118,13 +118,15 @@ func TestPipelineWaitsForTheLeadersDisk(t *testing.T) {
 	l := distant(t)
 	asked := make(chan uint64)
 	l.caller.WaitSynced = func(index uint64) { asked <- index }
-	l.send(entry(8, 1))
-	l.hear("7 1 0", true)
+	request := entry(8, 1)
+	request.Entries = append(request.Entries, entry(9, 1).Entries...)
+	l.send(request)
+	l.hear("7 2 0", true)
 	select {
 	case <-l.pipeline.Consumer():
 		t.Fatal("the leader's disk was not waited for")
 	case index := <-asked:
-		if index != 8 {
+		if index != 9 {
 			t.Fatal(index)
 		}
 	}

@@ -1,0 +1,64 @@
+"""A get on the caller's thread sees all of an acknowledged write, however many keys it has changed."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+
+import pytest
+
+from raftkv_client import Client
+from raftkv_ops.local import direct_reads
+from raftkv_testing.waiting import DEADLINE_S, wait_for
+
+CHANGES_MAX = 4
+
+
+@pytest.fixture
+def db(tmp_path, monkeypatch):
+    monkeypatch.setattr(direct_reads, "_CHANGES_MAX", CHANGES_MAX)
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as client:
+        yield client
+
+
+def node_of(db):
+    return db._operations.nodes.local._shared.store._host.node
+
+
+def get_directly(db, key):
+    """Wait until the fast path serves the key, and return its value or None."""
+    (entry,) = wait_for(lambda: node_of(db).direct_reads.get(key.encode()), "a direct get")
+    return entry and entry.text
+
+
+@contextmanager
+def without_commits(db):
+    """Keep new writes in the write buffer, so that only the view's own copy of the rows can show them."""
+    node = node_of(db)
+    parts = node._runtime.parts
+    wait_for(lambda: parts.machine.visible_revision == parts.machine.revision, "a storage commit")
+    asyncio.run_coroutine_threadsafe(parts.state.committer.pause(), node._loop).result()
+    try:
+        yield
+    finally:
+        node._loop.call_soon_threadsafe(parts.state.committer.resume)
+
+
+@pytest.mark.parametrize("count", [2, CHANGES_MAX, CHANGES_MAX + 1, CHANGES_MAX + 2])
+def test_get_sees_every_key_of_a_write(db, count):
+    """No key keeps its old value, whether the view follows the changes one by one or is opened anew."""
+    keys = [f"many/{number}" for number in range(count)]
+    db.put_many(dict.fromkeys(keys, "old"))
+    with without_commits(db):
+        assert get_directly(db, keys[0]) == "old"
+        db.put_many(dict.fromkeys(keys, "new"))
+        assert [get_directly(db, key) for key in keys] == ["new"] * count
+
+
+def test_get_sees_the_end_of_a_lease_with_many_keys(db):
+    """All keys of a revoked lease are gone at once."""
+    keys = [f"many/{number}" for number in range(2 * CHANGES_MAX)]
+    with db.lease(600) as lease:
+        db.put_many(dict.fromkeys(keys, "1"), lease=lease)
+        assert get_directly(db, keys[0]) == "1"
+    assert [get_directly(db, key) for key in keys] == [None] * len(keys)
