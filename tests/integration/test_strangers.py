@@ -237,7 +237,6 @@ def protected(started_protected: Deployment) -> Iterator[Deployment]:
 
 
 @pytest.mark.parametrize("credential", CREDENTIALS)
-@pytest.mark.long
 def test_every_route_asks_for_a_token(protected: Deployment, credential: str) -> None:
     """Every method of every route, with and without a trailing slash, and paths that do not exist: 401."""
     headers = {**CREDENTIALS[credential], **JSON}

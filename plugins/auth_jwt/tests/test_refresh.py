@@ -104,7 +104,6 @@ def test_key_removed_from_the_jwks_is_rejected_after_a_refresh(issuer, tmp_path,
     ],
     ids=["error", "redirect", "page", "large", "empty"],
 )
-@pytest.mark.long
 def test_cached_keys_survive_an_issuer_failure(issuer, answer, reason, name):
     """`run` raises, so that the doctor reports it. An issuer that lists no key has withdrawn them all."""
 

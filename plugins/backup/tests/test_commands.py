@@ -111,7 +111,6 @@ def test_corruption_error_reports_the_newest_restorable_time(
         assert "the newest changes cannot be restored" in rig.command("backups", "list")[1]
 
 
-@pytest.mark.long
 def test_fetch_falls_back_to_an_older_full_backup_if_the_newest_is_corrupt(play: Any) -> None:
     """`fetch` warns and succeeds; `verify` fails. Without any full backup, both say so."""
 
@@ -131,7 +130,6 @@ def test_fetch_falls_back_to_an_older_full_backup_if_the_newest_is_corrupt(play:
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
-@pytest.mark.long
 def test_fetch_warns_if_the_requested_time_is_in_a_backup_gap(
     play: Any, monkeypatch: Any, is_compacted: bool
 ) -> None:

@@ -44,7 +44,6 @@ def saved_moment(node: Deployment) -> str:
     return datetime.now(timezone.utc).isoformat()
 
 
-@pytest.mark.long
 def test_revert_restores_one_folder_or_key_from_a_backup(live: Live, monkeypatch: Any) -> None:
     """Its neighbours and leased keys stay as they are, and no decrypted file has a name that a kill would leave."""
     site, node, db = live
@@ -89,7 +88,6 @@ def test_revert_restores_a_large_folder_in_batches(live: Live) -> None:
     assert {each.key: each.value for each in db.range()} == values
 
 
-@pytest.mark.long
 def test_verify_and_doctor_detect_backups_that_lag_the_cluster(live: Live) -> None:
     """An idle cluster's old backup is good. One that lacks a change is not, nor is a key that no member knows."""
     site, node, db = live
@@ -109,7 +107,6 @@ def test_verify_and_doctor_detect_backups_that_lag_the_cluster(live: Live) -> No
     assert (code, "cannot read the backups of node1" in said) == (1, True), said
 
 
-@pytest.mark.long
 def test_verify_and_doctor_report_backups_that_the_key_cannot_decrypt(live: Live) -> None:
     """After a rotation that lost the old key, `verify` warns and the doctor fails, until that key is back."""
     site, node, db = live

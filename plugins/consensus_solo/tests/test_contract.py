@@ -13,10 +13,7 @@ class TestContract(ConsensusContract):
     """Every part of the contract that applies to a single node."""
 
     plugin = SOLO
-    long_tests = (
-        "test_backlog_is_applied_in_batches",
-        "test_random_faults_break_nothing",
-    )
+    long_tests = ("test_backlog_is_applied_in_batches",)
 
 
 class TestOnRealFiles(ConsensusContract):

@@ -21,25 +21,15 @@ class TestByDefault(StorageContract):
 
     plugin = _registered()
     long_tests = (
-        "test_a_crash_in_a_commit_leaves_all_of_it_or_nothing",
         "test_a_crash_in_activation_beside_a_reader",
-        "test_a_crash_in_activation_leaves_the_old_store_or_the_new",
-        "test_a_crash_in_creation_leaves_a_store_or_none",
         "test_a_reader_leaves_the_directory_alone",
         "test_a_reader_that_dies_harms_nobody",
         "test_close_releases_all_files",
-        "test_corrupt_files_raise_storage_error",
         "test_it_agrees_with_a_dictionary",
-        "test_large_transaction_is_atomic",
-        "test_long_reads_miss_no_row",
         "test_maintain_removes_stores_without_readers",
-        "test_power_loss_keeps_synced_commits",
-        "test_power_loss_takes_only_commits_at_risk",
         "test_reader_threads_beside_the_writer",
         "test_reader_threads_continue_during_activate",
         "test_scans_read_on_demand",
-        "test_sync_covers_commits_of_an_earlier_process",
-        "test_what_finds_no_room_never_happened",
     )
     settings: ClassVar = {"reserve_bytes": 1 << 20}
 
@@ -50,10 +40,12 @@ class TestMetasync(StorageContract):
     plugin = _registered()
     long_tests = (
         *TestByDefault.long_tests,
+        "test_a_crash_in_a_commit_leaves_all_of_it_or_nothing",
         "test_a_killed_writer_leaves_whole_commits",
         "test_directory_name_may_have_characters_of_uris",
         "test_keys_of_every_length_are_distinct",
         "test_keys_that_begin_alike_are_in_order",
+        "test_what_finds_no_room_never_happened",
         "test_what_is_called_durable_was_synced",
     )
     test_a_crash_in_creation_leaves_a_store_or_none = None

@@ -75,12 +75,7 @@ class TestGrpc(TransportContract):
     settings: ClassVar = {"bind": "127.0.0.1:{port}", "workers": 2, "graceful_timeout_s": 3.0}
     claims = frozenset({"delete", "compare", "range", "watch", "revisions", "credentials"})
     drops_abandoned = True
-    long_tests = (
-        "test_a_watch_catches_up_with_many_changes",
-        "test_every_key_is_a_key_of_its_own",
-        "test_no_value_of_any_length_is_held",
-        "test_watchers_do_not_disturb_each_other",
-    )
+    long_tests = ("test_no_value_of_any_length_is_held",)
 
     def connect(self, address, *, credential):
         return EtcdClient(Grpc(address, token="secret" * credential))

@@ -130,15 +130,9 @@ class TestHttp(TransportContract):
         "test_a_stop_does_not_wait_for_ever",
         "test_a_stop_does_not_wait_for_those_who_want_nothing",
         "test_a_stop_finishes_what_is_under_way",
-        "test_a_watch_catches_up_with_many_changes",
         "test_clients_are_served_when_it_has_started",
         "test_it_can_be_started_again",
         "test_it_opens_no_storage",
-        "test_protection_keeps_strangers_out",
-        "test_clear_text_client_is_refused",
-        "test_client_without_a_certificate_is_refused",
-        "test_client_without_a_token_is_refused",
-        "test_user_cannot_access_keys_of_another_user",
         "test_watchers_do_not_disturb_each_other",
     )
     settings: ClassVar[Mapping[str, Any]] = {

@@ -27,8 +27,7 @@ def recipients(node: Path) -> list[str]:
     return list(configuration(node).extensions["service"][0].settings["recipients"])
 
 
-@pytest.mark.parametrize("has_second", [False, pytest.param(True, marks=pytest.mark.long)])
-@pytest.mark.long
+@pytest.mark.parametrize("has_second", [False, True])
 def test_rotated_backup_key_is_used_by_existing_added_and_restored_nodes(tmp_path: Path, has_second: bool) -> None:
     """The old key stays in the file for as long as `keep` says, and a colleague's key stays a recipient."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")

@@ -98,7 +98,6 @@ def test_restore_converts_an_etcd_snapshot(tmp_path: Path) -> None:
     assert f"raftkv etcd convert {snap}/db" in refused.stderr
 
 
-@pytest.mark.long
 def test_refused_restore_changes_nothing(tmp_path: Path) -> None:
     """Neither in an old folder nor by leaving a new one."""
     old, new, damaged, empty = (tmp_path / name for name in ("old", "new", "damaged", "empty"))
@@ -135,7 +134,6 @@ def test_refused_restore_changes_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", [("--hosts", HOSTS), ("--kubernetes",)], ids=["machines", "kubernetes"])
-@pytest.mark.long
 def test_nodes_get_bucket_credentials_but_not_the_private_backup_key(tmp_path: Path, place: tuple[str, ...]) -> None:
     """The same whether backups come with the cluster or later. Nothing here contacts the bucket."""
     folder, address = tmp_path / "kv", "s3://bucket/prod"

@@ -76,7 +76,6 @@ def test_state_machine_matches_the_model_during_and_after_a_migration(
     _compare(storages, first, [_FIRST_COPY, *plan], seed)
 
 
-@pytest.mark.long
 @given(small_settings, long_lists(steps_with_roles), st.integers(0, 3))
 @examples(100)
 def test_state_machine_matches_the_model_for_role_commands(

@@ -99,7 +99,6 @@ def draw_change(chance):
     )
 
 
-@pytest.mark.long
 def test_user_never_loses_a_permission_without_getting_a_new_permission_version(moving):
     """After random changes, apply and the workers agree on a user's rights, and no version of them ever shrinks."""
     chance, rights_of = Random(1), {}

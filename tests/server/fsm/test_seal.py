@@ -149,7 +149,6 @@ def go_on(node: Node) -> None:
 
 @given(long_lists(actions, 40), long_lists(actions, 20), long_lists(actions, 10), long_lists(actions, 20))
 @examples(60)
-@pytest.mark.long
 def test_members_have_identical_data_after_a_seal(
     storages: Storages, before: list[Action], here: list[Action], there: list[Action], after: list[Action]
 ) -> None:

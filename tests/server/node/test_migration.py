@@ -98,16 +98,15 @@ def do_migrate(config: Config, to: str, asked: list[SealedNode] | None = None) -
     ("engine", "to", "storage"),
     [
         ("solo", "solo", "memory"),
-        pytest.param("solo", "solo", "lmdb", marks=pytest.mark.long),
-        ("solo", "pysyncobj", "memory"),
+        ("solo", "solo", "lmdb"),
+        pytest.param("solo", "pysyncobj", "memory", marks=pytest.mark.long),
         pytest.param("pysyncobj", "pysyncobj", "lmdb", marks=pytest.mark.long),
         pytest.param("pysyncobj", "solo", "memory", marks=pytest.mark.long),
-        ("pysyncobj", "sidecar", "memory"),
+        pytest.param("pysyncobj", "sidecar", "memory", marks=pytest.mark.long),
         pytest.param("sidecar", "pysyncobj", "lmdb", marks=pytest.mark.long),
         pytest.param("sidecar", "sidecar", "memory", marks=pytest.mark.long),
     ],
 )
-@pytest.mark.long
 def test_migration_preserves_data_between_any_engines(config: Config, engine: str, to: str, storage: str) -> None:
     """Between any two engines, digest, revisions, changes and members stay the same. A second run has nothing to
     do, and a second seal allows the next migration."""
@@ -309,7 +308,6 @@ def test_a_restore_of_a_sealed_store_is_not_sealed(config: Config, tmp_path: Pat
     asyncio.run(write())
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("storage", ["lmdb"])
 @pytest.mark.parametrize(
     ("where", "step"), [(Generations, "finish"), (Generations, "switch"), (DataDirectory, "clear_engine")]

@@ -191,7 +191,6 @@ def test_large_rows_are_split_into_chunks(begun: Node, storages: Storages) -> No
     assert steps == sorted(steps)
 
 
-@pytest.mark.long
 def test_any_flipped_bit_invalidates_the_snapshot(storages: Storages, sample: bytes) -> None:
     """Any single flipped bit makes the stream invalid, and raises no other exception."""
     random = Random(1)
@@ -202,7 +201,6 @@ def test_any_flipped_bit_invalidates_the_snapshot(storages: Storages, sample: by
             receive(storages, bytes(damaged))
 
 
-@pytest.mark.long
 def test_truncated_or_extended_snapshot_is_rejected(storages: Storages, sample: bytes) -> None:
     """A stream that ends early or late is refused, and so is one that lacks a byte in the middle."""
     for at in range(0, len(sample), 1 if storages.kind == "memory" else 23):

@@ -53,7 +53,6 @@ async def followed(
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 3))])
-@pytest.mark.long
 def test_every_watch_gets_all_changes_of_its_range_once(
     run: Run, start_node: Any, layout: Layout, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

@@ -193,7 +193,6 @@ def test_recovery_does_not_load_a_stale_snapshot_file(node):
         node.run(ON)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("offered", [ON, OFF])
 def test_data_restored_from_a_backup_survives_a_crash(node, tmp_path, offered):

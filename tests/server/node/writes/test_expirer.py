@@ -15,7 +15,6 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.leader_tasks import LeaseExpirer
 
 
-@pytest.mark.long
 def test_all_expired_leases_are_removed(tmp_path: Any, tape: Any, virtual: Any) -> None:
     """This works for more leases than one batch, and for a lease with more keys than one command removes.
     Followers end none, and a renewed lease stays."""
@@ -52,7 +51,6 @@ def test_all_expired_leases_are_removed(tmp_path: Any, tape: Any, virtual: Any) 
     virtual(work())
 
 
-@pytest.mark.long
 def test_slow_expiry_does_not_delay_other_leases(tmp_path: Any, tape: Any, virtual: Any) -> None:
     """A slow lease delays only itself, and small ones share an entry: a lease weighs as much as its keys."""
 

@@ -25,7 +25,6 @@ from tests.server.node.writes.proposer_bench import Bench, ticks
     ("keys", "formats", "removed", "format_version"),
     [(1_024, (1, 3, 4, 5), 1_024, 3), (3_000, (1, 3, 4, 5), 3_000, 5), (3_000, (1, 3, 4), 1_024, 3)],
 )
-@pytest.mark.long
 def test_large_lease_can_be_revoked_in_a_mixed_version_cluster(
     run: Run, connected: Any, monkeypatch: Any, keys: int, formats: Any, removed: int, format_version: int
 ) -> None:

@@ -324,7 +324,6 @@ func TestLogIsRetainedForADownMember(t *testing.T) {
 
 // A new member whose snapshot took long votes only once it has the entries that were written meanwhile.
 func TestNewMemberVotesOnlyAfterCatchingUp(t *testing.T) {
-	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, func(c *config.Config) { c.MaxAppendEntries = 1 })
 	leader, newcomer := c.members[0], newMember(t, "n2", nil)
@@ -412,7 +411,6 @@ func TestMemberRestartsAfterACrashDuringSnapshotInstall(t *testing.T) {
 
 // The log is never trimmed above the store's durable index.
 func TestTrimStopsAtTheDurableIndex(t *testing.T) {
-	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
 	m := c.members[0]
@@ -445,7 +443,6 @@ func TestTrimStopsAtTheDurableIndex(t *testing.T) {
 
 // A log whose base was lost is refused, with the remedy.
 func TestLogWithoutItsBaseIsRefused(t *testing.T) {
-	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
 	m := c.members[0]
@@ -785,7 +782,6 @@ func TestConcurrentBootstrapsFormOneCluster(t *testing.T) {
 
 // A member can bootstrap its cluster after a crash between writing the first term and the first entry.
 func TestBootstrapCanBeRepeatedAfterACrash(t *testing.T) {
-	testnode.Long(t)
 	t.Parallel()
 	c := &cluster{t: t, members: []*member{newMember(t, "n1", nil)}}
 	m := c.members[0]

@@ -220,7 +220,6 @@ func TestOldLeaderRejoinsAsAFollower(t *testing.T) {
 
 // A node that was killed with its sidecar receives the entries that its storage had not committed.
 func TestRestartedNodeReceivesTheEntriesItLost(t *testing.T) {
-	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 3, nil)
 	for i := range 30 {
@@ -296,7 +295,6 @@ func TestStalledLeaderNodeDoesNotDelayFollowers(t *testing.T) {
 
 // A store that is inconsistent with the log is refused at startup, with the reason.
 func TestInconsistentStoreIsRefusedAtStart(t *testing.T) {
-	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
 	m := c.members[0]
@@ -322,7 +320,6 @@ func TestInconsistentStoreIsRefusedAtStart(t *testing.T) {
 
 // After a restart, a single member leads in a new term.
 func TestSingleMemberNeverLeadsATermTwice(t *testing.T) {
-	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
 	m := c.members[0]

@@ -114,7 +114,6 @@ func TestUnlistedCandidateNeedsANewerLogForAVote(t *testing.T) {
 
 // A member that may have lost data gives an unlisted candidate no vote either.
 func TestMemberAwaitingAWitnessRefusesUnlistedCandidates(t *testing.T) {
-	testnode.Long(t)
 	t.Parallel()
 	voter := loneVoter(t)
 	voter.stop()
