@@ -546,7 +546,9 @@ class Incoming:
 
     closing = True
 
-    def __init__(self, term: int, position: Position, *entries: tuple[int, int, int, bytes], members: bytes = b"") -> None:
+    def __init__(
+        self, term: int, position: Position, *entries: tuple[int, int, int, bytes], members: bytes = b""
+    ) -> None:
         data = msgspec.msgpack.encode([position, entries, members])
         self._frames = [msgspec.msgpack.encode([term, len(data)]), data, b""]
 
