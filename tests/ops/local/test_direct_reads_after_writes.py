@@ -1,13 +1,15 @@
-"""A get on the caller's thread sees all of an acknowledged write, however many keys it has changed."""
+"""A get on the caller's thread sees all of an acknowledged write, and never a closed or corrupt store."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import contextmanager
+from unittest.mock import Mock
 
 import pytest
 
 from raftkv_client import Client
+from raftkv_core.errors import StorageError
 from raftkv_ops.local import direct_reads
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 
@@ -62,3 +64,59 @@ def test_get_sees_the_end_of_a_lease_with_many_keys(db):
         db.put_many(dict.fromkeys(keys, "1"), lease=lease)
         assert get_directly(db, keys[0]) == "1"
     assert [get_directly(db, key) for key in keys] == [None] * len(keys)
+
+
+def test_get_sees_a_large_write_after_a_small_one_has_followed(db):
+    """A view that has missed a write does not skip it to follow the next."""
+    keys = [f"many/{number}" for number in range(2 * CHANGES_MAX)]
+    db.put_many(dict.fromkeys(keys, "old"))
+    with without_commits(db):
+        assert get_directly(db, keys[0]) == "old"
+        db.put_many(dict.fromkeys(keys, "new"))
+        db.put("other", "1")
+        assert [get_directly(db, key) for key in keys] == ["new"] * len(keys)
+
+
+def test_replaced_view_is_closed_only_after_its_reader_has_left(db):
+    """The node keeps serving meanwhile. A transaction that stayed open would keep storage from reusing its pages."""
+    db.put("key", "1")
+    reads = node_of(db).direct_reads
+
+    def enter_view():
+        """Return the view with its lock held, as during a get; None if there is no view now."""
+        reads._view_lock.acquire()
+        view = reads.get(b"key") and reads._view
+        if view is None:
+            reads._view_lock.release()
+        return view
+
+    view = wait_for(enter_view, "a view")
+    try:
+        db.put("key", "2")
+        wait_for(lambda: reads._view is not view, "the withdrawal of the view")
+        assert db.get("key", level="linearizable").text == "2"
+        assert is_open(view.txn)
+    finally:
+        reads._view_lock.release()
+    wait_for(lambda: not is_open(view.txn), "the end of the old transaction")
+
+
+@pytest.mark.parametrize("finding", ["diverged", "unreadable"])
+def test_corrupt_store_serves_no_direct_get(db, monkeypatch, finding):
+    """The get is left to the route, which reports the corruption instead of returning a wrong value."""
+    db.put("key", "1")
+    assert get_directly(db, "key") == "1"
+    reads = node_of(db).direct_reads
+    if finding == "diverged":
+        monkeypatch.setattr(reads, "_digest_check", Mock(faulty="its digest differs"))
+    else:
+        monkeypatch.setattr(reads, "_scrubber", Mock(census=Mock(unreadable_tables={"kv"})))
+    assert reads.get(b"key") is None
+
+
+def is_open(txn):
+    try:
+        txn.get("kv", b"key")
+    except StorageError:
+        return False
+    return True
