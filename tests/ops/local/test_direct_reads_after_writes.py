@@ -38,12 +38,13 @@ def without_commits(db):
     """Keep new writes in the write buffer, so that only the view's own copy of the rows can show them."""
     node = node_of(db)
     parts = node._runtime.parts
-    wait_for(lambda: parts.machine.visible_revision == parts.machine.revision, "a storage commit")
-    asyncio.run_coroutine_threadsafe(parts.state.committer.pause(), node._loop).result()
+    committer = parts.state.committer
+    asyncio.run_coroutine_threadsafe(committer.make_durable(parts.machine.applied.index), node._loop).result()
+    asyncio.run_coroutine_threadsafe(committer.pause(), node._loop).result()
     try:
         yield
     finally:
-        node._loop.call_soon_threadsafe(parts.state.committer.resume)
+        node._loop.call_soon_threadsafe(committer.resume)
 
 
 @pytest.mark.parametrize("count", [2, CHANGES_MAX, CHANGES_MAX + 1, CHANGES_MAX + 2])
