@@ -11,7 +11,7 @@ claims, because capabilities that are not claimed are not tested:
       not claimed  shared_readers: 9 tests do not apply
 
 For a consensus engine that is not `simulatable`, it also lists each promise that applies but was NOT CHECKED. For a
-storage engine, it lists power losses that could not be simulated, and for a transport, untested permissions.
+storage engine, it lists power losses that could not be simulated, and for a transport, untested security rules.
 
 The name of a capability selects its tests: `pytest -k durable`.
 """
