@@ -149,6 +149,7 @@ def test_fetch_warns_if_the_requested_time_is_in_a_backup_gap(
             rig.store.compact(rig.store.revision)
         async with rig.service(full_interval_s=86_400):
             await rig.saved()
+            await rig.put("after the gap")
 
     rig = play(scenario)
     idle, lost, late = (

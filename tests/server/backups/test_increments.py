@@ -271,6 +271,26 @@ async def test_merged_backup_has_the_times_of_every_increment(node, store, tmp_p
         assert [time_of(txn, revision) for revision in (1, 2, 3)] == [1_000, 2_000, 3_000]
 
 
+async def test_merged_backup_of_a_restored_store_keeps_the_times_from_before_the_restore(node, store, tmp_path):
+    """Those revisions count as compacted, but the restored keys still have them."""
+    do(node, c.format_5(), c.put(b"old", b""), c.time(0, 1, 1_000))
+    with restored(node, node.stream()) as new:
+        follower, full = await begin(DrivenStore(new))
+        do(new, c.put(b"new", b""), history=OTHER_EPOCH)
+        backup = merged(tmp_path, full, await take_increment(follower))
+    with restored(node, backup) as again, again.storage.read() as txn:
+        assert time_of(txn, 1) == 1_000
+
+
+async def test_store_with_idempotency_keys_can_be_merged(node, store, tmp_path):
+    """The merged backup leaves those keys out, and its counters still match its rows."""
+    do(node, c.put(b"a", b"1", idempotency_key=b"first"))
+    follower, full = await begin(store)
+    do(node, c.put(b"b", b"2", idempotency_key=b"second"))
+    with restored(node, merged(tmp_path, full, await take_increment(follower))) as new:
+        assert (new.machine.state.keys, new.machine.state.dedupe_keys) == (2, 0)
+
+
 async def test_full_backup_without_increments_is_copied_with_its_position(node, store, tmp_path):
     """The file is unchanged, and the reported position is the one recorded when the backup was taken."""
     do(node, c.put(b"a", b"1"), c.put(b"b", b"2"), c.name_add("red"), c.lease_grant(7, 1_000))

@@ -15,7 +15,7 @@ from unittest.mock import Mock, call
 
 import pytest
 
-from raftkv_core.errors import Compacted, Unavailable
+from raftkv_core.errors import Compacted, Overloaded, Unavailable
 from raftkv_core.values import Change, ChangesPage
 from raftkv_server.node.reads import watch_fast_path as early
 from raftkv_server.node.reads import watch_registry
@@ -286,6 +286,28 @@ def test_slow_watch_continues_from_storage_without_a_gap(monkeypatch: pytest.Mon
                 received += (await asyncio.wait_for(anext(pages), 60)).changes
         committing.cancel()
         assert received == world.history
+
+    run_virtual(run())
+
+
+def test_watch_gets_a_change_that_the_feed_failed_to_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a passing error of the shared read, the watch reads that change from storage itself."""
+    monkeypatch.setattr(early, "CHANGES_MAX", 0)
+
+    async def run() -> None:
+        world = World(1)
+        committing = asyncio.ensure_future(world.commit())
+        [page] = await subscribed(world, [(b"", None)])
+        read = world.feed.changes
+
+        async def fail_once(_after: int, **_options: Any) -> ChangesPage:
+            world.feed.changes = read
+            raise Overloaded("too many reads")
+
+        world.feed.changes = fail_once
+        await world.write(1)
+        assert (await asyncio.wait_for(page, 60)).changes == world.history
+        committing.cancel()
 
     run_virtual(run())
 

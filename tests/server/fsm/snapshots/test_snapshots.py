@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv_core import commands, limits
+from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_core.errors import StorageDamaged, StreamInvalid
 from raftkv_server.fsm.size_limits import LONG_KEYS
 from raftkv_server.fsm.snapshots.snapshot import END, HEAD, ROW, TABLES, SnapshotSource, install, read_header
@@ -112,15 +113,26 @@ def test_tombstones_are_rebuilt_from_chunks_of_any_size(begun: Node, storages: S
         assert len(installed["tombstones"]) == 2
 
 
+def test_tombstone_is_rebuilt_if_the_history_begins_with_the_delete(begun: Node, storages: Storages) -> None:
+    """The key's put is compacted, so only the tombstone leads to its value at the oldest revision."""
+    begun.do(commands.put(b"a", b"1"), commands.delete(b"a"), commands.compact(1))
+    with Node(storages) as copy:
+        copy.install(begun.stream())
+        assert len(dump(Pending(copy.machine))["tombstones"]) == 1
+
+
 @pytest.mark.parametrize("has_long_keys", [False, True])
 def test_snapshot_with_the_longest_keys_can_be_installed(
     begun: Node, storages: Storages, has_long_keys: bool
 ) -> None:
-    """A key and an idempotency key of the maximum length do not make a store's backups unusable."""
+    """A key, an idempotency key and a user name of the maximum length do not make a store's backups unusable."""
     if has_long_keys:
         begun.do(commands.raise_limits(LONG_KEYS))
+    user = "u" * 64
+    begun.do(commands.name_add(user, write=["*"]))
     key = b"k" * (limits.LONG_KEY_BYTES_MAX if has_long_keys else limits.KEY_BYTES_MAX)
-    (outcome,) = begun.do(commands.put(key, b"1", idempotency_key=b"i" * limits.IDEMPOTENCY_KEY_BYTES_MAX))
+    command = commands.put(key, b"1", idempotency_key=b"i" * limits.IDEMPOTENCY_KEY_BYTES_MAX)
+    (outcome,) = begun.do(principal_head(encode_principal(user, 1)) + command)
     assert outcome.status == commands.Status.OK
     with Node(storages) as copy:
         copy.install(begun.stream())
