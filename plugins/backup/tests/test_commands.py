@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -162,6 +162,11 @@ def test_fetch_warns_if_the_requested_time_is_in_a_backup_gap(
         True,
     )
     assert "warning: the backups end at" in late[1]
+
+    # The usual lag of an upload needs no warning, but even a few seconds in which changes were lost do.
+    soon = time_of(rig.catalog.cuts[1]) + timedelta(seconds=2)
+    _code, output = rig.command("backups", "fetch", str(rig.folder / "soon"), "--at", soon.isoformat())
+    assert ("no restore point between" in output) == is_compacted
     hours_ago[0] = 0
     assert [rig.command("backups", "verify", "--max-age", age)[0] for age in ("1h", "3h", "soon")] == [1, 0, 2]
     hours_ago[0] = 24
