@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +47,37 @@ def flip(path: Path) -> None:
     path.write_bytes(data[:-9] + bytes([data[-9] ^ 1]) + data[-8:])
 
 
+def test_each_recipient_can_restore_alone(play: Any) -> None:
+    """A spare key decrypts the full backup and the increments when all other keys are lost."""
+    keys = [cli_operations.make_key() for _ in range(3)]
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service(recipients=tuple(public_key for _private_key, public_key in keys)):
+            await rig.saved()
+            await rig.put("a")
+
+    rig = play(scenario)
+    for private_key, _public_key in keys:
+        rig.key_file.write_text(private_key)
+        assert rig.answer("verify")["keys"] == 1
+
+
+@pytest.mark.parametrize("position", range(3))
+def test_matching_key_may_be_anywhere_in_the_key_file(rig: Rig, position: int) -> None:
+    """After two rotations, the key file has three keys, and any of them may be the one for a backup."""
+    private_keys = [cli_operations.make_key()[0] for _ in range(2)]
+    private_keys.insert(position, rig.key_file.read_text())
+    rig.key_file.write_text("".join(private_keys))
+    assert rig.answer("verify")["keys"] == 3
+
+
+def test_fetch_of_the_newest_backup_gives_no_warning(rig: Rig) -> None:
+    """An operator who restores an intact backup is not told to doubt its data."""
+    code, output = rig.command("backups", "fetch", str(rig.folder / "file"))
+    assert code == 0
+    assert "warning" not in output
+
+
 def test_fetch_saves_any_restore_point_as_a_valid_backup_file(rig: Rig) -> None:
     """The file is an ordinary backup, for its owner only, and `verify` takes it."""
     cuts, file = rig.catalog.cuts, rig.folder / "file"
@@ -80,7 +111,6 @@ def test_corruption_error_reports_the_newest_restorable_time(
         assert "the newest changes cannot be restored" in rig.command("backups", "list")[1]
 
 
-@pytest.mark.long
 def test_fetch_falls_back_to_an_older_full_backup_if_the_newest_is_corrupt(play: Any) -> None:
     """`fetch` warns and succeeds; `verify` fails. Without any full backup, both say so."""
 
@@ -100,7 +130,6 @@ def test_fetch_falls_back_to_an_older_full_backup_if_the_newest_is_corrupt(play:
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
-@pytest.mark.long
 def test_fetch_warns_if_the_requested_time_is_in_a_backup_gap(
     play: Any, monkeypatch: Any, is_compacted: bool
 ) -> None:
@@ -120,6 +149,7 @@ def test_fetch_warns_if_the_requested_time_is_in_a_backup_gap(
             rig.store.compact(rig.store.revision)
         async with rig.service(full_interval_s=86_400):
             await rig.saved()
+            await rig.put("after the gap")
 
     rig = play(scenario)
     idle, lost, late = (
@@ -132,6 +162,11 @@ def test_fetch_warns_if_the_requested_time_is_in_a_backup_gap(
         True,
     )
     assert "warning: the backups end at" in late[1]
+
+    # The usual lag of an upload needs no warning, but even a few seconds in which changes were lost do.
+    soon = time_of(rig.catalog.cuts[1]) + timedelta(seconds=2)
+    _code, output = rig.command("backups", "fetch", str(rig.folder / "soon"), "--at", soon.isoformat())
+    assert ("no restore point between" in output) == is_compacted
     hours_ago[0] = 0
     assert [rig.command("backups", "verify", "--max-age", age)[0] for age in ("1h", "3h", "soon")] == [1, 0, 2]
     hours_ago[0] = 24

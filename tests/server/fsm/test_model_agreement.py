@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from random import Random
 
-import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -76,7 +75,6 @@ def test_state_machine_matches_the_model_during_and_after_a_migration(
     _compare(storages, first, [_FIRST_COPY, *plan], seed)
 
 
-@pytest.mark.long
 @given(small_settings, long_lists(steps_with_roles), st.integers(0, 3))
 @examples(100)
 def test_state_machine_matches_the_model_for_role_commands(
