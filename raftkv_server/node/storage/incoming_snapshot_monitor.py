@@ -21,6 +21,8 @@ STORED_FACTOR: Final = 1.125
 """Typical ratio of store size to snapshot size. A higher ratio is detected during the transfer."""
 RATE_SAMPLES: Final = 10
 """The transfer rate is averaged over about this many seconds."""
+ARRIVING_S: Final = 3.0
+"""A snapshot counts as arriving for about this long after its latest chunk."""
 REFUSAL_S: Final = 60.0
 """How long a refusal or a failure is shown. Leaders try again sooner, as long as the member needs a snapshot."""
 FAILURES_MIN: Final = 2
@@ -127,6 +129,14 @@ class SnapshotReceiver:
             reason = "" if isinstance(error, (EOFError, ConnectionError)) else str(error)
             self._failure = reason or "the snapshot transfer was interrupted"
             self._failed_at = self._now()
+
+    @property
+    def is_arriving(self) -> bool:
+        """Whether a part of a snapshot has just arrived, which shows that its sender is alive."""
+        if not self._samples:
+            return False
+        sampled_at, _done_bytes = self._samples[-1]
+        return self._now() < sampled_at + ARRIVING_S
 
     @property
     def _is_failing(self) -> bool:

@@ -22,6 +22,7 @@ from raftkv_server.node import join, runtime
 from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.join import Joiner, find_member, find_serving_members
 from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.node.storage.incoming_snapshot_monitor import SnapshotReceiver
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.ports import free_ports
 from tests.support.certificates import Authority
@@ -707,10 +708,12 @@ def test_search_for_a_cluster_tries_every_address_of_a_name(
     run(work())
 
 
-def test_node_reports_a_copy_only_while_it_knows_a_leader(
-    run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("sign_of_life", ["heartbeat", "snapshot"])
+def test_node_reports_a_copy_only_while_it_hears_from_a_leader(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sign_of_life: str
 ) -> None:
-    """A node that no leader is bringing up to date must let its join request time out."""
+    """A node that no leader is bringing up to date must let its join request time out. On a congested link, the
+    snapshot may be all that arrives."""
     from raftkv_consensus_pysyncobj.messages import Beat
 
     monkeypatch.setattr(runtime, "LEADER_WAIT_S", 0.0)
@@ -727,8 +730,11 @@ def test_node_reports_a_copy_only_while_it_knows_a_leader(
             await until(lambda: member.requests)
             assert not logger.said("the copy of the store is running")
 
-            engine: Any = node.parts.engine
-            engine._received("node1", Beat(5, 1))
+            if sign_of_life == "heartbeat":
+                engine: Any = node.parts.engine
+                engine._received("node1", Beat(5, 1))
+            else:
+                monkeypatch.setattr(SnapshotReceiver, "is_arriving", True)
             await until(lambda: logger.said("the copy of the store is running"))
             await node.stop()
         await member.close()

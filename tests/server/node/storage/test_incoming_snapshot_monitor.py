@@ -10,7 +10,7 @@ import pytest
 
 from raftkv_core.errors import StorageFull, StreamInvalid
 from raftkv_server.fsm.snapshots.snapshot import HEAD
-from raftkv_server.node.storage.incoming_snapshot_monitor import REFUSAL_S, SnapshotReceiver
+from raftkv_server.node.storage.incoming_snapshot_monitor import ARRIVING_S, REFUSAL_S, SnapshotReceiver
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 MIB = 1 << 20
@@ -71,6 +71,22 @@ def test_snapshot_transfer_reports_bytes_rate_and_time_left(run: Run) -> None:
     run(member.receive())
     assert member.reasons[50] == "receiving a snapshot: 400 of 800 MiB, 8.0 MiB/s, 49 s left"
     assert (member.incoming.status(), member.incoming.reason(), member.findings(800 * MIB)) == (None, "", [])
+
+
+def test_stalled_snapshot_does_not_count_as_arriving(run: Run) -> None:
+    member = Member(2_000 * MIB)
+
+    async def chunks() -> AsyncIterator[bytes]:
+        assert not member.incoming.is_arriving
+        yield HEAD.pack(b"RAFTKVST", 1, 0, bytes(16), bytes(16), 1, 1, 1, 0, 800 * MIB)
+        member.now += ARRIVING_S
+        assert not member.incoming.is_arriving
+        yield bytes(MIB)
+
+    async def receive() -> list[bool]:
+        return [member.incoming.is_arriving async for _chunk in member.incoming.follow(chunks())]
+
+    assert run(receive()) == [True, True]
 
 
 def test_snapshot_is_refused_up_front_if_its_declared_size_exceeds_free_space(run: Run) -> None:
