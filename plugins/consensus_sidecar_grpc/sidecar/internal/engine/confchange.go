@@ -384,9 +384,10 @@ func (e *Engine) waitCaughtUp(ctx context.Context, raftNode *raft.Raft, address 
 		if _, isKnown := findServer(e.servers(), address.NodeID); !isKnown {
 			return unavailable("%s was removed while it was catching up", address.NodeID)
 		}
-		// On a thin link, the probe may wait behind the snapshot for longer than the usual timeout.
+		// On a thin link, the probe may wait behind the snapshot for longer than the usual timeout. If even this one
+		// passes, the flow of the snapshot shows that the member is alive.
 		found, err := e.probeWithin(ctx, address, e.learnerSilenceMax)
-		if err == nil {
+		if err == nil || e.mux.IsReceiving(address.NodeID) {
 			heardAt = time.Now()
 		}
 		switch has := min(found.GetAppliedIndex(), e.matchIndex(found)); {

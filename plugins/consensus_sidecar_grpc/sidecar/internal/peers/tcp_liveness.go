@@ -60,6 +60,21 @@ func (m *Mux) HasRaftConnFrom(nodeID string) bool {
 	return slices.ContainsFunc(its, (*trackedConnection).isOpen)
 }
 
+// recentAckMS is the age up to which an acknowledgement shows that data is flowing.
+const recentAckMS = 2_000
+
+// isReceiving reports whether several packets are in flight, and the peer is acknowledging them. A dead machine
+// acknowledges nothing. Nothing is in flight to a frozen process once its buffer is full.
+func isReceiving(state unix.TCPInfo) bool {
+	return state.Unacked > 1 && state.Last_ack_recv < recentAckMS
+}
+
+// IsReceiving reports whether a member is receiving a long message, such as a snapshot, at this moment.
+func (m *Mux) IsReceiving(nodeID string) bool {
+	its := m.connections(func(other peerInfo) bool { return other.nodeID == nodeID })
+	return slices.ContainsFunc(its, func(connection *trackedConnection) bool { return isReceiving(connection.state()) })
+}
+
 // IsPortClosed reports whether a new connection to a member is refused, or is closed without a response.
 func (m *Mux) IsPortClosed(ctx context.Context, address Address) bool {
 	connection, err := m.Dial(ctx, address, peerpb.Kind_KIND_ASK)

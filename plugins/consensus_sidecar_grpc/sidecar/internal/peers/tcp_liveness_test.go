@@ -65,3 +65,22 @@ func TestDropSilentKeepsLiveConnections(t *testing.T) {
 		t.Fatalf("open: silent %v, idle %v, busy %v", silent.isOpen(), idle.isOpen(), busy.isOpen())
 	}
 }
+
+func TestOnlyAcknowledgedDataInFlightCountsAsReceiving(t *testing.T) {
+	t.Parallel()
+	for _, each := range []struct {
+		name  string
+		state unix.TCPInfo
+		want  bool
+	}{
+		{"a snapshot in a deep queue", unix.TCPInfo{Unacked: 900, Last_ack_recv: 24}, true},
+		{"a snapshot to a dead machine", unix.TCPInfo{Unacked: 900, Last_ack_recv: 10_000}, false},
+		{"a snapshot to a frozen process", unix.TCPInfo{Unacked: 0, Last_ack_recv: 24}, false},
+		{"a heartbeat to a frozen process", unix.TCPInfo{Unacked: 1, Last_ack_recv: 24}, false},
+		{"a closed connection", unix.TCPInfo{}, false},
+	} {
+		if got := isReceiving(each.state); got != each.want {
+			t.Errorf("%s: got %v, want %v", each.name, got, each.want)
+		}
+	}
+}
