@@ -44,7 +44,7 @@ def decode_page(response: Response) -> tuple[Mapping[str, Any], list[Entry]]:
     return page, list(map(tuple.__new__, repeat(Entry), fields))
 
 
-def _cut_values(body: bytes, offset: int, sizes: list[int]) -> tuple[bytes, ...]:
+def _cut_values(body: bytes | bytearray, offset: int, sizes: list[int]) -> tuple[bytes, ...]:
     """Return the values that fill `body` from `offset` on, without copying the body as a whole. Raises ValueError."""
     if min(sizes, default=0) < 0 or offset + sum(sizes) != len(body):
         raise ValueError("the values of the page do not have the announced size")

@@ -27,7 +27,7 @@ Read it in this order:
     storage/                      `committer`, then free space, snapshots, backups and integrity checks
     reads/                        `barrier`, then the watch registry and the node's lag
     corruption/                   the scrub, and the repair of a corrupt store
-    join                          joining a cluster
+    join, join_endpoints          joining a cluster; the addresses that a joining node tries
     status, status_exchange       status and readiness; the other members' statuses
     removal_detection             whether the other members have removed this node
     catch_up_monitor              how far a member that is behind has come
