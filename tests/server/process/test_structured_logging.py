@@ -68,6 +68,18 @@ def test_events_below_the_log_level_are_dropped() -> None:
     assert "loud" in stream.getvalue()
 
 
+@pytest.mark.parametrize("library", ["opentelemetry.sdk", "urllib3.connectionpool"])
+def test_failed_export_of_spans_is_logged_without_the_query_of_its_url(library: str) -> None:
+    """The query may be a credential, and both the message and the traceback quote it."""
+    stream = configured(format="json")
+    error = OSError("Max retries exceeded with url: /spans?key=sesame (refused)")
+    logging.getLogger(library).warning("Export failed: %s", error, exc_info=error)
+    line = json.loads(stream.getvalue())
+    assert "/spans?******** (refused)" in line["event"]
+    assert "/spans?******** (refused)" in line["exception"]
+    assert "sesame" not in stream.getvalue()
+
+
 def test_debug_records_of_dependencies_are_dropped() -> None:
     """hpack logs each header that it decodes, and so each token."""
     stream = configured(level="debug")
