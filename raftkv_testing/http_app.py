@@ -49,7 +49,7 @@ class HttpApp:
         self._store = MachineStore()
         settings.setdefault("hosts", [DEFAULT_HOST])
         config = Config(storage=Selected(name="memory"), consensus=Selected(name="solo"), transports=[])
-        service = Service(config, HttpSettings(**settings), Counters(route_labels(), 1))
+        service = Service(config, HttpSettings(**settings), Counters(route_labels(), 1), renewal_window=None)
         self._site = Site(service, self._connect)
         worker = WorkerState(self._site.data, None, service.settings, service.counters.of(0), node_id=config.node.id)
         self._connection = _Connection(worker)

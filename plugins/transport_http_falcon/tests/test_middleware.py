@@ -400,6 +400,14 @@ def test_test_kit_enforces_user_permissions() -> None:
     assert asyncio.run(statuses()) == [204, 403]
 
 
+def test_leases_can_be_renewed_with_falcon_testing() -> None:
+    """`HttpApp` has no real connection that could remember the renewals."""
+    client = falcon.testing.TestClient(HttpApp())
+    lease = client.simulate_post("/v1/leases?ttl_s=600").json["lease"]
+    assert client.simulate_post(f"/v1/leases/{lease}").status_code == 200
+    assert client.simulate_post("/v1/leases/keepalive", json={"leases": [lease]}).status_code == 200
+
+
 @pytest.mark.long
 def test_the_manuals_example_runs_on_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The configuration selects the middleware of a one-file plugin, and gives it its settings."""
