@@ -24,6 +24,8 @@ __all__ = ["ClientRenewals", "RenewalWindow"]
 
 WINDOW_S: Final = 0.05
 """The longest that a renewal waits for others."""
+PAUSE_S: Final = 0.5
+"""How long no renewal waits after one has waited alone."""
 SILENCE_MIN_S: Final = 0.5
 """A client that was active more recently may send its requests in a loop, which each wait would slow down."""
 TIME_LEFT_MIN_S: Final = 2.0
@@ -39,21 +41,31 @@ class RenewalWindow:
         self._closes_at = -inf
         self._closed: asyncio.Event | None = None
         """Exists while renewals are waiting."""
+        self._waiting_count = 0
+        self._paused_until = -inf
 
     async def wait(self) -> None:
         if self._closed is None:
             now = monotonic()
+            if now < self._paused_until:
+                return
             if now >= self._closes_at:
                 self._closes_at = now + WINDOW_S
                 return
             self._closed = asyncio.Event()
             asyncio.get_running_loop().call_later(self._closes_at - now, self._close, self._closed)
+        self._waiting_count += 1
         await self._closed.wait()
 
     def _close(self, closed: asyncio.Event) -> None:
         """Release the waiting renewals, and open the next window."""
+        now = monotonic()
+        # One client that renews on several streams in turn would otherwise wait alone in every window.
+        if self._waiting_count == 1:
+            self._paused_until = now + PAUSE_S
+        self._waiting_count = 0
         self._closed = None
-        self._closes_at = monotonic() + WINDOW_S
+        self._closes_at = now + WINDOW_S
         closed.set()
 
 

@@ -5,7 +5,13 @@ import asyncio
 import pytest
 
 from raftkv_server.frontend import renewal_gathering
-from raftkv_server.frontend.renewal_gathering import KNOWN_LEASES_MAX, WINDOW_S, ClientRenewals, RenewalWindow
+from raftkv_server.frontend.renewal_gathering import (
+    KNOWN_LEASES_MAX,
+    PAUSE_S,
+    WINDOW_S,
+    ClientRenewals,
+    RenewalWindow,
+)
 from tests.support.renewals import HeldWindow
 
 
@@ -118,14 +124,39 @@ def test_window_releases_its_renewals_together(monkeypatch):
         close_window(*arguments)
         await asyncio.gather(*others)
 
-        (in_next_window,) = await start_waiting(window, 1)
-        assert not in_next_window.done()
+        in_next_window = await start_waiting(window, 2)
+        assert not any(task.done() for task in in_next_window)
         _delay_s, close_window, *arguments = timers[-1]
         close_window(*arguments)
-        await in_next_window
+        await asyncio.gather(*in_next_window)
 
         now_s += 2 * WINDOW_S
         (after_a_quiet_time,) = await start_waiting(window, 1)
         assert after_a_quiet_time.done()
 
     asyncio.run(scenario())
+
+
+def test_renewals_in_turn_do_not_keep_waiting_for_themselves(monkeypatch):
+    """One client renews a lease on each of many streams, one after the other, on a quiet worker."""
+    now_s = 0.0
+    renewal_s = PAUSE_S / 100
+    waits_s = []
+    monkeypatch.setattr(renewal_gathering, "monotonic", lambda: now_s)
+
+    def skip_wait(delay_s, close_window, *arguments):
+        nonlocal now_s
+        now_s += delay_s
+        waits_s.append(delay_s)
+        asyncio.get_running_loop().call_soon(close_window, *arguments)
+
+    async def scenario():
+        nonlocal now_s
+        monkeypatch.setattr(asyncio.get_running_loop(), "call_later", skip_wait)
+        window = RenewalWindow()
+        for _ in range(150):
+            await window.wait()
+            now_s += renewal_s
+
+    asyncio.run(scenario())
+    assert len(waits_s) == 2, "one wait before the pause, and one after it"
