@@ -69,8 +69,6 @@ class DirectReads(InProcessTransport):
         """The previous view, until its last reader has left."""
         self._view_lock = threading.RLock()
         """Serializes access to the read transaction. The event loop never blocks on this lock."""
-        self._gets_in_progress = 0
-        """The gets that are reading the view. There are several if a signal handler or finalizer interrupts one."""
         self._wanted = asyncio.Event()
         parts.on_acknowledged = self._follow_changes
 
@@ -78,22 +76,28 @@ class DirectReads(InProcessTransport):
         """Return the key's entry in a 1-tuple, or None if the caller must fall back to HTTP. Thread-safe."""
         if not 0 < len(key) <= KEY_BYTES_MAX or self._scrubber.census.unreadable_tables or self._digest_check.faulty:
             return None
-        if self._gets_in_progress and current_store() is not None:
-            # This is a finalizer on a store's thread. The other get's signal handler may be waiting for that thread.
-            return None
 
-        with self._view_lock:
-            self._gets_in_progress += 1
-            try:
-                view = self._view
-                if view is not None and view.revision == self._machine.revision:
-                    entry = _read_entry(view, key)
-                    self._watched.is_floor_outdated = True  # a stale read must see what a get has seen
-                    return (entry,)
-            except StorageError:  # the route meets the same error, and reports it
-                return None
-            finally:
-                self._gets_in_progress -= 1
+        # Ctrl-C can strike after any call, so the lock is taken inside the `try` block.
+        lock = self._view_lock
+        try:
+            if not lock.acquire(False):
+                if current_store() is not None:
+                    # This is a finalizer on a store's thread. The lock's holder may be waiting for that thread.
+                    return None
+                lock.acquire()
+
+            view = self._view
+            if view is not None and view.revision == self._machine.revision:
+                entry = _read_entry(view, key)
+                self._watched.is_floor_outdated = True  # a stale read must see what a get has seen
+                return (entry,)
+        except StorageError:  # the route meets the same error, and reports it
+            return None
+        finally:
+            try:  # noqa: SIM105 - `suppress` would be a call
+                lock.release()
+            except RuntimeError:  # this thread did not get it
+                pass
 
         with suppress(RuntimeError):  # the node has stopped
             self._loop.call_soon_threadsafe(self._renew_if_behind)

@@ -11,7 +11,6 @@ import pytest
 from raftkv_storage_memory import tables
 
 from raftkv_client import AsyncClient, Client, Unavailable
-from raftkv_ops.local import direct_reads
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import python
 
@@ -50,17 +49,12 @@ def test_request_on_the_stores_thread_is_refused_as_not_applied(db):
     assert db.get("a").text == "1"
 
 
-def test_get_on_the_stores_thread_does_not_wait_for_another_get(db, monkeypatch):
-    """It is served directly, or refused while an interrupted get has the view."""
+def test_get_on_the_stores_thread_does_not_wait_for_another_get(db):
+    """It is served directly, or refused from the moment another thread has the view's lock."""
     reads = node_of(db).direct_reads
     wait_for(lambda: on_store_thread(db, lambda: reads.get(b"a")), "a direct read on the store's thread")
-
-    def call_store_during_get(_view, _key):
-        with pytest.raises(Unavailable, match="finalizer"):
-            on_store_thread(db, lambda: db.get("a"))
-
-    monkeypatch.setattr(direct_reads, "_read_entry", call_store_during_get)
-    wait_for(lambda: reads.get(b"a"), "an interrupted direct read")
+    with reads._view_lock, pytest.raises(Unavailable, match="finalizer"):
+        on_store_thread(db, lambda: db.get("a"))
 
 
 def test_lock_released_on_the_stores_thread_is_freed_before_its_ttl(db):
