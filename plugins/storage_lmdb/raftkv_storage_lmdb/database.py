@@ -62,6 +62,7 @@ class Database:
     ) -> None:
         self._folder = folder
         self._size_max = settings.size_max
+        self._configured_map_bytes = settings.map_size
         self.lock = threading.RLock()
         """Held to begin and end read transactions, and to resize the memory map.
 
@@ -258,9 +259,14 @@ class Database:
         if can_map(wanted_bytes):
             return wanted_bytes
 
+        process_limit = address_space_limit()
+        if process_limit is None or self._configured_map_bytes >= process_limit:
+            # Such a map began as large as possible. Worker processes may have no room to follow a further step.
+            return self._map_bytes
+
         # Under `ulimit -v`, only the added bytes count. As much again must stay free for the rest of the process.
         step_bytes = max(_SMALL_STEP_BYTES_MIN, self._map_bytes // 8 // self._page_bytes * self._page_bytes)
-        if address_space_limit() is not None and can_map(2 * step_bytes):
+        if can_map(2 * step_bytes):
             return min(wanted_bytes, self._map_bytes + step_bytes)
         return self._map_bytes
 
@@ -276,6 +282,8 @@ class Database:
         Those on older commits are aborted. The caller holds the lock.
         """
         snapshots = {read: read.txn.id() for read in self.reads}
+        # Under `ulimit -v`, this second map of the file may take the room that the larger map needs.
+        self._leaf_sizes = None
         self._env.set_mapsize(size)
         self._map_bytes = self._env.info()["map_size"]
         self.read_ahead = ReadAhead(self._folder / DATA_NAME)

@@ -11,12 +11,13 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from raftkv_storage_lmdb import database
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 
 from raftkv_core import commands
 from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.commands.entries import ProposalId, encode_entry
-from raftkv_core.errors import StorageError
+from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.interfaces.consensus import Entry, EntryKind
 from raftkv_server.fsm.state import StateMachine
 from raftkv_testing.storage import contents, fill
@@ -265,3 +266,30 @@ def test_map_grows_in_small_steps_once_the_program_frees_address_space(directory
     command = [sys.executable, "-c", SHORT_ADDRESS_SPACE, str(directory)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
+
+
+def test_map_that_was_configured_beyond_the_limit_takes_no_small_steps(opens: Opens, monkeypatch) -> None:
+    """That is a node's default under `ulimit -v`. Its workers would have to follow each step."""
+    storage = opens(map_size=4 * MIB, reserve_bytes=0)
+    monkeypatch.setattr(database, "address_space_limit", lambda: 4 * MIB)
+    monkeypatch.setattr(database, "can_map", lambda size: size < 4 * MIB)
+    with pytest.raises(StorageFull):
+        _grow(storage, 40)
+    assert storage.figures()["map_bytes"] == 4 * MIB
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux does counting map the file again")
+def test_growing_map_takes_the_room_of_the_map_for_counting(opens: Opens, directory: Path) -> None:
+    """A worker that cannot enlarge its map can read nothing any more."""
+    storage = opens(map_size=MIB)
+
+    def count_maps() -> int:
+        lines = Path("/proc/self/maps").read_text().splitlines()
+        return sum(str(directory) in line and line.endswith("data.mdb") for line in lines)
+
+    fill(storage, {"kv": {b"key-%05d" % number: b"row" for number in range(2_000)}})
+    with storage.read() as txn:
+        assert sum(txn.count_keys("kv", b"", b"z")) == 2_000
+    assert count_maps() == 2
+    _grow(storage, 8)
+    assert count_maps() == 1
