@@ -21,7 +21,7 @@ SOURCES = "".join(
 
 def test_readme_configuration_is_valid(tmp_path: Path) -> None:
     """The configuration of a node that joins passes the checks of a start."""
-    (text,) = (each for each in EXAMPLES if "auto_join" not in each)
+    (text,) = (each for each in EXAMPLES if "join_addr" in each and "auto_join" not in each)
     path = tmp_path / "raftkv.toml"
     path.write_text(text)
     resolution = load_config(path, environ={}, options={}, registry=Registry.discover())
