@@ -384,10 +384,9 @@ func (e *Engine) waitCaughtUp(ctx context.Context, raftNode *raft.Raft, address 
 		if _, isKnown := findServer(e.servers(), address.NodeID); !isKnown {
 			return unavailable("%s was removed while it was catching up", address.NodeID)
 		}
-		// On a thin link, the probe may wait behind the snapshot for longer than the usual timeout. If even this one
-		// passes, the flow of the snapshot shows that the member is alive.
+		// On a thin link, the probe may wait behind the snapshot for longer than the usual timeout.
 		found, err := e.probeWithin(ctx, address, e.learnerSilenceMax)
-		if err == nil || e.mux.IsReceiving(address.NodeID) {
+		if err == nil {
 			heardAt = time.Now()
 		}
 		switch has := min(found.GetAppliedIndex(), e.matchIndex(found)); {
@@ -396,7 +395,10 @@ func (e *Engine) waitCaughtUp(ctx context.Context, raftNode *raft.Raft, address 
 				return unreachable(address, err)
 			}
 			reason = status.Convert(err).Message()
-			if time.Since(heardAt) >= e.learnerSilenceMax {
+			// Behind a very long queue every probe times out, and only the flow of the snapshot is a sign of life.
+			if e.isReceiving(address.NodeID) {
+				heardAt = time.Now()
+			} else if time.Since(heardAt) >= e.learnerSilenceMax {
 				return unavailable("%s at %s stopped responding while it was catching up: %s",
 					address.NodeID, address.HostPort, reason)
 			}

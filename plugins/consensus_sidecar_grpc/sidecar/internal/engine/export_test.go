@@ -75,3 +75,6 @@ func (e *Engine) AttemptTransfer(nodeID string) error {
 
 // SetLearnerSilenceMax changes how long a member that is being added may be silent. Call it before a change.
 func (e *Engine) SetLearnerSilenceMax(limit time.Duration) { e.learnerSilenceMax = limit }
+
+// SetIsReceiving replaces TCP's report on whether a member is receiving a snapshot. Call it before a change.
+func (e *Engine) SetIsReceiving(isReceiving func(nodeID string) bool) { e.isReceiving = isReceiving }

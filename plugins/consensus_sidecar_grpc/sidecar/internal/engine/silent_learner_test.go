@@ -3,6 +3,7 @@ package engine_test
 import (
 	"context"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -46,6 +47,35 @@ func TestLeaderGivesUpOnALearnerThatDied(t *testing.T) {
 	withEmptyDisk.again()
 	leader.mustChange(addOf(withEmptyDisk))
 	agree(t, []*member{leader, withEmptyDisk}, "before")
+}
+
+// A new member whose probes all time out is kept while its snapshot is flowing, and no longer.
+func TestLeaderKeepsALearnerOnlyWhileItsSnapshotFlows(t *testing.T) {
+	t.Parallel()
+	leader := begin(t, 1, nil).members[0]
+	// No probe is this fast.
+	leader.engine.SetLearnerSilenceMax(time.Nanosecond)
+	var failedProbes atomic.Int64
+	var hasStalled atomic.Bool
+	leader.engine.SetIsReceiving(func(nodeID string) bool {
+		failedProbes.Add(1)
+		return nodeID == "n2" && !hasStalled.Load()
+	})
+	leader.mustSubmit("before")
+	distant := newMember(t, "n2", nil)
+	distant.again()
+	added := startAdding(t, leader, distant)
+
+	waitFor(t, "three failed probes", func() bool { return failedProbes.Load() >= 3 || len(added) > 0 })
+	if len(added) > 0 {
+		t.Fatal(<-added)
+	}
+
+	hasStalled.Store(true)
+	waitFor(t, "the leader to give up", func() bool { return len(added) > 0 })
+	if response := <-added; !strings.Contains(response.GetReason(), "stopped responding") {
+		t.Fatal(response)
+	}
 }
 
 // A new member whose node is busy with the snapshot is not silent, however long the installation takes.

@@ -145,6 +145,7 @@ func (e *Engine) openMux(socket *frames.Socket) error {
 	}
 	e.mux.RestoreMeetings(e.rollback.saved.GetMeetings())
 	e.clients = peers.NewClients(e.mux)
+	e.isReceiving = e.mux.IsReceiving
 	e.bootstrapServer, e.peerServer = grpc.NewServer(peers.ServerOptions()...), grpc.NewServer(peers.ServerOptions()...)
 	peerpb.RegisterBeginningServer(e.bootstrapServer, &bootstrapService{engine: e})
 	peerpb.RegisterPeerServer(e.peerServer, &peerService{engine: e})
