@@ -87,6 +87,11 @@ def _fit_to_address_space(config: Config) -> None:
         map_bytes //= 2
     config.storage.settings["map_size"] = map_bytes
 
+    # By doubling alone, the map would never reach the size that it could have had from the start.
+    from raftkv_storage_lmdb.database import Database  # noqa: PLC0415 - a `memory:` store must not load LMDB
+
+    Database.grows_in_small_steps = True
+
 
 class _Runtime(NodeRuntime):
     """A node runtime that serves HTTP itself, without worker processes."""

@@ -13,14 +13,14 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 
 import lmdb
 
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.storage import TABLES
-from raftkv_core.system import address_space_limit, can_map, open_file, read_at
+from raftkv_core.system import can_map, open_file, read_at
 from raftkv_storage_lmdb.btree_reader import IS_SUPPORTED, BTreeReader, LeafSizes
 from raftkv_storage_lmdb.environment import (
     DATA_NAME,
@@ -52,6 +52,12 @@ _FULL_BYTES: Final = 1 << 20
 class Database:
     """An open LMDB environment in `folder`; `create` also creates its tables. Raises StorageError."""
 
+    grows_in_small_steps: ClassVar[bool] = False
+    """Whether a map that cannot double grows by an eighth. Like `ulimit -v`, this applies to the whole process.
+
+    Only an embedded store sets it. A node needs the remaining address space, and its workers must follow each step.
+    """
+
     def __init__(
         self,
         folder: Path,
@@ -62,7 +68,6 @@ class Database:
     ) -> None:
         self._folder = folder
         self._size_max = settings.size_max
-        self._configured_map_bytes = settings.map_size
         self.lock = threading.RLock()
         """Held to begin and end read transactions, and to resize the memory map.
 
@@ -259,14 +264,9 @@ class Database:
         if can_map(wanted_bytes):
             return wanted_bytes
 
-        process_limit = address_space_limit()
-        if process_limit is None or self._configured_map_bytes >= process_limit:
-            # Such a map began as large as possible. Worker processes may have no room to follow a further step.
-            return self._map_bytes
-
         # Under `ulimit -v`, only the added bytes count. As much again must stay free for the rest of the process.
         step_bytes = max(_SMALL_STEP_BYTES_MIN, self._map_bytes // 8 // self._page_bytes * self._page_bytes)
-        if can_map(2 * step_bytes):
+        if self.grows_in_small_steps and can_map(2 * step_bytes):
             return min(wanted_bytes, self._map_bytes + step_bytes)
         return self._map_bytes
 

@@ -233,10 +233,12 @@ SHORT_ADDRESS_SPACE = """
 import mmap, pathlib, resource, sys
 from raftkv_core.errors import StorageFull
 from raftkv_testing.storage import fill
+from raftkv_storage_lmdb.database import Database
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
 MIB = 1 << 20
+Database.grows_in_small_steps = True
 settings = LmdbSettings(reserve_bytes=0, map_size=32 * MIB)
 storage = LmdbStorage(pathlib.Path(sys.argv[1]), settings)
 limit = int(open("/proc/self/statm").read().split()[0]) * mmap.PAGESIZE + 30 * MIB
@@ -268,10 +270,9 @@ def test_map_grows_in_small_steps_once_the_program_frees_address_space(directory
     assert done.returncode == 0, done.stderr
 
 
-def test_map_that_was_configured_beyond_the_limit_takes_no_small_steps(opens: Opens, monkeypatch) -> None:
-    """That is a node's default under `ulimit -v`. Its workers would have to follow each step."""
+def test_map_of_a_node_takes_no_small_steps(opens: Opens, monkeypatch) -> None:
+    """They would use up the node's address space, and its workers would have to follow each step."""
     storage = opens(map_size=4 * MIB, reserve_bytes=0)
-    monkeypatch.setattr(database, "address_space_limit", lambda: 4 * MIB)
     monkeypatch.setattr(database, "can_map", lambda size: size < 4 * MIB)
     with pytest.raises(StorageFull):
         _grow(storage, 40)

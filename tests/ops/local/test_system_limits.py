@@ -7,6 +7,7 @@ import os
 import threading
 
 import pytest
+from raftkv_storage_lmdb.database import Database
 
 from raftkv_client import Client, Unavailable
 from raftkv_core import system
@@ -91,6 +92,16 @@ def test_each_step_of_opening_names_the_descriptor_limit(tmp_path):
     messages = output.splitlines()
     assert len(messages) > 10
     assert [each for each in messages if not each.endswith("`ulimit -n`")] == []
+
+
+@pytest.mark.parametrize(("limit_bytes", "has_small_steps"), [(None, False), (2_000 << 20, True)])
+def test_map_grows_in_small_steps_only_under_a_limit(tmp_path, monkeypatch, limit_bytes, has_small_steps):
+    """A map that starts small and could only double would hold less than one that starts as large as possible."""
+    monkeypatch.setattr(Database, "grows_in_small_steps", False)
+    monkeypatch.setattr(system, "address_space_limit", lambda: limit_bytes)
+    with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+        db.put("a", "1")
+    assert Database.grows_in_small_steps == has_small_steps
 
 
 LIMITED_ADDRESS_SPACE = """if True:
