@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -17,6 +18,7 @@ from raftkv_core.interfaces.consensus import Position
 from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
+from raftkv_server.fsm.storage.buffer import Layer
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.node.engine_dependencies import one_thread
 from raftkv_server.node.plugin_errors import Blame
@@ -80,6 +82,29 @@ class Bench:
     async def close(self) -> None:
         await self.committer.close(durable=False)
         self.machine.close()
+
+
+def test_committed_rows_are_freed_without_a_garbage_collection(run: Run, tape: Any) -> None:
+    """Large values cause few collections, so memory would otherwise grow with everything that was written."""
+    committed_ids = set()
+
+    def is_any_layer_left() -> bool:
+        return any(type(each) is Layer and each.state and id(each) in committed_ids for each in gc.get_objects())
+
+    async def work() -> None:
+        bench = Bench(tape)
+        bench.committer.before_commit = lambda layer: committed_ids.add(id(layer))
+        bench.apply(tape.put())
+        await bench.committer.visible(bench.machine.applied.index)
+        assert committed_ids
+        await until(lambda: not is_any_layer_left())
+        await bench.close()
+
+    gc.disable()
+    try:
+        run(work())
+    finally:
+        gc.enable()
 
 
 def test_buffered_writes_are_committed_to_storage_as_soon_as_a_reader_waits(run: Run, tape: Any) -> None:
