@@ -45,6 +45,8 @@ _CLOSED: Final = "lmdb: the storage was closed; open it again"
 _EXCESS_STEP_BYTES: Final = 16 << 20
 """Beyond `size_max`, the map grows in these steps."""
 _SMALL_STEP_BYTES_MIN: Final = 1 << 20
+_SPARE_BYTES_MIN: Final = 256 << 20
+"""The address space that a small step leaves free, because commits need memory too."""
 _FULL_BYTES: Final = 1 << 20
 """With less free space, a file system counts as full when a commit fails."""
 
@@ -264,9 +266,9 @@ class Database:
         if can_map(wanted_bytes):
             return wanted_bytes
 
-        # Under `ulimit -v`, only the added bytes count. As much again must stay free for the rest of the process.
+        # Under `ulimit -v`, only the added bytes count. At least as much must stay free for the rest of the process.
         step_bytes = max(_SMALL_STEP_BYTES_MIN, self._map_bytes // 8 // self._page_bytes * self._page_bytes)
-        if self.grows_in_small_steps and can_map(2 * step_bytes):
+        if self.grows_in_small_steps and can_map(step_bytes + max(step_bytes, _SPARE_BYTES_MIN)):
             return min(wanted_bytes, self._map_bytes + step_bytes)
         return self._map_bytes
 

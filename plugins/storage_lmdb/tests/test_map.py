@@ -17,7 +17,7 @@ from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_core import commands
 from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.commands.entries import ProposalId, encode_entry
-from raftkv_core.errors import StorageError, StorageFull
+from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.consensus import Entry, EntryKind
 from raftkv_server.fsm.state import StateMachine
 from raftkv_testing.storage import contents, fill
@@ -233,12 +233,13 @@ SHORT_ADDRESS_SPACE = """
 import mmap, pathlib, resource, sys
 from raftkv_core.errors import StorageFull
 from raftkv_testing.storage import fill
-from raftkv_storage_lmdb.database import Database
+from raftkv_storage_lmdb import database
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
 MIB = 1 << 20
-Database.grows_in_small_steps = True
+database.Database.grows_in_small_steps = True
+database._SPARE_BYTES_MIN = 0
 settings = LmdbSettings(reserve_bytes=0, map_size=32 * MIB)
 storage = LmdbStorage(pathlib.Path(sys.argv[1]), settings)
 limit = int(open("/proc/self/statm").read().split()[0]) * mmap.PAGESIZE + 30 * MIB
@@ -270,13 +271,18 @@ def test_map_grows_in_small_steps_once_the_program_frees_address_space(directory
     assert done.returncode == 0, done.stderr
 
 
-def test_map_of_a_node_takes_no_small_steps(opens: Opens, monkeypatch) -> None:
-    """They would use up the node's address space, and its workers would have to follow each step."""
-    storage = opens(map_size=4 * MIB, reserve_bytes=0)
-    monkeypatch.setattr(database, "can_map", lambda size: size < 4 * MIB)
-    with pytest.raises(StorageFull):
-        _grow(storage, 40)
-    assert storage.figures()["map_bytes"] == 4 * MIB
+@pytest.mark.parametrize(
+    ("is_embedded", "free_mib", "grows"), [(False, 400, False), (True, 200, False), (True, 400, True)]
+)
+def test_only_an_embedded_store_with_memory_to_spare_takes_small_steps(
+    opens: Opens, monkeypatch, is_embedded: bool, free_mib: int, grows: bool
+) -> None:
+    """Without room for its commits, a store would fail instead of refusing puts. A node's workers need room too."""
+    storage = opens(map_size=256 * MIB)
+    if is_embedded:
+        monkeypatch.setattr(database.Database, "grows_in_small_steps", True)
+    monkeypatch.setattr(database, "can_map", lambda size: size <= free_mib * MIB)
+    assert storage._database.can_grow() == grows
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux does counting map the file again")
