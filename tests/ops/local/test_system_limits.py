@@ -121,6 +121,7 @@ WRITER = """
     for line in sys.stdin:
         for number in range(int(line), int(line) + 70):
             db.put(f"key/{number:03}", bytes([number]) * 1_000_000)
+        list(db.range("first"))  # waits until a large write buffer is committed
         print(map_mib(open(f"{sys.argv[1]}/node1/data/lock").read().strip()))
 """
 READER = """
