@@ -518,7 +518,8 @@ class Consensus(ABC):
         acknowledged entries are lost, or if log and store belong to different nodes.
 
         If the log is outside the data directory, keep a marker file in `ConsensusContext.directory` that identifies
-        the log. Without a matching marker, report a log that has not begun.
+        the log. Without a matching marker, report a log that has not begun. The contract suite deletes that
+        directory and expects the node to refuse to start, even though an outside log has lost nothing.
         """
         return None
 
@@ -527,7 +528,8 @@ class Consensus(ABC):
 
         Called within `Machine.apply` or `restore`, before storage holds any of that epoch's data. An engine that
         keeps its own log makes the id durable in that log before it returns; the node updates its own log itself.
-        If the log is outside the data directory, store the id in the marker file; see `surviving_log`.
+        If the log is outside the data directory, store the id in the marker file; see `surviving_log`. That file
+        must be local, because this method cannot await a server.
         """
 
     # ---------------------------------------------------------------- membership
@@ -615,6 +617,8 @@ class Consensus(ABC):
 
         Optional. Needs no leader. Returns b"" if the member's release does not support the request. Raises
         Unavailable on timeout.
+
+        Without this method, users must give `raftkv doctor` the URL of every member.
         """
         return b""
 

@@ -28,6 +28,9 @@ Errors: `StorageFull` if there is no space, `StorageError` for every other failu
 did not happen, and a `sync` that raises it lost nothing: the node releases the engine's reserve, if it has one, and
 writes the same data once more. After any other failure of `commit` or `sync`, the node only closes the engine,
 stops, and replays its log at the next start.
+
+Wrapping another engine: `Registry.discover().storage("lmdb")` returns its descriptor, and `Registry.load` imports its
+class. Copy the fields `capabilities` and `check` from that descriptor to your own.
 """
 
 from __future__ import annotations
@@ -68,7 +71,15 @@ TABLES: Final = (
 """The tables that an engine must provide. It may create them at construction. Any other name raises KeyError."""
 
 StorageCapability = Literal["durable", "shared_readers"]
-"""durable: `sync` survives a power loss. shared_readers: `open_reader` works from other processes."""
+"""durable: `sync` survives a power loss. shared_readers: `open_reader` works from other processes.
+
+Capabilities may depend on the engine's settings, and so may change between two starts. The node then rebuilds the
+store from its log, and from the file in which it saves the data of an engine that is not durable. If it cannot, it
+keeps the existing store, or refuses to start and names the options to change back.
+
+If the consensus engine's log is trimmed, or the node cannot read it directly, such a change needs disk space for a
+second saved file. In that case, a store that fails two reads is discarded with a warning.
+"""
 
 
 @dataclass(frozen=True, slots=True)

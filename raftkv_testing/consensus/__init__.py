@@ -28,6 +28,30 @@ If your engine needs additional objects, override one method:
 
 Each test ends by checking that all members agree and stop gracefully, so a failure may be about that. A failure names
 its seed, and the same seed reproduces it; set `first_seed` on a class for other runs.
+
+Outside the simulation, each test runs one cluster, so an autouse fixture can empty an outside server between tests.
+The suite can break only TCP connections that Python code opens in the engine's tasks. It reports the tests of broken
+connections as NOT CHECKED if it sees no such connection, or if the engine stops the node with `Machine.fatal` when
+one breaks.
+
+The suite never checks the following, so write your own tests:
+
+- `ask_before_bootstrap`, `try_connections`, `connected_peers`: any result.
+- `bootstrap`: repeated calls, and that all members get identical bytes after a change of engine.
+- `stop`: that it closes all sockets.
+- `read_index`: the level `stale`.
+- `set_history`, `surviving_log`: that your own log is synced, the fields `may_lag` and `base`, and reads of trimmed
+  entries.
+- `forget_witness`: its effect on a member that was refused.
+- `ask_description`, `ask_member`, `ask_member_statuses`: timeouts, and requests without a leader or during a repair.
+- `add_member`: that a new member gets a snapshot even if the log is complete, and the backoff if its disk is full.
+- `on_role`: that a `simulatable` leader gives up its role when it is cut off.
+- `step_down`: how long the member refrains from campaigning.
+- `trim`, `set_log_budget`: that the log shrinks, and how much it keeps for lagging members.
+- `status`, `member_statuses`: the values of metrics, `reachable` and `lag`, and that these methods send no messages.
+- The context's `secret` and `previous_secret`: that members authenticate each other.
+
+If you simulate whole nodes on your engine, `raftkv_testing.linearizability` can check the clients' results.
 """
 
 from __future__ import annotations
