@@ -8,6 +8,24 @@ In `await asyncio.to_thread(LOCK.acquire)`, nothing that the thread records retu
 evaluates `LOCK.acquire`, so the attempt is recorded then. Likewise, the rules are applied when a task evaluates
 `LOCK.release`. One look-up stands for one attempt: a stored `acquire` may serve many tasks, so its second call
 discards the record.
+
+The four numbered rules of that page have these exceptions:
+
+- `release()` also only warns after a failed `acquire()` inside the caller's own block. The same holds while a caller
+  without a claim handles the error from another caller's attempt.
+- After `acquire()` on a semaphore or a shared lock, `release()` follows rule 4 instead of rule 3.
+- In an `atexit` function, rule 4 can also release the claim of a `with` block.
+- A caller may release, by rule 4, an exclusive claim that was lost and already has a successor. Callers under rule 4
+  then see that successor as not held.
+
+These details decide who counts as the caller:
+
+- The end of a `with` block, or of an `ExitStack`, releases that block's own claim. A block may release the lock and
+  acquire it again, and its `held` then follows the new claim. If a wrapper calls `__exit__` directly and the client
+  cannot tell for which block, it logs a warning, and keeps the claims until all such blocks have ended.
+- A task that passes `LOCK.acquire` to a thread counts as having failed until `acquire` succeeds. Merely inspecting
+  the object, with `hasattr` or a debugger, has no such effect, unless the same function also uses `.acquire`.
+- A stored `acquire = LOCK.acquire` acts for the task that stored it only on its first call.
 """
 
 from __future__ import annotations

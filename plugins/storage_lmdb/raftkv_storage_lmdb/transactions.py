@@ -2,6 +2,9 @@
 
 py-lmdb releases the GIL around each call, and a busy thread may take it. Rows are therefore written with `putmulti`,
 which at least runs no Python code between them.
+
+A scan copies each row out of the map. Memory views would be slower for keys. For values they would save only a
+sixth of the time, and would need a second transaction. Fetching rows in batches would gain nothing.
 """
 
 from __future__ import annotations

@@ -189,7 +189,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`no_exchange`, `too_many_tokens`: the token cannot be exchanged; "
         "`not_granted`, `role_not_granted`: the permission, token or role to remove is not there; "
         "`last_admin`: no admin would be left; "
-        "`turn_passed`: the client's [next write](#trying-again) came first; `upgrade_first`: some nodes run a "
+        "`turn_passed`: the client's [next write](#numbered-writes) came first; `upgrade_first`: some nodes run a "
         "release without this request; `no_times`: the cluster [does not record times](#history) yet",
     ),
     ((410,), "`compacted`: that revision is no longer kept"),
