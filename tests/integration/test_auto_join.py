@@ -94,6 +94,8 @@ def test_empty_nodes_wait_for_manual_recovery_after_quorum_loss(three: list[Clus
     survivor.put("kept", b"1")
     members = survivor.members().keys()
     lose(*lost)
+    # A leader that has not noticed the loss yet would begin to add an empty node, although it cannot commit that.
+    wait_for(lambda: survivor.status()["role"] != "leader", "the survivor to step down", PATIENCE_S)
     start_waiting(*lost)
     lost[0].wait_for_output("A change needs a majority")
     assert survivor.members().keys() == members
