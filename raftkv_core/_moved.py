@@ -282,36 +282,52 @@ class Finder:
         """Use Python's default module creation."""
 
     def exec_module(self, module: ModuleType) -> None:
-        """Make `module`, which is imported under an old path, an alias or a proxy of its new modules."""
-        old = module.__name__
-        homes = [import_module(new) for new in MOVED[old].split()]
-        renamed = RENAMED.get(old, {})
-        if old == _PYTEST_PLUGIN:  # pytest refuses one module under two names, so this one loads the other
-            vars(module)["pytest_plugins"] = [MOVED[old]]
-        elif len(homes) == 1 and not hasattr(module, "__path__") and not renamed:
-            sys.modules[old] = homes[0]  # a thread that waits for this import still gets the proxy module
-        elif len(homes) > 1:  # pluggy finds no hooks through `__getattr__`
-            for home in homes:
-                vars(module).update({name: value for name, value in vars(home).items() if name[0] != "_"})
+        """Make `module`, which is imported under an old path, an alias or a proxy of the modules that replace it."""
+        old_path = module.__name__
+        new_modules = [import_module(new_path) for new_path in MOVED[old_path].split()]
+        renamed = RENAMED.get(old_path, {})
+        was_split = len(new_modules) > 1
+        is_package = hasattr(module, "__path__")
+        if old_path == _PYTEST_PLUGIN:
+            # pytest refuses to register one module under two names, so the old plugin loads the new one.
+            vars(module)["pytest_plugins"] = [MOVED[old_path]]
+        elif was_split:
+            # pluggy would not find hooks through `__getattr__`.
+            _copy_public_names(new_modules, module)
+        elif is_package or renamed:
+            vars(module)["__dir__"] = lambda: sorted({*renamed, *dir(new_modules[0])})
         else:
-            vars(module)["__dir__"] = lambda: sorted({*renamed, *(name for home in homes for name in dir(home))})
+            sys.modules[old_path] = new_modules[0]
 
-        def find(name: str) -> object:
-            """Look up an attribute of the old module: a moved submodule, `__all__`, or a name in a new module."""
-            if f"{old}.{name}" in MOVED:
-                return import_module(f"{old}.{name}")
-            if name == "__all__":
-                old_names = {new: old_name for old_name, new in renamed.items()}
-                return [old_names.get(each, each) for home in homes for each in getattr(home, name, ())]
-            new = renamed.get(name, name)
-            for home in homes:
-                if name != "__path__" and hasattr(home, new):
-                    return getattr(home, new)
-            raise AttributeError(f"module {old!r} has no attribute {name!r}")
-
-        vars(module)["__getattr__"] = find
+        # Even an alias needs this, because a thread that waits for this import still gets `module`.
+        vars(module)["__getattr__"] = lambda name: _find_attribute(old_path, new_modules, name)
 
     def get_code(self, name: str) -> CodeType:
         """Return code that runs the new module, so that `python -m` works with an old path."""
         run = f"import runpy; runpy.run_module({MOVED[name]!r}, run_name='__main__', alter_sys=True)"
         return compile(run, name, "exec")
+
+
+def _copy_public_names(sources: list[ModuleType], target: ModuleType) -> None:
+    for source in sources:
+        vars(target).update({name: value for name, value in vars(source).items() if name[0] != "_"})
+
+
+def _find_attribute(old_path: str, new_modules: list[ModuleType], name: str) -> object:
+    """Return the attribute `name` of the module that was at `old_path`, from the modules that replace it."""
+    is_moved_submodule = f"{old_path}.{name}" in MOVED
+    if is_moved_submodule:
+        return import_module(f"{old_path}.{name}")
+
+    new_name_by_old = RENAMED.get(old_path, {})
+    if name == "__all__":
+        old_name_by_new = {new: old for old, new in new_name_by_old.items()}
+        exported = [each for module in new_modules for each in getattr(module, "__all__", ())]
+        return [old_name_by_new.get(each, each) for each in exported]
+
+    new_name = new_name_by_old.get(name, name)
+    for module in new_modules:
+        # With the new package's `__path__`, Python would import its submodules again under the old path.
+        if name != "__path__" and hasattr(module, new_name):
+            return getattr(module, new_name)
+    raise AttributeError(f"module {old_path!r} has no attribute {name!r}")

@@ -107,32 +107,39 @@ class Generations:
         self._engine = engine
 
     def open(self, create: Callable[[Path], None]) -> Path:
-        """Return the current store's directory, cleaning up after any crash.
+        """Return the directory of the store that the file CURRENT names, after cleaning up what a crash has left.
 
         If there is no store yet, call `create` with a new directory to initialize.
         """
         with os_errors(self._name, f"opening {self._directory}"):
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             current = _read_current(self._directory, self._name)
-            if current is not None:
+            if current is None:
+                self._set_up_first_generation(create)
+            else:
                 _check_engine(current, self._directory, self._name, self._engine)
                 self.number = current.generation
-            else:
-                if not self._orphan():
-                    create(self.begin())
-                    self.finish()
-                self.switch()
 
             folder = _folder(self._directory, self.number)
             if not folder.is_dir():
-                raise _missing(folder, self._name)
-
-            for unfinished in self._directory.glob(f"{_CURRENT}*.new"):
-                unfinished.unlink()
-            self.discard()
-            self.tidy()
+                raise _missing_store_error(folder, self._name)
+            self._remove_leftovers()
 
         return folder
+
+    def _set_up_first_generation(self, create: Callable[[Path], None]) -> None:
+        """Create the first store, unless a crash left a complete one, and write the file CURRENT."""
+        if not self._adopt_orphan():
+            create(self.begin())
+            self.finish()
+        self.switch()
+
+    def _remove_leftovers(self) -> None:
+        """Remove half-written copies of CURRENT, an unfinished store, and replaced stores."""
+        for unfinished in self._directory.glob(f"{_CURRENT}*.new"):
+            unfinished.unlink()
+        self.discard()
+        self.tidy()
 
     def begin(self) -> Path:
         """Create an empty staging directory for a new store.
@@ -156,7 +163,8 @@ class Generations:
             for path in [*unfinished.rglob("*"), unfinished]:
                 sync(path)
             folder = _folder(self._directory, self.number + 1)
-            shutil.rmtree(folder, ignore_errors=True)  # left by a switch that failed before it wrote CURRENT
+            # A switch that failed before it wrote CURRENT may have left this directory.
+            shutil.rmtree(folder, ignore_errors=True)
             unfinished.rename(folder)
             sync(self._directory)
         return folder
@@ -177,7 +185,7 @@ class Generations:
         """
         with os_errors(self._name, "removing old stores"):
             shutil.rmtree(self._directory / _RETIRED, ignore_errors=True)
-            for number in self._numbers():
+            for number in self._list_generations():
                 if number != self.number:
                     self._retire(_folder(self._directory, number))
 
@@ -196,9 +204,9 @@ class Generations:
             os.close(descriptor)
         shutil.rmtree(self._directory / _RETIRED, ignore_errors=True)
 
-    def _orphan(self) -> bool:
+    def _adopt_orphan(self) -> bool:
         """Return whether a crash left a generation without a CURRENT file; if so, prepare `switch` to adopt it."""
-        found = self._numbers()
+        found = self._list_generations()
         if len(found) > 1:
             raise StorageDamaged(
                 f"{self._name}: {self._directory} holds {len(found)} store directories but no CURRENT file to "
@@ -208,7 +216,7 @@ class Generations:
             self.number = found[0] - 1
         return bool(found)
 
-    def _numbers(self) -> list[int]:
+    def _list_generations(self) -> list[int]:
         found = (_FOLDERS.fullmatch(path.name) for path in self._directory.iterdir())
         return sorted(int(match[1]) for match in found if match)
 
@@ -220,11 +228,12 @@ class HeldGeneration:
     """
 
     def __init__(self, directory: Path, *, name: str, engine: str) -> None:
-        """Lock the current store directory.
+        """Take a shared lock on the store directory that the file CURRENT names, so that it cannot be removed.
 
         Raises StorageError if there is no store yet, or if another engine wrote it. Creates nothing.
         """
         with os_errors(name, f"opening {directory}"):
+            # A restore may replace the store between reading CURRENT and locking. Then try again with the new one.
             while True:
                 current = _read_current(directory, name)
                 if current is None:
@@ -237,13 +246,15 @@ class HeldGeneration:
                     self._descriptor = system.open_file(self.folder, os.O_RDONLY)
                     system.lock(self._descriptor, shared=True)
                 except FileNotFoundError as error:
-                    if _read_current(directory, name) == current:
-                        raise _missing(self.folder, name) from error
-                    continue  # the store was replaced between the two steps: try again
+                    was_replaced = _read_current(directory, name) != current
+                    if was_replaced:
+                        continue
+                    raise _missing_store_error(self.folder, name) from error
 
-                if _read_current(directory, name) == current:
+                was_replaced = _read_current(directory, name) != current
+                if not was_replaced:
                     return
-                os.close(self._descriptor)  # the store was replaced before the lock was taken: try again
+                os.close(self._descriptor)
 
     def close(self) -> None:
         """Release the lock on the directory. Idempotent."""
@@ -281,5 +292,5 @@ def _check_engine(current: Current, directory: Path, name: str, engine: str) -> 
         )
 
 
-def _missing(folder: Path, name: str) -> StorageDamaged:
+def _missing_store_error(folder: Path, name: str) -> StorageDamaged:
     return StorageDamaged(f"{name}: {folder} is missing: the store is damaged; replace this node")

@@ -36,15 +36,15 @@ async def follow(
     is given: that callback should re-read the prefix, and the watch then resumes from just before the call.
     """
     checkpoint = _Checkpoint(store, POSITIONS + name)
-    stem = prefix.rstrip(b"\xff")
-    end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None  # the first key after the prefix's keys
+    end = _first_key_after_prefix(prefix)
 
     await checkpoint.load()
     while True:
-        pages = store.watch(checkpoint.reached, start=prefix, end=end, heartbeat_s=SAVE_INTERVAL_S)
+        pages = store.watch(checkpoint.handled_revision, start=prefix, end=end, heartbeat_s=SAVE_INTERVAL_S)
         try:
             async with aclosing(cast("AsyncGenerator[ChangesPage, None]", pages)):
                 async for page in pages:
+                    # Saving a checkpoint is a change too, which would otherwise be reported without end.
                     changes = [each for each in page.changes if not each.key.startswith(POSITIONS.encode())]
                     if changes:
                         yield changes
@@ -52,14 +52,25 @@ async def follow(
         except Compacted as error:
             if on_gap is None:
                 error.args = (
-                    f"{name} may have missed changes: it is at revision {checkpoint.reached}, and the history is "
-                    f"compacted to {error.compacted}. To skip them, delete the key {POSITIONS + name!r}",
+                    f"{name} may have missed changes: it is at revision {checkpoint.handled_revision}, and the "
+                    f"history is compacted to {error.compacted}. To skip them, delete the key {POSITIONS + name!r}",
                 )
                 raise
 
-            _records, now = await store.get_many([])  # reads only the current revision
+            revision_before_rereading = await _read_current_revision(store)
             await on_gap()
-            await checkpoint.save(now.revision)
+            await checkpoint.save(revision_before_rereading)
+
+
+def _first_key_after_prefix(prefix: bytes) -> bytes | None:
+    """Return the exclusive end of the range of keys that start with `prefix`, or None if it has no end."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+
+
+async def _read_current_revision(store: Store) -> int:
+    _no_records, info = await store.get_many([])
+    return info.revision
 
 
 class _Checkpoint:
@@ -71,9 +82,9 @@ class _Checkpoint:
     def __init__(self, store: Store, key: str) -> None:
         self._store = store
         self._key = key
-        self.reached = self._saved = 0
-        self._is_behind = False
-        self._save_at = 0.0
+        self.handled_revision = self._saved_revision = 0
+        self._needs_saving = False
+        self._next_save_at = 0.0
 
     async def load(self) -> None:
         """Read the saved checkpoint; if there is none, save the current revision as the first one."""
@@ -90,15 +101,19 @@ class _Checkpoint:
 
         Without changes, it is saved only when the saved revision falls into the older half of the retained history.
         """
-        self.reached = max(self.reached, revision)
-        if has_changes or self.reached - self._saved > self._saved - self._store.standing().compacted:
-            self._is_behind = True
+        self.handled_revision = max(self.handled_revision, revision)
+        if (
+            has_changes
+            or self.handled_revision - self._saved_revision > self._saved_revision - self._store.standing().compacted
+        ):
+            self._needs_saving = True
 
         now = asyncio.get_running_loop().time()
-        if self._is_behind and now >= self._save_at:
-            self._save_at = now + SAVE_INTERVAL_S
-            with suppress(NotApplied, OutcomeUnknown):  # such as during an election; the next page retries
-                await self.save(self.reached)
+        if self._needs_saving and now >= self._next_save_at:
+            self._next_save_at = now + SAVE_INTERVAL_S
+            # A save may fail, for example during an election. The next page retries it.
+            with suppress(NotApplied, OutcomeUnknown):
+                await self.save(self.handled_revision)
 
     async def save(self, revision: int) -> None:
         outcome = await self._store.propose(commands.put(self._key.encode(), b"%d" % revision))
@@ -109,5 +124,5 @@ class _Checkpoint:
 
         If no other write came between the two, the checkpoint's own write counts as handled too.
         """
-        self.reached = self._saved = saved_at if saved_at == revision + 1 else revision
-        self._is_behind = False
+        self.handled_revision = self._saved_revision = saved_at if saved_at == revision + 1 else revision
+        self._needs_saving = False

@@ -69,13 +69,17 @@ def require_linux(what: str) -> None:
 
 def sync_file(descriptor: int) -> None:
     """Make a file's content and attributes survive a power loss."""
-    if sys.platform == "darwin":  # on macOS, fsync leaves the data in the drive's cache
+    if sys.platform == "darwin":
+        # On macOS, fsync leaves the data in the drive's cache.
         try:
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
         except OSError as error:
-            if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL):
-                raise  # after a failed write, another sync could report success
-            os.fsync(descriptor)  # all that a network share offers
+            is_unsupported = error.errno in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+            if not is_unsupported:
+                # After a failed write, another sync could falsely report success.
+                raise
+            # A network share offers nothing stronger than fsync.
+            os.fsync(descriptor)
     else:
         os.fsync(descriptor)
 
@@ -147,7 +151,13 @@ else:
     import msvcrt
     import subprocess
 
-    _READ, _WRITE, _SHARE_ALL, _OPEN_EXISTING, _ALSO_FOLDERS = 1 << 31, 1 << 30, 7, 3, 1 << 25
+    _GENERIC_READ: Final = 1 << 31
+    _GENERIC_WRITE: Final = 1 << 30
+    _SHARE_READ_WRITE_DELETE: Final = 7
+    _OPEN_EXISTING: Final = 3
+    _ALLOW_DIRECTORIES: Final = 1 << 25
+    """Windows calls this flag FILE_FLAG_BACKUP_SEMANTICS."""
+    _INVALID_HANDLE_VALUE: Final = -1
     _LOCK_VIOLATION: Final = 33
     _LOCKED_OFFSET: Final = 1 << 30
     """Offset of the locked byte. It lies beyond the content, because other processes cannot read locked bytes."""
@@ -156,14 +166,20 @@ else:
     _seeking: Final = threading.Lock()
 
     def open_file(path: Path, flags: int) -> int:
-        """Open a file or directory with `CreateFileW`, because `os.open` would forbid renaming or removing it."""
+        """Open a file or directory on Windows, with the `flags` of `os.open`, and return its descriptor.
+
+        This calls `CreateFileW`, because `os.open` would forbid renaming or removing the open file.
+        """
         if flags & os.O_CREAT:
             with suppress(FileExistsError):
                 path.touch(exist_ok=False)
 
-        access = ctypes.c_uint32(_READ | (_WRITE if flags & (os.O_WRONLY | os.O_RDWR) else 0))
-        handle = _kernel.CreateFileW(str(path), access, _SHARE_ALL, None, _OPEN_EXISTING, _ALSO_FOLDERS, None)
-        if handle == -1:
+        is_for_writing = flags & (os.O_WRONLY | os.O_RDWR)
+        access = ctypes.c_uint32(_GENERIC_READ | _GENERIC_WRITE if is_for_writing else _GENERIC_READ)
+        handle = _kernel.CreateFileW(
+            str(path), access, _SHARE_READ_WRITE_DELETE, None, _OPEN_EXISTING, _ALLOW_DIRECTORIES, None
+        )
+        if handle == _INVALID_HANDLE_VALUE:
             code = ctypes.get_last_error()
             raise OSError(0, ctypes.FormatError(code), str(path), code)
 
@@ -193,13 +209,15 @@ else:
 
     def lock(descriptor: int, *, shared: bool = False) -> None:
         if shared or stat.S_ISDIR(os.fstat(descriptor).st_mode):
-            return  # Windows itself refuses to rename a folder with open files
+            # Windows itself refuses to rename a directory that has open files.
+            return
         if not _kernel.LockFile(ctypes.c_ssize_t(msvcrt.get_osfhandle(descriptor)), _LOCKED_OFFSET, 0, 1, 0):
             code = ctypes.get_last_error()
             raise BlockingIOError if code == _LOCK_VIOLATION else ctypes.WinError(code)
 
     def guard_lock_file(path: Path) -> int:
-        return os.open(path, os.O_RDONLY)  # unlike `open_file`, this forbids the file's removal
+        # Unlike `open_file`, this forbids the file's removal.
+        return os.open(path, os.O_RDONLY)
 
     def allocated_bytes(status: os.stat_result) -> int:
         return status.st_size
@@ -233,7 +251,8 @@ if sys.platform == "linux":
     def free_bytes(directory: Path) -> int:
         """Return the free bytes for this user in `directory`, or 0 if the file system has almost no inodes left."""
         found = os.statvfs(directory)
-        if found.f_files and found.f_favail < FREE_INODES_MIN:  # file systems without a limit report 0 of 0
+        # File systems without a limit on inodes report 0 free of 0.
+        if found.f_files and found.f_favail < FREE_INODES_MIN:
             return 0
         return found.f_bavail * found.f_frsize
 
@@ -271,14 +290,16 @@ def open_direct(path: Path) -> int:
 def first_hole(descriptor: int) -> int:
     """Return the offset of the first block that was never written; 0 if that is unknown."""
     if sys.platform == "linux":
-        with suppress(OSError):  # the file is empty, or the file system does not support this
+        # The call fails if the file is empty, or if the file system does not support it.
+        with suppress(OSError):
             return os.lseek(descriptor, 0, os.SEEK_HOLE)
     return 0
 
 
 def block_sigpipe() -> None:
     """Block SIGPIPE in this thread, so that a write to a closed connection cannot kill the process."""
-    if sys.platform == "linux":  # macOS sends it to any thread
+    # Blocking would not help on macOS, which sends the signal to any thread.
+    if sys.platform == "linux":
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE})
 
 

@@ -31,28 +31,32 @@ _INLINE = (
 
 
 def is_secret(key: str) -> bool:
-    """Return whether the key's name suggests a secret. Members compare checksums of all other options, so the
-    result must not change between releases."""
+    """Return whether the key's name suggests a secret.
+
+    Members compare checksums of all other options, so the result must not change between releases.
+    """
     return bool(_SECRET.search(key))
 
 
 def mask_secrets(value: Any, key: str = "", *, is_hidden: bool = False) -> Any:
-    """Return a copy of a configuration value with every possible credential masked.
+    """Return a copy of the configuration value of `key` with every possible credential masked.
 
     If a key's name suggests a credential, such as `headers`, all values nested under that key are masked.
+    `is_hidden` says that an enclosing key has such a name.
     """
-    name = _WORD_BOUNDARY.sub("_", key).lower()
-    is_hidden = is_hidden or is_secret(name) or bool(_ALSO_MASKED.search(name))
+    snake_case_key = _WORD_BOUNDARY.sub("_", key).lower()
+    is_hidden = is_hidden or is_secret(snake_case_key) or bool(_ALSO_MASKED.search(snake_case_key))
     if isinstance(value, Mapping):
         return {inner: mask_secrets(item, str(inner), is_hidden=is_hidden) for inner, item in value.items()}
     if isinstance(value, list | tuple):
         return [mask_secrets(item, is_hidden=is_hidden) for item in value]
-    if is_hidden and value and not isinstance(value, bool):
+    is_flag = isinstance(value, bool)
+    if is_hidden and value and not is_flag:
         return MASK
-    return _mask_text(value) if isinstance(value, str) else value
+    return _mask_credentials_in_text(value) if isinstance(value, str) else value
 
 
-def _mask_text(text: str) -> str:
+def _mask_credentials_in_text(text: str) -> str:
     text = _URL.sub(_mask_url, text)
     for pattern in _INLINE:
         text = pattern.sub(rf"\1{MASK}", text)
@@ -60,10 +64,16 @@ def _mask_text(text: str) -> str:
 
 
 def _mask_url(url: re.Match[str]) -> str:
-    """Return the matched URL with its user, its query and any token in an HTTP path masked."""
-    if url["user"] and "?" in url["user"]:  # the @ may be part of the query
-        return url["scheme"] + MASK
-    user = f"{MASK}@" if url["user"] else ""
-    path = _TOKEN_IN_PATH.sub(MASK, url["path"]) if url["scheme"].lower().startswith("http") else url["path"]
-    query = url["query"][0] + MASK if url["query"] else ""  # keeps the leading ? or #
-    return f"{url['scheme']}{user}{url['host']}{path}{query}"
+    """Return the matched URL with its user, its query or fragment, and any token in an HTTP path masked."""
+    scheme, user, host, path, query = url.group("scheme", "user", "host", "path", "query")
+    if user and "?" in user:
+        # The @ may be part of a password or of the query, so any part could be a secret.
+        return scheme + MASK
+    if user:
+        user = f"{MASK}@"
+    if scheme.lower().startswith("http"):
+        path = _TOKEN_IN_PATH.sub(MASK, path)
+    if query:
+        delimiter = query[0]
+        query = delimiter + MASK
+    return f"{scheme}{user or ''}{host}{path}{query}"

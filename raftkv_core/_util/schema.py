@@ -64,34 +64,34 @@ class Field:
 
     @property
     def is_size(self) -> bool:
-        return bool(_SIZED.search(self.key)) and _is(self.type, inspect.IntType)
+        return bool(_SIZED.search(self.key)) and _allows_type(self.type, inspect.IntType)
 
     @property
     def is_path(self) -> bool:
-        return _is_path_type(self.type) or (self.key.endswith(("_file", "_dir")) and _is(self.type, inspect.StrType))
+        return _is_path_type(self.type) or (
+            self.key.endswith(("_file", "_dir")) and _allows_type(self.type, inspect.StrType)
+        )
 
 
 @cache
 def fields(schema: type[msgspec.Struct]) -> Mapping[str, Field]:
     """Return the schema's fields in order, keyed by their names in the configuration file."""
-    result = {}
-    for info in msgspec.structs.fields(schema):
-        kind = inspect.type_info(info.type)
-        schema_extras = (kind.extra_json_schema or {}) if isinstance(kind, inspect.Metadata) else {}
-        bare_type = _unwrap_type(kind)
-        default = info.default
-        if info.default_factory is not msgspec.NODEFAULT:
-            default = info.default_factory()
+    return {info.encode_name: _to_field(info) for info in msgspec.structs.fields(schema)}
 
-        result[info.encode_name] = Field(
-            key=info.encode_name,
-            annotation=info.type,
-            description=schema_extras.get("description", ""),
-            default=default,
-            table=bare_type.cls if isinstance(bare_type, inspect.StructType) else None,
-        )
 
-    return result
+def _to_field(info: msgspec.structs.FieldInfo) -> Field:
+    """Describe one field of a msgspec struct as a configuration key, or as a nested table if it is a struct."""
+    annotated_type = inspect.type_info(info.type)
+    description = ""
+    if isinstance(annotated_type, inspect.Metadata) and annotated_type.extra_json_schema:
+        description = annotated_type.extra_json_schema.get("description", "")
+
+    has_default_factory = info.default_factory is not msgspec.NODEFAULT
+    default = info.default_factory() if has_default_factory else info.default
+
+    bare_type = _unwrap_type(annotated_type)
+    table = bare_type.cls if isinstance(bare_type, inspect.StructType) else None
+    return Field(key=info.encode_name, annotation=info.type, description=description, default=default, table=table)
 
 
 def leaves(schema: type[msgspec.Struct], prefix: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Field]]:
@@ -120,7 +120,8 @@ def to_plain(value: Any) -> Any:
 def _decode_path(kind: type, value: Any) -> Path:
     if kind is not Path:
         raise TypeError(f"a configuration option cannot have the type {kind.__name__}")
-    if value == "":  # `Path` would turn it into the current directory
+    # `Path` would turn an empty string into the current directory.
+    if value == "":
         raise ValueError("a path cannot be empty")
     return Path(value)
 
@@ -146,27 +147,28 @@ def choices(key: str, known: Mapping[str, Any]) -> str:
 
 
 def convert_value(field: Field, value: Any, *, text: bool = False, base: Path | None = None) -> Any:
-    """Validate one option and convert it to TOML/JSON-compatible data.
+    """Validate one option's value and convert it to plain data. Raises ValueError describing the valid values.
 
-    Raises ValueError describing the valid values.
-
-    text: the value comes from the environment or an option, where everything is a string. base: the directory that
-    relative paths start from.
+    `text` says that the value comes from the environment or the command line, where everything is a string.
+    Relative paths are resolved against `base`, if it is given.
     """
-    kind = field.type
     if field.is_size and isinstance(value, str):
-        value = _size(field, value)
+        value = _parse_size(field, value)
     elif text and isinstance(value, str):
-        value = _split(kind, value)
+        value = _parse_text(field.type, value)
 
     try:
         value = to_plain(to_typed(value, field.annotation, strict=not text))
     except msgspec.ValidationError as error:
-        place = re.search(r"`\$(.+)`$", str(error))  # msgspec ends with the invalid item's path, such as `$[2]`
-        see_place = f" (see {place[1]})" if place else ""
-        raise ValueError(f"expected {expected(field)}{see_place}") from None
+        raise ValueError(f"expected {expected(field)}{_point_to_invalid_item(error)}") from None
 
     return value if base is None else with_absolute_paths(field, value, base)
+
+
+def _point_to_invalid_item(error: msgspec.ValidationError) -> str:
+    """Return ` (see [2])` if msgspec's message ends with the path of a nested item, such as `$[2]`; otherwise ""."""
+    item_path = re.search(r"`\$(.+)`$", str(error))
+    return f" (see {item_path[1]})" if item_path else ""
 
 
 def with_absolute_paths(field: Field, value: Any, base: Path) -> Any:
@@ -179,29 +181,32 @@ def with_absolute_paths(field: Field, value: Any, base: Path) -> Any:
 
 
 def map_paths(field: Field, value: Any, change: Callable[[str], object], *, by_name: bool) -> Any:
-    """Apply `change` to each `Path` in an option's value; with `by_name`, also to `*_file` and `*_dir` strings."""
+    """Return an option's value with `change` applied to each path in it, at any depth.
+
+    A path is a value of type `Path`. With `by_name`, so is a string whose key ends in `_file` or `_dir`.
+    """
 
     def type_of(field: Field) -> inspect.Type:
         return inspect.CustomType(Path) if by_name and field.is_path else field.type
 
-    def visit(kind: inspect.Type, value: Any) -> Any:
-        """Return `value`, which has the type `kind`, with every path in it changed."""
-        kind = _unwrap_type(kind)
+    def change_paths(value_type: inspect.Type, value: Any) -> Any:
+        """Return a configuration value with `change` applied to each part that its msgspec type declares a path."""
+        value_type = _unwrap_type(value_type)
         if not value:
+            # An empty path or None means "not set", and must stay so.
             return value
-        if _is_path_type(kind):
+        if _is_path_type(value_type):
             return change(value)
-        if isinstance(kind, inspect.CollectionType):
-            return type(value)(visit(kind.item_type, item) for item in value)
-        if isinstance(kind, inspect.DictType):
-            return {key: visit(kind.value_type, item) for key, item in value.items()}
-
-        if isinstance(kind, inspect.StructType) and not kind.array_like:
-            present = [each for each in fields(kind.cls).values() if each.key in value]
-            return value | {each.key: visit(type_of(each), value[each.key]) for each in present}
+        if isinstance(value_type, inspect.CollectionType):
+            return type(value)(change_paths(value_type.item_type, item) for item in value)
+        if isinstance(value_type, inspect.DictType):
+            return {key: change_paths(value_type.value_type, item) for key, item in value.items()}
+        if isinstance(value_type, inspect.StructType) and not value_type.array_like:
+            given_fields = [each for each in fields(value_type.cls).values() if each.key in value]
+            return value | {each.key: change_paths(type_of(each), value[each.key]) for each in given_fields}
         return value
 
-    return visit(type_of(field), value)
+    return change_paths(type_of(field), value)
 
 
 def expected(field: Field) -> str:
@@ -213,7 +218,7 @@ def hint(field: Field) -> str:
     """Describe the option's allowed range or choices; return "" if it has neither."""
     kind = field.type
     if isinstance(kind, inspect.IntType | inspect.FloatType):
-        return _range(kind, field.is_size).strip()
+        return _describe_bounds(kind, field.is_size).strip()
     words = expected(field)
     return words if words.startswith("one of ") else ""
 
@@ -226,7 +231,7 @@ def size_text(size: int) -> str:
     return str(size)
 
 
-def _size(field: Field, value: str) -> int:
+def _parse_size(field: Field, value: str) -> int:
     """Parse a size such as "64MiB" or "64MB" into bytes. Raises ValueError."""
     match = _SIZE.fullmatch(value.strip())
     if match is None:
@@ -236,15 +241,17 @@ def _size(field: Field, value: str) -> int:
     return int(match["number"]) * int(step ** _POWER[unit[:1]])
 
 
-def _split(kind: inspect.Type, value: str) -> Any:
-    """Split text at commas, into the items of a list or the `key=value` pairs of a table."""
-    parts = [part.strip() for part in value.split(",") if part.strip()]
-    if isinstance(kind, inspect.ListType | inspect.VarTupleType | inspect.SetType):
-        return parts
-    if isinstance(kind, inspect.DictType):
-        pairs = [part.partition("=") for part in parts]
-        return {key: inner if equals else None for key, equals, inner in pairs}
-    return value.strip() if not isinstance(kind, inspect.StrType) else value
+def _parse_text(option_type: inspect.Type, text: str) -> Any:
+    """Prepare an option that was given as text: split `a,b` into a list, or `a=1,b=2` into a dict, by its type."""
+    items = [item.strip() for item in text.split(",") if item.strip()]
+    if isinstance(option_type, inspect.ListType | inspect.VarTupleType | inspect.SetType):
+        return items
+    if isinstance(option_type, inspect.DictType):
+        pairs = [item.partition("=") for item in items]
+        # An item without `=` gets None, which the validation then rejects.
+        return {key: value if equals_sign else None for key, equals_sign, value in pairs}
+    is_whitespace_significant = isinstance(option_type, inspect.StrType)
+    return text if is_whitespace_significant else text.strip()
 
 
 def _unwrap_type(kind: inspect.Type) -> inspect.Type:
@@ -258,23 +265,23 @@ def _unwrap_type(kind: inspect.Type) -> inspect.Type:
     return kind
 
 
-def _is(kind: inspect.Type, cls: type[inspect.Type]) -> bool:
+def _allows_type(kind: inspect.Type, cls: type[inspect.Type]) -> bool:
     options = kind.types if isinstance(kind, inspect.UnionType) else (kind,)
     return any(isinstance(_unwrap_type(option), cls) for option in options)
 
 
 def _describe_type(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: PLR0911  (one return per type)
-    """Describe the valid values of a type, for an error message."""
+    """Describe the valid values of a msgspec type, for an error message. `size` says that an integer counts bytes."""
     kind = _unwrap_type(kind)
     if isinstance(kind, inspect.FloatType):
-        return "a number" + _range(kind, size)
+        return "a number" + _describe_bounds(kind, size)
     if isinstance(kind, inspect.IntType):
-        what = 'a size like "64MiB"' if size else "an integer"
-        return what + _range(kind, size)
+        noun = 'a size like "64MiB"' if size else "an integer"
+        return noun + _describe_bounds(kind, size)
     if isinstance(kind, inspect.BoolType):
         return "true or false"
     if isinstance(kind, inspect.StrType):
-        return _string(kind)
+        return _describe_string(kind)
     if isinstance(kind, inspect.LiteralType):
         return "one of " + ", ".join(str(value) for value in kind.values)
     if isinstance(kind, inspect.EnumType):
@@ -290,30 +297,32 @@ def _describe_type(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: P
     return "a table" if isinstance(kind, inspect.StructType) else "a value"
 
 
-def _range(kind: inspect.IntType | inspect.FloatType, size: bool) -> str:
-    """Describe a number's bounds, with a leading space; "" if it has none."""
-
-    def shown(limit: float) -> str:
-        if size and isinstance(limit, int):
-            return size_text(limit)
-        return f"{limit:g}" if limit < 1e6 else str(limit)
-
-    if kind.ge is not None and kind.le is not None:
-        return f" from {shown(kind.ge)} to {shown(kind.le)}"
-    limits = (("at least", kind.ge), ("above", kind.gt), ("at most", kind.le), ("below", kind.lt))
-    words = " and ".join(f"{word} {shown(limit)}" for word, limit in limits if limit is not None)
-    return f" {words}" if words else ""
+def _describe_bounds(number_type: inspect.IntType | inspect.FloatType, is_size: bool) -> str:
+    """Describe a number's bounds as a suffix, such as " from 1 to 64" or " above 0"; "" if it has none."""
+    if number_type.ge is not None and number_type.le is not None:
+        return f" from {_format_bound(number_type.ge, is_size)} to {_format_bound(number_type.le, is_size)}"
+    bounds = {"at least": number_type.ge, "above": number_type.gt, "at most": number_type.le, "below": number_type.lt}
+    phrases = [f"{words} {_format_bound(bound, is_size)}" for words, bound in bounds.items() if bound is not None]
+    return " " + " and ".join(phrases) if phrases else ""
 
 
-def _string(kind: inspect.StrType) -> str:
-    """Describe the valid values of a text option."""
-    alternatives = re.fullmatch(r"\^\(([\w|]+)\)\$", kind.pattern or "")  # a pattern such as ^(console|json)$
+def _format_bound(bound: float, is_size: bool) -> str:
+    if is_size and isinstance(bound, int):
+        return size_text(bound)
+    # From a million on, the format `g` would use an exponent.
+    return f"{bound:g}" if bound < 1e6 else str(bound)
+
+
+def _describe_string(string_type: inspect.StrType) -> str:
+    """Describe the valid values of a text option, for an error message."""
+    # A pattern such as ^(console|json)$ reads better as a list of words.
+    alternatives = re.fullmatch(r"\^\(([\w|]+)\)\$", string_type.pattern or "")
     if alternatives:
         return "one of " + ", ".join(alternatives[1].split("|"))
-    if kind.pattern:
-        return f"text that matches {kind.pattern}"
-    low = kind.min_length
-    high = kind.max_length
-    if high is not None:
-        return f"text of {low or 0} to {high} characters"
-    return f"text of at least {low} characters" if low else "text"
+    if string_type.pattern:
+        return f"text that matches {string_type.pattern}"
+    if string_type.max_length is not None:
+        return f"text of {string_type.min_length or 0} to {string_type.max_length} characters"
+    if string_type.min_length:
+        return f"text of at least {string_type.min_length} characters"
+    return "text"

@@ -17,7 +17,8 @@ from raftkv_core.errors import ConfigError
 
 __all__ = ["read_text", "read_tokens"]
 
-_BYTE_ORDER_MARKS: Final = (  # UTF-32 first, because its mark begins with that of UTF-16
+# UTF-32 comes first, because its byte-order mark begins with that of UTF-16.
+_BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF32_LE, "UTF-32"),
     (codecs.BOM_UTF32_BE, "UTF-32"),
     (codecs.BOM_UTF16_LE, "UTF-16"),
@@ -49,8 +50,10 @@ def read_text(path: Path) -> str:
 
 
 def read_tokens(path: Path, *, may_be_empty: bool = False) -> list[bytes]:
-    """Return the tokens, one per line; ignore blank lines and those that start with #. Raises ConfigError, also if
-    there is none, unless the file `may_be_empty`."""
+    """Return the tokens, one per line, ignoring blank lines and those that start with #.
+
+    Raises ConfigError if the file is unreadable, or if it has no token and `may_be_empty` is false.
+    """
     try:
         lines = [line.strip() for line in read_text(path).split("\n")]
     except ConfigError as error:

@@ -64,8 +64,12 @@ def check_key(key: bytes) -> None:
 
 
 def check_range(key: bytes, end: bytes | None) -> None:
-    """Raise InvalidRequest unless the bounds form a range. A bound of b"" leaves that side of the range open."""
-    for bound in (key, b"" if end is None else end):
+    """Raise InvalidRequest unless `key` and the exclusive `end` form a key range that is not empty.
+
+    b"" leaves its side of the range open, and so does an `end` of None.
+    """
+    bounds = [key] if end is None else [key, end]
+    for bound in bounds:
         if type(bound) is not bytes:
             raise _not_bytes("a range bound", bound)
         if len(bound) > limits.LONG_KEY_BYTES_MAX:
@@ -123,6 +127,7 @@ def check_value(value: bytes) -> None:
 
 
 def check_attributes(attributes: dict[str, str] | None) -> None:
+    """Raise InvalidRequest unless a key's attributes (its metadata) are None, or a small dict of strings."""
     if attributes is None:
         return
     if type(attributes) is not dict or not all(
@@ -132,7 +137,8 @@ def check_attributes(attributes: dict[str, str] | None) -> None:
 
     try:
         size = len(_pack(attributes))
-    except ValueError as error:  # unpaired UTF-16 surrogates, or too many entries
+    except ValueError as error:
+        # msgpack refuses unpaired UTF-16 surrogates, and too many entries.
         raise InvalidRequest(f"the attributes cannot be encoded: {error}", code="bad_attributes") from error
 
     if size > limits.ATTRIBUTES_BYTES_MAX:

@@ -62,7 +62,8 @@ def decode_command(data: bytes, amend: Amend | None = None) -> DecodedCommand:
     except InvalidRequest as error:
         raise BadCommand(str(error)) from error
 
-    if len(inner) == len(data):  # no prefix was removed, so there is no sequence number
+    # If no prefix was removed, the command has no sequence number.
+    if len(inner) == len(data):
         return DecodedCommand(operation, key, data, 0, operation.format_version)
     sequence = split_sequence_number(key or b"")[1]
     return DecodedCommand(operation, key, inner, sequence, max(_SEQUENCES_FORMAT, operation.format_version))
@@ -77,23 +78,27 @@ def parse_command(data: bytes) -> tuple[TypedOperation, bytes | None]:
 
 
 def _parse(data: bytes, amend: Amend | None) -> tuple[TypedOperation, bytes | None]:
-    """Return the command's operation and its idempotency key, without validating their values."""
+    """Return an encoded command's operation and idempotency key, without validating their values.
+
+    `amend`, if given, converts the array that an earlier release encoded to today's form.
+    """
     try:
-        array = msgpack.unpackb(data, use_list=False)  # tuples take less memory, which matters with many operations
+        # Tuples take less memory than lists, which matters in a transaction with many operations.
+        array = msgpack.unpackb(data, use_list=False)
     except (ValueError, TypeError, RecursionError, msgpack.exceptions.UnpackException) as error:
         raise BadCommand("the command is not well-formed msgpack") from error
 
     if type(array) is not tuple or len(array) < 2:
         raise BadCommand("a command must be an array of operation, idempotency key and arguments")
-    op, key, *arguments = array if amend is None else amend(array)
-    if type(op) is not int:
+    opcode, idempotency_key, *arguments = array if amend is None else amend(array)
+    if type(opcode) is not int:
         raise BadCommand("an operation code must be an integer")
 
-    kind = COMMANDS.get(op)
-    if kind is None:
-        raise BadCommand(f"unknown operation {safe_repr(op)}")
+    operation_class = COMMANDS.get(opcode)
+    if operation_class is None:
+        raise BadCommand(f"unknown operation {safe_repr(opcode)}")
 
     try:
-        return kind.parse(arguments), key
+        return operation_class.parse(arguments), idempotency_key
     except InvalidRequest as error:
         raise BadCommand(str(error)) from error

@@ -38,8 +38,8 @@ ROOT_ROLE: Final = "root"
 LIMITS: Final = {"writes": 1, "write_bytes": 1, "reads": 1, "watches": 0, "leases": 0}
 """The kinds of per-user limit, with the minimum value of each. The first three are rates per second."""
 
-_LETTER: Final = r"[^\x00-\x1f\x7f-\x9f\ud800-\udfff*]"
-_RULE: Final = re.compile(rf"{_LETTER}+\*?|\*")
+_RULE_CHARACTER: Final = r"[^\x00-\x1f\x7f-\x9f\ud800-\udfff*]"
+_RULE: Final = re.compile(rf"{_RULE_CHARACTER}+\*?|\*")
 
 
 class Permission(NamedTuple):
@@ -105,7 +105,8 @@ class Rules:
                 self.bounds[-1] = max(self.bounds[-1], end)
             else:
                 self.bounds += start, end
-            if not end:  # this range has no upper bound, so it includes all later ones
+            # This range has no upper bound, so it includes all later ones.
+            if not end:
                 self.bounds.pop()
                 break
 
@@ -119,10 +120,11 @@ class Rules:
 
     def first_refused(self, key: bytes) -> bytes | None:
         """Return the first key from `key` on that is not allowed; None if all are."""
-        place = bisect_right(self.bounds, key)
-        if not place & 1:  # after an even number of bounds, the key is outside every range
+        position = bisect_right(self.bounds, key)
+        # After an even number of bounds, the key is outside every range.
+        if not position & 1:
             return key
-        return self.bounds[place] if place < len(self.bounds) else None
+        return self.bounds[position] if position < len(self.bounds) else None
 
 
 def _range_of(rule: str) -> tuple[bytes, bytes]:
@@ -130,20 +132,27 @@ def _range_of(rule: str) -> tuple[bytes, bytes]:
     if not rule.endswith("*"):
         return rule.encode(), rule.encode() + b"\x00"
     prefix = rule[:-1].encode()
-    return prefix, prefix and prefix[:-1] + bytes((prefix[-1] + 1,))  # UTF-8 has no byte 0xff
+    # Incrementing the last byte cannot overflow, because UTF-8 has no byte 0xff.
+    return prefix, prefix and prefix[:-1] + bytes((prefix[-1] + 1,))
 
 
 def rule_for(start: bytes, end: bytes | None) -> str:
-    """Return the narrowest key pattern that covers a range; "" for a single key that no pattern can express."""
-    text = start.decode(errors="surrogateescape")
-    if end == start + b"\x00":
-        is_exact_rule = _RULE.fullmatch(text) and not text.endswith("*") and len(start) <= KEY_BYTES_MAX
-        return text if is_exact_rule else ""
+    """Return the narrowest key pattern, such as `motd` or `app/*`, that covers the keys with start <= key < end.
 
-    usable = re.match(f"{_LETTER}*", text[:KEY_BYTES_MAX])
-    prefix = usable[0] if usable else ""
-    # Shorten the prefix until its range reaches `end`.
-    while prefix and (end is None or _range_of(prefix + "*")[1] < end):
+    An `end` of None means no upper bound. Return "" for a single key that no pattern can express.
+    """
+    start_text = start.decode(errors="surrogateescape")
+    is_single_key = end == start + b"\x00"
+    if is_single_key:
+        is_expressible = _RULE.fullmatch(start_text) and not start_text.endswith("*") and len(start) <= KEY_BYTES_MAX
+        return start_text if is_expressible else ""
+    if end is None:
+        return "*"
+
+    allowed_start = re.match(f"{_RULE_CHARACTER}*", start_text[:KEY_BYTES_MAX])
+    prefix = allowed_start[0] if allowed_start else ""
+    # Each shorter prefix covers more keys. Stop at the first whose range reaches `end`.
+    while prefix and _range_of(prefix + "*")[1] < end:
         prefix = prefix[:-1]
     return prefix + "*"
 

@@ -74,24 +74,28 @@ def listeners(config: Config, registry: Registry) -> list[tuple[str, Listener]]:
 
 
 def _guess_protection(listener: Listener, settings: Mapping[str, Any]) -> Listener:
-    """Infer a listener's unset `asks_for_credential` and `is_encrypted` from the plugin's settings.
-
-    `is_encrypted` stays None for a plugin without the standard listener settings.
-    """
-    asks = listener.protected
-    is_encrypted = None
-    if "access" in settings:  # the plugin has the standard listener settings
-        credential_keys = ["token_file", "tls_client_ca_file"]
-        if listener.name == "management":
-            credential_keys.append("join_token_file")
-        asks = settings["access"] == "names" or any(map(settings.get, credential_keys))
+    """Return the listener with `asks_for_credential` and `is_encrypted` inferred, where its plugin left them None."""
+    has_standard_listener_settings = "access" in settings
+    if has_standard_listener_settings:
+        asks_for_credential = _requires_credential(listener, settings)
         is_encrypted = bool(settings.get("tls_cert_file"))
+    else:
+        asks_for_credential = listener.protected
+        is_encrypted = None
 
-    return replace(
-        listener,
-        asks_for_credential=asks if listener.asks_for_credential is None else listener.asks_for_credential,
-        is_encrypted=is_encrypted if listener.is_encrypted is None else listener.is_encrypted,
-    )
+    if listener.asks_for_credential is not None:
+        asks_for_credential = listener.asks_for_credential
+    if listener.is_encrypted is not None:
+        is_encrypted = listener.is_encrypted
+    return replace(listener, asks_for_credential=asks_for_credential, is_encrypted=is_encrypted)
+
+
+def _requires_credential(listener: Listener, settings: Mapping[str, Any]) -> bool:
+    """Return whether the standard listener settings require a user, a token or a client certificate."""
+    credential_keys = ["token_file", "tls_client_ca_file"]
+    if listener.name == "management":
+        credential_keys.append("join_token_file")
+    return settings["access"] == "names" or any(map(settings.get, credential_keys))
 
 
 def insecure_listeners(config: Config, registry: Registry) -> list[str]:
@@ -105,8 +109,10 @@ def insecure_listeners(config: Config, registry: Registry) -> list[str]:
 
 
 def load_selected(config: Config, registry: Registry) -> None:
-    """Import the selected plugins, except transports that run in their own processes. Raise ConfigError if that
-    fails, for example because a library is missing or a class lacks a method."""
+    """Import the selected plugins, except transports that run in their own processes.
+
+    Raises ConfigError if that fails, for example because a library is missing or a class lacks a method.
+    """
     transports = [("transport", selected.name) for selected in config.transports]
     for kind, name in (("storage", config.storage.name), ("consensus", config.consensus.name), *transports):
         plugin = registry.plugin(kind, name)
@@ -117,20 +123,16 @@ def load_selected(config: Config, registry: Registry) -> None:
 def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
     """Raise ConfigError if this host lacks a file or program that the configuration needs.
 
-    `prepare`: first let the consensus engine install or build missing programs, which may take minutes.
+    With `prepare`, first let the consensus engine install or build missing programs, which may take minutes.
     """
-    read_secret(config.cluster.secret_file)
-    previous_secret = read_secret(config.cluster.previous_secret_file, "previous_secret_file")
-    if previous_secret and not config.cluster.secret_file:
-        raise ConfigError(
-            "cluster.previous_secret_file is set without cluster.secret_file; name the new secret there"
-        )
+    _check_secret_files(config)
 
-    chosen_by_kind = {"storage": [config.storage], "transport": config.transports, **config.extensions}
-    for kind, chosen in chosen_by_kind.items():
-        for selected in chosen:
+    selected_by_kind = {"storage": [config.storage], "transport": config.transports, **config.extensions}
+    for kind, selected_plugins in selected_by_kind.items():
+        for selected in selected_plugins:
             plugin: Any = registry.plugin(kind, selected.name)
-            if kind in config.extensions:  # the node's process never imports these
+            if kind in config.extensions:
+                # Extensions run in other processes, so the node's own start would not reveal an import error.
                 registry.load(plugin)
             try:
                 plugin.check(registry.settings(plugin, selected.settings))
@@ -144,11 +146,21 @@ def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
     consensus.check(settings)
 
 
+def _check_secret_files(config: Config) -> None:
+    """Raise ConfigError if a file with a cluster secret is unusable, or only the previous secret is set."""
+    read_secret(config.cluster.secret_file)
+    previous_secret = read_secret(config.cluster.previous_secret_file, "previous_secret_file")
+    if previous_secret and not config.cluster.secret_file:
+        raise ConfigError(
+            "cluster.previous_secret_file is set without cluster.secret_file; name the new secret there"
+        )
+
+
 def check_config(config: Config, registry: Registry, where: Where) -> list[str]:
     """Validate the whole configuration: raise ConfigError for the first error, or return the warnings."""
-    for fault in _run_checks(config, registry, where):
-        if fault:
-            raise ConfigError(fault)
+    for problem in _run_checks(config, registry, where):
+        if problem:
+            raise ConfigError(problem)
 
     return [*config_warnings(config, registry), *initial_settings_warnings(config)]
 
@@ -161,17 +173,17 @@ def initial_settings_warnings(config: Config) -> list[str]:
 def _run_checks(config: Config, registry: Registry, where: Where) -> Iterator[str]:
     """Yield each check's error message, or "". Later checks rely on earlier ones having passed."""
     replicated = "replicated" in capabilities(config, registry)
-    yield _addresses(config, where)
-    yield _auto_join(config, where)
-    yield _observer(config, registry, where)
-    yield _membership(config, replicated, where)
-    yield _members(config, where)
-    yield _sync(config, where)
-    yield _replicated_settings(config, where)
-    yield _ports(config, registry, replicated)
-    yield _exposure(config, registry, where)
-    yield _bypasses_users(config, registry)
-    yield _bypasses_write_checks(config, registry)
+    yield _check_addresses(config, where)
+    yield _check_auto_join(config, where)
+    yield _check_observer(config, registry, where)
+    yield _check_bootstrap_and_join(config, replicated, where)
+    yield _check_members(config, where)
+    yield _check_log_sync(config, where)
+    yield _check_cluster_settings(config, where)
+    yield _check_ports(config, registry, replicated)
+    yield _check_exposure(config, registry, where)
+    yield _check_users_are_not_bypassed(config, registry)
+    yield _check_write_checks_are_not_bypassed(config, registry)
 
 
 def _accepts_unauthenticated_peers(config: Config, registry: Registry) -> bool:
@@ -185,7 +197,7 @@ def _accepts_unauthenticated_peers(config: Config, registry: Registry) -> bool:
     )
 
 
-def _membership(config: Config, replicated: bool, where: Where) -> str:
+def _check_bootstrap_and_join(config: Config, replicated: bool, where: Where) -> str:
     """Return an error message if the options for bootstrap and join contradict each other or the engine."""
     engine = config.consensus.name
     if config.node.bootstrap and config.node.join_addr:
@@ -207,32 +219,36 @@ def _membership(config: Config, replicated: bool, where: Where) -> str:
     return ""
 
 
-def _auto_join(config: Config, where: Where) -> str:
-    """Return an error message if `node.auto_join` lacks an option that it needs, or has one that it excludes."""
+def _check_auto_join(config: Config, where: Where) -> str:
+    """Return an error message if `node.auto_join` lacks an option that it needs or has one that it excludes, or "".
+
+    `where(key)` returns the place that set an option, such as " (raftkv.toml:3)", or "" for a default.
+    """
     node = config.node
     if not node.auto_join:
         return ""
 
-    if where("node.id"):  # the id was set explicitly
-        fault = f"generates the node id, so remove node.id{where('node.id')}"
+    is_id_set_explicitly = bool(where("node.id"))
+    if is_id_set_explicitly:
+        problem = f"generates the node id, so remove node.id{where('node.id')}"
     elif node.bootstrap:
-        fault = f"never bootstraps, so remove node.bootstrap{where('node.bootstrap')} and run `raftkv begin` once"
+        problem = f"never bootstraps, so remove node.bootstrap{where('node.bootstrap')} and run `raftkv begin` once"
     elif not node.join_addr:
-        fault = "needs node.join_addr: the management addresses of the nodes"
+        problem = "needs node.join_addr: the management addresses of the nodes"
     elif not config.cluster.secret_file:
-        fault = (
+        problem = (
             "needs cluster.secret_file, with which a node proves that it may replace a member; "
             "`raftkv config secret` creates one"
         )
     elif _advertises_wildcard(config):
-        fault = "needs node.raft_advertise: an address at which other members reach this node"
+        problem = "needs node.raft_advertise: an address at which other members reach this node"
     else:
         return ""
 
-    return f"node.auto_join{where('node.auto_join')} {fault}"
+    return f"node.auto_join{where('node.auto_join')} {problem}"
 
 
-def _observer(config: Config, registry: Registry, where: Where) -> str:
+def _check_observer(config: Config, registry: Registry, where: Where) -> str:
     option = f"node.join_as_observer{where('node.join_as_observer')}"
     if config.node.join_as_observer and not config.node.join_addr:
         return f"{option} needs node.join_addr; without it, use `raftkv members add --observer`"
@@ -241,32 +257,33 @@ def _observer(config: Config, registry: Registry, where: Where) -> str:
     return ""
 
 
-def _members(config: Config, where: Where) -> str:
-    """Return an error message for an invalid id, a missing node or a shared address in `cluster.members`."""
+def _check_members(config: Config, where: Where) -> str:
+    """Return an error message if `cluster.members` is invalid, or "". `where(key)` says where an option was set."""
     members = config.cluster.members
+    option = f"cluster.members{where('cluster.members')}"
     for member in members:
         if not re.fullmatch(NODE_ID_PATTERN, member):
             return (
-                f"cluster.members{where('cluster.members')}: {member!r} is not a valid node id; use 1 to "
+                f"{option}: {member!r} is not a valid node id; use 1 to "
                 f"{NODE_ID_BYTES_MAX} letters, digits, dots, dashes and underscores"
             )
 
-    if members and config.node.id not in members and not config.node.join_addr:
+    must_be_listed = members and not config.node.join_addr
+    if must_be_listed and config.node.id not in members:
         return (
-            f"node.id = {config.node.id!r}{where('node.id')} is not in cluster.members"
-            f"{where('cluster.members')}: {', '.join(sorted(members))}.{did_you_mean(config.node.id, members)} "
+            f"node.id = {config.node.id!r}{where('node.id')} is not in {option}: "
+            f"{', '.join(sorted(members))}.{did_you_mean(config.node.id, members)} "
             "If this node is a member already, add it with its address. "
             "To join a running cluster or replace a member, leave cluster.members out"
         )
 
     for first, second in combinations(sorted(members), 2):
         if members[first] == members[second]:
-            here = f"cluster.members{where('cluster.members')}"
-            return f"{here}: {first} and {second} have the same address, {members[first]}; give one of them another"
+            return f"{option}: {first} and {second} have the same address, {members[first]}; give one of them another"
     return ""
 
 
-def _sync(config: Config, where: Where) -> str:
+def _check_log_sync(config: Config, where: Where) -> str:
     """Return an error message if a member of a cluster does not sync its log, unless `log.unsafe` allows that."""
     is_in_cluster = len(config.cluster.members) > 1 or config.node.join_addr
     if config.log.sync or config.log.unsafe or not is_in_cluster:
@@ -277,23 +294,26 @@ def _sync(config: Config, where: Where) -> str:
     )
 
 
-def _addresses(config: Config, where: Where) -> str:
-    """Return an error message for the first address of a member that cannot be parsed."""
-    named = {
+def _check_addresses(config: Config, where: Where) -> str:
+    """Return an error message for the first invalid address in `[node]` or `cluster.members`, or "".
+
+    `where(key)` says where an option was set.
+    """
+    addresses_by_key = {
         "node.raft_bind": [config.node.raft_bind],
         "node.raft_advertise": [config.node.raft_advertise] if config.node.raft_advertise else [],
         "node.join_addr": config.node.join_addresses,
     }
-    for key, texts in named.items():
-        for text in texts:
-            fault = _address_error(text)
-            if fault:
-                return f"{key}{where(key)}: {fault}"
+    for key, addresses in addresses_by_key.items():
+        for address in addresses:
+            error = _address_error(address)
+            if error:
+                return f"{key}{where(key)}: {error}"
 
-    for member, text in config.cluster.members.items():
-        fault = _address_error(text)
-        if fault:
-            return f"cluster.members.{member}{where('cluster.members')}: {fault}"
+    for member, address in config.cluster.members.items():
+        error = _address_error(address)
+        if error:
+            return f"cluster.members.{member}{where('cluster.members')}: {error}"
     return ""
 
 
@@ -305,7 +325,7 @@ def _address_error(text: str) -> str:
     return f"expected host:port, not {text!r}" if address.port == -1 else ""
 
 
-def _replicated_settings(config: Config, where: Where) -> str:
+def _check_cluster_settings(config: Config, where: Where) -> str:
     try:
         check_settings(config.cluster.settings)
     except InvalidRequest as error:
@@ -313,23 +333,34 @@ def _replicated_settings(config: Config, where: Where) -> str:
     return ""
 
 
-def _ports(config: Config, registry: Registry, replicated: bool) -> str:
-    """Return an error message if a listener's address is invalid, or overlaps with another."""
-    bound = [("node.raft_bind", Address.parse(config.node.raft_bind))] if replicated else []
+def _check_ports(config: Config, registry: Registry, replicated: bool) -> str:
+    """Return an error message if a listener's address is invalid or overlaps with another, or ""."""
+    bindings: list[tuple[str, Address]] = []
+    if replicated:
+        # An engine without peers does not open the Raft port.
+        bindings.append(("node.raft_bind", Address.parse(config.node.raft_bind)))
+
     for transport, listener in listeners(config, registry):
         name = f"transport.{transport} listener {listener.name!r}"
         try:
-            bound.append((name, Address.parse(listener.bind)))
-            Address.parse(listener.advertise or listener.bind)
+            bindings.append((name, Address.parse(listener.bind)))
+            if listener.advertise:
+                Address.parse(listener.advertise)
         except ValueError as error:
             return f"{name}: {error}"
 
     for listener in _engine_listeners(config, registry):
-        bound.append((f"consensus.{config.consensus.name} listener {listener.name!r}", Address.parse(listener.bind)))
-    for (first, one), (second, other) in combinations(bound, 2):
-        if one.overlaps(other):
-            addresses = f"{_format_address(one)} ({_format_address(other)})"
-            return f"{first} and {second} both bind {addresses}; change one of the ports"
+        name = f"consensus.{config.consensus.name} listener {listener.name!r}"
+        bindings.append((name, Address.parse(listener.bind)))
+    return _describe_first_overlap(bindings)
+
+
+def _describe_first_overlap(bindings: Sequence[tuple[str, Address]]) -> str:
+    """Return an error message for the first two named addresses that cannot both be bound, or ""."""
+    for (first_name, first), (second_name, second) in combinations(bindings, 2):
+        if first.overlaps(second):
+            addresses = f"{_format_address(first)} ({_format_address(second)})"
+            return f"{first_name} and {second_name} both bind {addresses}; change one of the ports"
     return ""
 
 
@@ -339,17 +370,22 @@ def _engine_listeners(config: Config, registry: Registry) -> Sequence[Listener]:
     return [_guess_protection(listener, config.consensus.settings) for listener in bound]
 
 
-def _bypasses_users(config: Config, registry: Registry) -> str:
-    """Return an error message if one transport requires users, but another listener accepts anonymous clients."""
-    named = [selected.name for selected in config.transports if selected.settings.get("access") == "names"]
-    if not named:
+def _check_users_are_not_bypassed(config: Config, registry: Registry) -> str:
+    """Return an error message if one transport requires users, but another listener accepts anonymous clients.
+
+    Return "" otherwise. A transport requires users if it has `access = "names"`.
+    """
+    requiring_users = [each.name for each in config.transports if each.settings.get("access") == "names"]
+    if not requiring_users:
         return ""
 
-    for other in config.transports:
-        if other.settings.get("access") == "auto" and not other.settings.get("token_file"):
+    requirement = f'transport.{requiring_users[0]}.access = "names"'
+    for transport in config.transports:
+        accepts_anonymous = transport.settings.get("access") == "auto" and not transport.settings.get("token_file")
+        if accepts_anonymous:
             return (
-                f'transport.{named[0]}.access = "names", but transport.{other.name} gives every client admin access; '
-                f'set transport.{other.name}.access = "names" too'
+                f"{requirement}, but transport.{transport.name} gives every client admin access; "
+                f'set transport.{transport.name}.access = "names" too'
             )
 
     open_addresses = [listener.bind for listener in _engine_listeners(config, registry) if not listener.protected]
@@ -358,41 +394,57 @@ def _bypasses_users(config: Config, registry: Registry) -> str:
 
     engine = f"consensus.{config.consensus.name}"
     return (
-        f'transport.{named[0]}.access = "names", but {engine} accepts writes without a token at '
+        f"{requirement}, but {engine} accepts writes without a token at "
         f"{' and '.join(open_addresses)}; set {engine}.token_file, or turn those listeners off"
     )
 
 
-def _bypasses_write_checks(config: Config, registry: Registry) -> str:
-    """Return an error message if a listener bypasses the write-check plugins, which run only in workers."""
+def _check_write_checks_are_not_bypassed(config: Config, registry: Registry) -> str:
+    """Return an error message if a listener bypasses the write-check plugins, which run only in workers, or ""."""
     if "write_check" not in config.extensions:
         return ""
-    fault = f"write_check.use names {config.extensions['write_check'][0].name!r}, but"
+    requirement = f"write_check.use names {config.extensions['write_check'][0].name!r}"
     for transport in config.transports:
-        if registry.transport(transport.name).load:
+        runs_in_node_process = bool(registry.transport(transport.name).load)
+        if runs_in_node_process:
             return (
-                f"{fault} transport {transport.name!r} runs in the node's process, where write checks do not run; "
-                "remove it from transport.use, or have it run in workers (`raftkv_server.frontend.in_workers`)"
+                f"{requirement}, but transport {transport.name!r} runs in the node's process, where write checks "
+                "do not run; remove it from transport.use, or have it run in workers "
+                "(`raftkv_server.frontend.in_workers`)"
             )
 
-    binds = " and ".join(listener.bind for listener in _engine_listeners(config, registry))
-    if not binds:
+    engine_addresses = " and ".join(listener.bind for listener in _engine_listeners(config, registry))
+    if not engine_addresses:
         return ""
 
     engine = f"consensus.{config.consensus.name}"
-    return f"{fault} {engine} accepts unchecked writes at {binds}; turn those listeners off in [{engine}]"
+    return (
+        f"{requirement}, but {engine} accepts unchecked writes at {engine_addresses}; "
+        f"turn those listeners off in [{engine}]"
+    )
 
 
-def _exposure(config: Config, registry: Registry, where: Where) -> str:
-    """Return one error message that lists every listener exposed to the network without authentication.
+def _check_exposure(config: Config, registry: Registry, where: Where) -> str:
+    """Return one error message that lists every listener exposed to the network without authentication, or ""."""
+    problems = [*_describe_exposed_listeners(config, registry, where)]
+    if len(problems) < 2:
+        return "".join(problems)
+
+    has_cluster = config.node.bootstrap or config.node.join_addr or config.cluster.members
+    if "replicated" in capabilities(config, registry) and not has_cluster:
+        problems.append(_advise_bootstrap(config, where))
+    return " ".join(f"({number}) {problem}." for number, problem in enumerate(problems, 1))
+
+
+def _describe_exposed_listeners(config: Config, registry: Registry, where: Where) -> Iterator[str]:
+    """Yield a message with remedies for each port that other machines can use without a credential.
 
     If the environment set the address, as in a container, the remedies name environment variables too.
     """
-    faults = []
     if not config.node.raft_insecure and _accepts_unauthenticated_peers(config, registry):
         secret = _spell_like("cluster.secret_file", "node.raft_bind", where)
         insecure = _spell_like("node.raft_insecure", "node.raft_bind", where)
-        faults.append(
+        yield (
             f"node.raft_bind = {config.node.raft_bind}{where('node.raft_bind')} accepts peers from other machines "
             f"without a credential. Set {secret} (`raftkv config secret` creates one), "
             f"bind it to 127.0.0.1, or set {insecure} to true if the network is trusted"
@@ -401,24 +453,20 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
     for transport, listener in listeners(config, registry):
         if not (listener.protected or listener.insecure or Address.parse(listener.bind).is_loopback):
             remedies = _listener_remedies(transport, listener, registry, where)
-            faults.append(
+            yield (
                 f"transport.{transport} listener {listener.name!r} on {listener.bind} accepts clients from other "
                 f"machines without a credential: {', or '.join(['bind it to 127.0.0.1', *remedies])}"
             )
 
-    if len(faults) < 2:
-        return "".join(faults)
 
-    has_cluster = config.node.bootstrap or config.node.join_addr or config.cluster.members
-    if "replicated" in capabilities(config, registry) and not has_cluster:
-        bootstrap = _spell_like("node.bootstrap", "node.raft_bind", where)
-        advice = f"A new node waits until a member adds it; to bootstrap a cluster, set {bootstrap} to true"
-        if _advertises_wildcard(config):
-            advertise = _spell_like("node.raft_advertise", "node.raft_bind", where)
-            advice += f", and {advertise} to an address that other nodes can reach"
-        faults.append(advice)
-
-    return " ".join(f"({number}) {fault}." for number, fault in enumerate(faults, 1))
+def _advise_bootstrap(config: Config, where: Where) -> str:
+    """Return advice on starting a cluster, for a node that is configured neither to start nor to join one."""
+    bootstrap = _spell_like("node.bootstrap", "node.raft_bind", where)
+    advice = f"A new node waits until a member adds it; to bootstrap a cluster, set {bootstrap} to true"
+    if _advertises_wildcard(config):
+        advertise = _spell_like("node.raft_advertise", "node.raft_bind", where)
+        advice += f", and {advertise} to an address that other nodes can reach"
+    return advice
 
 
 _REMEDIES: Final = {
@@ -432,7 +480,8 @@ _REMEDIES: Final = {
 def _listener_remedies(transport: str, listener: Listener, registry: Registry, where: Where) -> list[str]:
     """Return the hints in `_REMEDIES` for which the listener's transport has a setting."""
     fields = registry.transport(transport).settings.__struct_fields__
-    keys = {  # a listener's own key, such as management_insecure, replaces the general one
+    # A listener's own key, such as management_insecure, replaces the general one.
+    keys = {
         key: f"transport.{transport}.{name}"
         for key in ("bind", *_REMEDIES)
         for name in (key, f"{listener.name}_{key}")
@@ -453,32 +502,42 @@ def _advertises_wildcard(config: Config) -> bool:
     return Address.parse(config.node.raft_advertise or config.node.raft_bind).is_wildcard
 
 
-def _unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[str]:
+def _warn_of_unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[str]:
     """Yield a warning for each transport or engine that needs no authentication while another one does."""
-    bound = listeners(config, registry)
-    tables = {
-        f"transport.{selected.name}": (selected.settings, [each for name, each in bound if name == selected.name])
-        for selected in config.transports
+    tables = _listeners_by_table(config, registry)
+    open_addresses_by_table = {
+        table: _open_addresses(settings, table_listeners) for table, (settings, table_listeners) in tables.items()
     }
-    tables[f"consensus.{config.consensus.name}"] = config.consensus.settings, [*_engine_listeners(config, registry)]
+    secured_tables = [table for table, addresses in open_addresses_by_table.items() if not addresses]
+    if not secured_tables:
+        # A node that is open everywhere is consistent, unless it configures a sign-in that nobody would need.
+        if tables and "sign_in" in config.extensions:
+            yield 'sign_in.use has no effect: EVERYBODY has admin access; set access = "names" for each transport'
+        return
 
-    open_at = {
-        table: _open_addresses(settings, its_listeners)
-        for table, (settings, its_listeners) in tables.items()
-        if its_listeners
-    }
-    secured = [table for table, addresses in open_at.items() if not addresses]
-    for table, addresses in open_at.items():
-        if secured and addresses:
-            table_settings, _listeners = tables[table]
-            remedy = f"set {table}.token_file" if "token_file" in table_settings else "protect it too"
+    for table, addresses in open_addresses_by_table.items():
+        if addresses:
+            settings, _listeners = tables[table]
+            remedy = f"set {table}.token_file" if "token_file" in settings else "protect it too"
             yield (
-                f"{table} gives EVERYBODY admin access at {' and '.join(addresses)}, although {secured[0]} requires "
-                f"a credential; {remedy}, or turn it off"
+                f"{table} gives EVERYBODY admin access at {' and '.join(addresses)}, although {secured_tables[0]} "
+                f"requires a credential; {remedy}, or turn it off"
             )
 
-    if "sign_in" in config.extensions and open_at and not secured:
-        yield 'sign_in.use has no effect: EVERYBODY has admin access; set access = "names" for each transport'
+
+def _listeners_by_table(config: Config, registry: Registry) -> dict[str, tuple[Mapping[str, Any], list[Listener]]]:
+    """Map the table of each plugin that has listeners, such as `transport.http`, to its settings and listeners."""
+    transport_listeners = listeners(config, registry)
+    tables: dict[str, tuple[Mapping[str, Any], list[Listener]]] = {}
+    for transport in config.transports:
+        own_listeners = [listener for name, listener in transport_listeners if name == transport.name]
+        if own_listeners:
+            tables[f"transport.{transport.name}"] = transport.settings, own_listeners
+
+    engine_listeners = list(_engine_listeners(config, registry))
+    if engine_listeners:
+        tables[f"consensus.{config.consensus.name}"] = config.consensus.settings, engine_listeners
+    return tables
 
 
 def _open_addresses(settings: Mapping[str, Any], bound: Sequence[Listener]) -> list[str]:
@@ -489,22 +548,26 @@ def _open_addresses(settings: Mapping[str, Any], bound: Sequence[Listener]) -> l
 
 def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
     """Yield a warning for each risky setting in a valid configuration."""
-    yield from _unauthenticated_listeners(config, registry)
+    yield from _warn_of_unauthenticated_listeners(config, registry)
     for listener in insecure_listeners(config, registry):
         yield f"listener {listener} is open to the network without a credential (insecure = true)"
-
-    node = config.node
-    members = config.cluster.members
     if "replicated" in capabilities(config, registry):
-        if (node.join_addr or node.id not in members) and _advertises_wildcard(config):
-            at = node.raft_advertise or node.raft_bind
-            yield f"other members cannot connect to {at}; set node.raft_advertise to an address that they can reach"
-        for member, at in members.items():
-            if Address.parse(at).is_wildcard:
-                yield f"other members cannot connect to {at}; give {member} a reachable address in cluster.members"
-
+        yield from _warn_of_wildcard_addresses(config)
     if not config.log.sync:
         yield "log.sync = false: a power loss loses the newest acknowledged writes"
+
+
+def _warn_of_wildcard_addresses(config: Config) -> Iterator[str]:
+    """Yield a warning for each member that its peers would have to reach at an address such as 0.0.0.0."""
+    node = config.node
+    members = config.cluster.members
+    advertises_own_address = node.join_addr or node.id not in members
+    if advertises_own_address and _advertises_wildcard(config):
+        address = node.raft_advertise or node.raft_bind
+        yield f"other members cannot connect to {address}; set node.raft_advertise to an address that they can reach"
+    for member, address in members.items():
+        if Address.parse(address).is_wildcard:
+            yield f"other members cannot connect to {address}; give {member} a reachable address in cluster.members"
 
 
 def config_finding(warning: str) -> Finding:

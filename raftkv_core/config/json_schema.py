@@ -30,7 +30,8 @@ def config_schema(registry: Registry) -> Schema:
     tables["plugins"] = {"anyOf": [tables["plugins"], tables["plugins"]["properties"]["files"]]}
     tables |= {kind: _describe_kind(kind, registry) for kind in PLUGIN_SECTIONS}
     return {
-        "$schema": "http://json-schema.org/draft-07/schema#",  # the newest that TOML editors commonly read
+        # Draft 7 is the newest that TOML editors commonly read.
+        "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "RaftKV node configuration",
         "type": "object",
         "properties": tables,
@@ -47,13 +48,15 @@ def _describe_kind(kind: str, registry: Registry) -> Schema:
         try:
             plugin = registry.plugin(kind, name)
             settings_of(plugin)
-        except PluginError as error:  # a node ignores its table
+        except PluginError as error:
+            # A node ignores the table of an unusable plugin, so any keys are allowed there.
             keys[name] = {"type": "object", "description": str(error)}
         else:
             keys[name] = _describe_table(plugin.settings, f"#/properties/{kind}/properties/{name}")
 
     if names:
-        one_name = keys["use"].get("items", keys["use"])  # `use` is a list of names, or a single name
+        # `use` is either a list of names or a single name.
+        one_name = keys["use"].get("items", keys["use"])
         one_name["enum"] = names
     return table
 
@@ -70,11 +73,12 @@ def _describe_table(struct: type[msgspec.Struct], pointer: str) -> Schema:
 
 
 def _describe_key(field: Field, pointer: str) -> Schema:
-    """Return the JSON Schema of one key, with its description and default."""
+    """Return the JSON Schema of one configuration key. `pointer` is the key's JSON Pointer in the whole schema."""
     if field.table is not None:
         return _describe_table(field.table, pointer)
     schema = _describe_type(field, pointer)
     if field.is_size:
+        # A size may also be written as text, such as "64MiB".
         schema = {"anyOf": [schema, _SIZE_TEXT]}
     if field.description:
         schema["description"] = field.description
@@ -93,7 +97,8 @@ def _describe_type(field: Field, pointer: str) -> Schema:
             schema_hook=lambda _path_type: {"type": "string"},
             ref_template=pointer + "/definitions/{name}",
         )
-    except TypeError:  # msgspec cannot encode a `Path` as the default of an inner table; allow any value
+    except TypeError:
+        # msgspec cannot encode a `Path` as the default of an inner table, so allow any value.
         return {}
 
     _translate_patterns([schema, definitions])
@@ -101,7 +106,7 @@ def _describe_type(field: Field, pointer: str) -> Schema:
 
 
 def _translate_patterns(part: Any) -> None:
-    """Replace Python's anchors in place, because JSON Schema has the regular expressions of JavaScript."""
+    """Replace Python's anchors in each `pattern` of a JSON Schema, in place, with those of JavaScript's regexes."""
     if isinstance(part, dict):
         if isinstance(part.get("pattern"), str):
             part["pattern"] = part["pattern"].replace(r"\A", "^").replace(r"\Z", "$")

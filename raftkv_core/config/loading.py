@@ -31,9 +31,13 @@ from raftkv_core.config.sources import (
     variable,
 )
 from raftkv_core.errors import ConfigError, PluginError
-from raftkv_core.registry import Registry
+from raftkv_core.registry import PluginRow, Registry
 
 __all__ = ["Loader", "choose_plugins", "settings_of"]
+
+_ALL_SECTIONS = {**SECTIONS, **PLUGIN_SECTIONS}
+_UNKNOWN_KIND = "plugin"
+"""The kind that the registry lists for a plugin that it could not import."""
 
 
 def choose_plugins(path: Path | None, environ: Mapping[str, str], registry: Registry) -> None:
@@ -47,27 +51,34 @@ class Loader:
     def __init__(
         self, path: Path | None, environ: Mapping[str, str], options: Mapping[str, Any], registry: Registry
     ) -> None:
-        sections = {**SECTIONS, **PLUGIN_SECTIONS}
         self._file = File(path) if path is not None else None
-        self._environment = Environment(environ, sections)
+        self._environment = Environment(environ, _ALL_SECTIONS)
         self._options = options
         self._registry = registry
         self._base = self._file.base if self._file else Path.cwd()
         self._given: dict[KeyPath, Given] = {}
         self._origins: dict[str, str] = {}
         self._warnings: list[str] = []
-        for section in self._file.table if self._file else ():
-            if section not in sections:
-                raise ConfigError(f"{self._at((section,))}: unknown table {section}; {choices(section, sections)}")
+        self._refuse_unknown_sections()
 
-        for option in options:
-            if option.split(".")[0] not in sections:
-                raise ConfigError(f"option {option} is not known; {choices(option, sections)}")
+    def _refuse_unknown_sections(self) -> None:
+        """Raise ConfigError if the file or a command-line option names a top-level table that does not exist."""
+        file_sections = self._file.table if self._file else {}
+        for section in file_sections:
+            if section not in _ALL_SECTIONS:
+                raise ConfigError(
+                    f"{self._locate((section,))}: unknown table {section}; {choices(section, _ALL_SECTIONS)}"
+                )
+
+        for option in self._options:
+            section = option.split(".")[0]
+            if section not in _ALL_SECTIONS:
+                raise ConfigError(f"option {option} is not known; {choices(option, _ALL_SECTIONS)}")
 
     def choose_plugins(self) -> dict[str, list[str]]:
         """Apply `[plugins]` to the registry, and return it as fields of `Config`."""
-        self._collect("plugins", tree_of(SECTIONS["plugins"]))
-        table = self._table(("plugins",), SECTIONS["plugins"])
+        self._collect_given_values("plugins", tree_of(SECTIONS["plugins"]))
+        table = self._read_table(("plugins",), SECTIONS["plugins"])
         given = self._given.get(("plugins", "files"))
         base = given.base if given else self._base
         files = [os.path.normpath(base / Path(file).expanduser()) for file in table["files"]]
@@ -77,23 +88,13 @@ class Loader:
 
     def load(self) -> Resolution:
         """Read the core's tables, select the plugins and read theirs, then check the whole configuration."""
-        tables: dict[str, Any] = {}
-        for section, schema in SECTIONS.items():
-            if section != "plugins":
-                self._collect(section, tree_of(schema))
-                if section == "security":
-                    self._resolve_audit_file(Path(tables["node"]["data_dir"]))
-                tables[section] = self._table((section,), schema)
-
+        tables = self._read_core_tables()
         node = tables["node"]
         if node["auto_join"] and self._origins["node.id"] == "default":
             node["id"] = find_node_id(Path(node["data_dir"]), node["raft_advertise"] or node["raft_bind"])
 
         plugins = self.choose_plugins()
-        for row in self._registry.rows:  # a broken file is an error; an installed plugin may go unused
-            if row.status == "broken" and row.distribution in plugins["plugin_files"]:
-                raise PluginError(f"{self._at(('plugins', 'files'))}: plugin {row.distribution}: {row.reason}")
-
+        self._refuse_broken_plugin_files(plugins["plugin_files"])
         self._warnings += [
             f"[plugins] disabled names {name!r}, which is not installed" for name in self._registry.unknown_disabled
         ]
@@ -109,24 +110,44 @@ class Loader:
         self._warnings += check_config(config, self._registry, self._where)
         return Resolution(config, self._origins, self._warnings)
 
-    def _resolve_audit_file(self, data_dir: Path) -> None:
-        """Resolve a relative `audit_file` against the data directory if it would land on a read-only file system.
+    def _read_core_tables(self) -> dict[str, Any]:
+        """Validate and return the core's own tables, except `[plugins]`, which `choose_plugins` reads."""
+        tables: dict[str, Any] = {}
+        for section, schema in SECTIONS.items():
+            if section == "plugins":
+                continue
+            self._collect_given_values(section, tree_of(schema))
+            if section == "security":
+                self._resolve_audit_file(Path(tables["node"]["data_dir"]))
+            tables[section] = self._read_table((section,), schema)
+        return tables
 
-        That is the case under systemd.
+    def _refuse_broken_plugin_files(self, plugin_files: list[str]) -> None:
+        """Raise PluginError if a listed file is broken. An installed plugin may be broken, as it may go unused."""
+        for row in self._registry.rows:
+            if row.status == "broken" and row.distribution in plugin_files:
+                raise PluginError(f"{self._locate(('plugins', 'files'))}: plugin {row.distribution}: {row.reason}")
+
+    def _resolve_audit_file(self, data_dir: Path) -> None:
+        """Make a relative `audit_file` relative to the data directory, if it would be on a read-only file system.
+
+        Relative paths normally start at the configuration file, whose directory is read-only under systemd.
         """
         given = self._given.get(("security", "audit_file"))
         if not system.IS_LINUX or given is None:
             return
-        path = _convert(given)
-        if not path:
+        audit_file = _convert(given)
+        if not audit_file:
             return
 
-        with suppress(OSError):  # the node reports a missing directory
-            existing = path if Path(path).exists() else Path(path).parent
-            if os.statvfs(existing).f_flag & os.ST_RDONLY:
+        # If the directory is missing, the node reports that when it opens the file.
+        with suppress(OSError):
+            file_or_directory = audit_file if Path(audit_file).exists() else Path(audit_file).parent
+            is_read_only = os.statvfs(file_or_directory).f_flag & os.ST_RDONLY
+            if is_read_only:
                 self._given[given.path] = given._replace(base=data_dir)
 
-    def _collect(self, section: str, tree: Tree) -> None:
+    def _collect_given_values(self, section: str, tree: Tree) -> None:
         """Record the values that are set in one section. A later source overrides an earlier one."""
         if self._file:
             self._given.update((given.path, given) for given in self._file.values(section, tree))
@@ -136,103 +157,139 @@ class Loader:
         ):
             self._given.update((given.path, given) for given in source)
 
-    def _table(self, prefix: KeyPath, schema: type[msgspec.Struct]) -> dict[str, Any]:
+    def _read_table(self, prefix: KeyPath, schema: type[msgspec.Struct]) -> dict[str, Any]:
         """Validate the configuration table at `prefix`, and return it as plain values with defaults filled in.
 
         Also records where each value was set.
         """
         values: dict[str, Any] = {}
-        for path, field in leaves(schema, prefix):
-            given = self._given.get(path)
-            self._origins[".".join(path)] = given.origin if given else "default"
+        for key_path, field in leaves(schema, prefix):
+            given = self._given.get(key_path)
+            self._origins[".".join(key_path)] = given.origin if given else "default"
+            key_in_table = key_path[len(prefix) :]
             if given is not None:
-                _put(values, path[len(prefix) :], _convert(given))
+                _set_nested(values, key_in_table, _convert(given))
             elif field.is_path and isinstance(field.default, str | Path) and field.default:
-                _put(values, path[len(prefix) :], with_absolute_paths(field, field.default, self._base))
+                # msgspec fills in the other defaults, but would leave a default path relative.
+                _set_nested(values, key_in_table, with_absolute_paths(field, field.default, self._base))
 
         try:
             plain: dict[str, Any] = to_plain(to_typed(values, schema))
         except msgspec.ValidationError as error:
-            raise ConfigError(f"{self._at(prefix)}: [{'.'.join(prefix)}]: {error}") from None
+            raise ConfigError(f"{self._locate(prefix)}: [{'.'.join(prefix)}]: {error}") from None
         return plain
 
     def _select(self, kind: str) -> list[Selected]:
-        """Return the chosen plugins of a kind with their settings. The tables of the others are only validated."""
-        tree = self._plugin_tree(kind)
-        self._collect(kind, tree)
-        given = self._given.get((kind, "use"))
-        self._origins[f"{kind}.use"] = given.origin if given else "default"
-        chosen = _convert(given) if given else self._registry.defaults(kind)
-        if not given and chosen == ["memory"]:
-            row = self._registry.find(kind, "lmdb")
-            if row is not None and row.status != "disabled":
-                self._warnings.append(f"storage 'lmdb' is unusable, so memory is used instead: {row.reason}")
+        """Return the plugins of a kind, such as "storage", that its key `use` selects, each with its settings.
 
-        names: list[str] = [chosen] if isinstance(chosen, str) else chosen
-        for name in names:
-            if names.count(name) > 1:
-                raise ConfigError(f"{self._at((kind, 'use'))}: {kind}.use names {name!r} twice; once is enough")
+        The tables of the other installed plugins are only validated.
+        """
+        allowed_keys = self._plugin_tree(kind)
+        self._collect_given_values(kind, allowed_keys)
+        use = self._given.get((kind, "use"))
+        selected_names = self._read_selected_names(kind, use)
 
         selected = []
-        for name in names:
+        for name in selected_names:
             try:
                 plugin = self._registry.plugin(kind, name)
+                # This call only checks that the plugin's schema is readable.
                 settings_of(plugin)
             except PluginError as error:
-                raise PluginError(f"{given.origin}: {error}" if given else str(error)) from None
-            selected.append(Selected(name=name, settings=self._table((kind, name), plugin.settings)))
+                raise PluginError(f"{use.origin}: {error}" if use else str(error)) from None
+            selected.append(Selected(name=name, settings=self._read_table((kind, name), plugin.settings)))
 
         for name in self._registry.names(kind):
-            if name not in names and tree[name] is not None:
+            if name not in selected_names and allowed_keys[name] is not None:
                 self._check_unused_table(kind, name)
 
         return selected
+
+    def _read_selected_names(self, kind: str, use: Given | None) -> list[str]:
+        """Return the plugin names in the key `use` of the table `kind`, or the defaults if `use` is not set."""
+        self._origins[f"{kind}.use"] = use.origin if use else "default"
+        if use is None:
+            defaults = self._registry.defaults(kind)
+            if defaults == ["memory"]:
+                self._warn_if_lmdb_is_unusable()
+            return defaults
+
+        name_or_names = _convert(use)
+        names: list[str] = [name_or_names] if isinstance(name_or_names, str) else name_or_names
+        for name in names:
+            if names.count(name) > 1:
+                raise ConfigError(f"{use.origin}: {kind}.use names {name!r} twice; once is enough")
+        return names
+
+    def _warn_if_lmdb_is_unusable(self) -> None:
+        lmdb = self._registry.find("storage", "lmdb")
+        if lmdb is not None and lmdb.status != "disabled":
+            self._warnings.append(f"storage 'lmdb' is unusable, so memory is used instead: {lmdb.reason}")
 
     def _check_unused_table(self, kind: str, name: str) -> None:
         """Validate any values set for a plugin that is not selected, without recording their origins."""
         if any(path[:2] == (kind, name) for path in self._given):
             origins = dict(self._origins)
-            self._table((kind, name), self._registry.plugin(kind, name).settings)
+            self._read_table((kind, name), self._registry.plugin(kind, name).settings)
             self._origins = origins
 
     def _plugin_tree(self, kind: str) -> Tree:
-        """Return the known keys of a table such as `[storage]`; None stands for an unusable plugin's table.
+        """Return the keys allowed in a configuration table such as `[storage]`, with a subtable for each plugin.
 
-        Warns if an unusable plugin is configured, and raises PluginError if an unknown one is.
+        An unusable plugin's subtable is None, so that leftover settings cause only a warning.
+        Raises PluginError if an unknown plugin is configured.
         """
-        tree = tree_of(PLUGIN_SECTIONS[kind])
-        in_file = self._file.table.get(kind, {}) if self._file else {}
-        in_environment = self._environment.tables(kind)
-        # The first row with a name counts, so rows of a known kind and usable rows come first.
-        for row in sorted(self._registry.rows, key=lambda row: (row.kind == "plugin", row.status != "ok")):
-            if row.kind not in {kind, "plugin"} or row.name in tree:
+        allowed_keys = tree_of(PLUGIN_SECTIONS[kind])
+        file_table = self._file.table.get(kind, {}) if self._file else {}
+        environment_tables = self._environment.tables(kind)
+        for row in self._candidate_plugins(kind):
+            if row.name in allowed_keys:
+                # A better candidate has the same name.
                 continue
-            reason = row.reason
-            if row.status == "ok":
-                try:
-                    tree[row.name] = settings_of(self._registry.plugin(kind, row.name))
-                    continue
-                except PluginError as error:
-                    reason = str(error)
+            subtable, why_unusable = self._load_subtable(kind, row)
+            allowed_keys[row.name] = subtable
+            if subtable is None and (row.name in file_table or row.name in environment_tables):
+                self._warnings.append(f"[{kind}.{row.name}] is ignored: {row.distribution}: {why_unusable}")
 
-            tree[row.name] = None
-            if row.name in in_file or row.name in in_environment:
-                self._warnings.append(f"[{kind}.{row.name}] is ignored: {row.distribution}: {reason}")
+        self._refuse_unknown_plugins(kind, allowed_keys, file_table, environment_tables)
+        return allowed_keys
 
-        self._refuse_unknown_plugins(kind, tree, in_file, in_environment)
-        return tree
+    def _candidate_plugins(self, kind: str) -> list[PluginRow]:
+        """Return the plugins that may be of `kind`, best first, so that a broken one cannot hide its namesake."""
+        candidates = [row for row in self._registry.rows if row.kind in {kind, _UNKNOWN_KIND}]
+        return sorted(candidates, key=lambda row: (row.kind == _UNKNOWN_KIND, row.status != "ok"))
 
-    def _refuse_unknown_plugins(self, kind: str, tree: Tree, in_file: Any, in_environment: Mapping[str, str]) -> None:
-        """Raise PluginError if the file or the environment has a table for a plugin that is not installed."""
-        for name, value in in_file.items() if isinstance(in_file, dict) else ():
-            if name not in tree and isinstance(value, dict):
-                raise PluginError(f"{self._at((kind, name))}: [{kind}.{name}]: {self._registry.unknown(kind, name)}")
+    def _load_subtable(self, kind: str, row: PluginRow) -> tuple[Tree | None, str]:
+        """Return a plugin's allowed keys, or None and the reason why the plugin is unusable."""
+        if row.status != "ok":
+            return None, row.reason
+        try:
+            return settings_of(self._registry.plugin(kind, row.name)), ""
+        except PluginError as error:
+            return None, str(error)
 
-        for name, source in in_environment.items():
-            if not any(variable((key,)) == variable((name,)) for key in tree):
-                raise PluginError(f"environment {source}: {self._registry.unknown(kind, name)}")
+    def _refuse_unknown_plugins(
+        self, kind: str, allowed_keys: Tree, file_table: Any, environment_tables: Mapping[str, str]
+    ) -> None:
+        """Raise PluginError if the file or the environment has a table for a plugin that is not installed.
 
-    def _at(self, path: KeyPath) -> str:
+        `environment_tables` maps each table that the environment sets to one variable that sets it.
+        """
+        if isinstance(file_table, dict):
+            for name, value in file_table.items():
+                is_subtable = isinstance(value, dict)
+                if is_subtable and name not in allowed_keys:
+                    location = self._locate((kind, name))
+                    raise PluginError(f"{location}: [{kind}.{name}]: {self._registry.unknown(kind, name)}")
+
+        # Names are compared as variables, which lose their case and their dashes.
+        allowed_variables = {variable((key,)) for key in allowed_keys}
+        for name, variable_name in environment_tables.items():
+            if variable((name,)) not in allowed_variables:
+                raise PluginError(f"environment {variable_name}: {self._registry.unknown(kind, name)}")
+
+    def _locate(self, path: KeyPath) -> str:
+        """Return where a key or table was set, such as `FILE:12`, to begin an error message."""
         given = self._given.get(path)
         if given is not None:
             return given.origin
@@ -251,7 +308,7 @@ def _convert(given: Given) -> Any:
         raise refuse(given, error) from None
 
 
-def _put(table: dict[str, Any], path: KeyPath, value: Any) -> None:
+def _set_nested(table: dict[str, Any], path: KeyPath, value: Any) -> None:
     for key in path[:-1]:
         table = table.setdefault(key, {})
     table[path[-1]] = value

@@ -76,7 +76,7 @@ _PLUGINS_HINT: Final = "put `plugins = [...]` above the first table, or write `f
 _SERVICE_LINK = re.compile(r"RAFTKV_(SERVICE_(HOST|PORT)|PORT)(_|$)")
 _KEY = r"""(?:[A-Za-z0-9_-]+|"[^"\n]*"|'[^'\n]*')"""
 _DOTTED = rf"{_KEY}(?:\s*\.\s*{_KEY})*"
-_LINE = re.compile(rf"\s*(?:\[\[?\s*(?P<table>{_DOTTED})\s*\]|(?P<key>{_DOTTED})\s*=)")
+_TABLE_OR_KEY_LINE = re.compile(rf"\s*(?:\[\[?\s*(?P<table>{_DOTTED})\s*\]|(?P<key>{_DOTTED})\s*=)")
 
 KeyPath = tuple[str, ...]
 Tree = dict[str, Union[Field, "Tree", None]]
@@ -113,11 +113,12 @@ class File:
     """Configuration source that reads a TOML file."""
 
     def __init__(self, path: Path) -> None:
-        # imported here because most commands read no file
+        """Read and parse the TOML file at `path`. Raises ConfigError with a remedy."""
+        # The parser is imported here, because most commands read no file.
         toml: Any = import_module("tomllib" if sys.version_info >= (3, 11) else "tomli")
         self.path = path
         self.base = path.absolute().parent
-        self._lines: dict[KeyPath, int] | None = None
+        self._line_numbers: dict[KeyPath, int] | None = None
         try:
             self._text = read_text(path)
         except ConfigError as error:
@@ -130,15 +131,16 @@ class File:
         except toml.TOMLDecodeError as error:
             raise ConfigError(f"{path} is not valid TOML: {error}{_remedy(self._text, str(error))}") from None
 
-        if isinstance(self.table.get("plugins"), list):  # short for `[plugins] files`
+        # `plugins = [...]` is short for `files = [...]` in the table `[plugins]`.
+        if isinstance(self.table.get("plugins"), list):
             self.table["plugins"] = {"files": self.table["plugins"]}
 
     def at(self, path: KeyPath) -> str:
         """Return `FILE:LINE` of a key or table, or of the closest table above it; `FILE` if there is none."""
-        if self._lines is None:
-            self._lines = _lines(self._text)
+        if self._line_numbers is None:
+            self._line_numbers = _find_line_numbers(self._text)
         for length in range(len(path), 0, -1):
-            line = self._lines.get(path[:length])
+            line = self._line_numbers.get(path[:length])
             if line:
                 return f"{self.path}:{line}"
         return str(self.path)
@@ -148,20 +150,23 @@ class File:
         if section in self.table:
             yield from self._walk((section,), self.table[section], tree)
 
-    def _walk(self, path: KeyPath, table: Any, tree: Tree) -> Iterator[Given]:
-        """Yield the values in a table and its nested tables. Raises ConfigError for a key that `tree` lacks."""
+    def _walk(self, path: KeyPath, table: Any, allowed_keys: Tree) -> Iterator[Given]:
+        """Yield the values in the TOML table at `path` and in its subtables. Raises ConfigError for an unknown key.
+
+        `allowed_keys` maps each key to its `Field`, to a subtable's keys, or to None if its values are to be ignored.
+        """
         if not isinstance(table, dict):
             raise ConfigError(f"{self.at(path)}: {'.'.join(path)} is a table: write it as [{'.'.join(path)}]")
         for key, value in table.items():
-            here = (*path, key)
-            if key not in tree:
-                hint = _PLUGINS_HINT if key == "plugins" else choices(key, tree)
-                raise ConfigError(f"{self.at(here)}: unknown key {'.'.join(here)}; {hint}")
-            node = tree[key]
-            if isinstance(node, dict):
-                yield from self._walk(here, value, node)
-            elif node is not None:
-                yield Given(here, node, value, self.at(here), False, self.base)
+            key_path = (*path, key)
+            if key not in allowed_keys:
+                hint = _PLUGINS_HINT if key == "plugins" else choices(key, allowed_keys)
+                raise ConfigError(f"{self.at(key_path)}: unknown key {'.'.join(key_path)}; {hint}")
+            field_or_subtable = allowed_keys[key]
+            if isinstance(field_or_subtable, dict):
+                yield from self._walk(key_path, value, field_or_subtable)
+            elif field_or_subtable is not None:
+                yield Given(key_path, field_or_subtable, value, origin=self.at(key_path), text=False, base=self.base)
 
 
 class Environment:
@@ -171,44 +176,49 @@ class Environment:
     """
 
     def __init__(self, environ: Mapping[str, str], sections: Mapping[str, Any]) -> None:
-        self._ours = {
+        self._prefixed_variables = {
             name: value
             for name, value in environ.items()
             if name.startswith(_PREFIX) and name not in INTERNAL_VARIABLES and value != ""
         }
-        self._short = {name: environ[name] for name in SHORT_VARIABLES if environ.get(name)}
-        for name in self._ours:
-            if self._parts(name)[0] not in {variable((section,))[len(_PREFIX) :] for section in sections}:
-                raise self._unknown(name, [variable((section,)) + "__…" for section in sections])
+        self._short_variables = {name: environ[name] for name in SHORT_VARIABLES if environ.get(name)}
+        for name in self._prefixed_variables:
+            if self._split_name(name)[0] not in {variable((section,))[len(_PREFIX) :] for section in sections}:
+                raise self._unknown_variable_error(name, [variable((section,)) + "__…" for section in sections])
 
     def tables(self, section: str) -> dict[str, str]:
         """Map each sub-table of `section` that the environment sets (in lower case) to one variable that sets it."""
         tables = {}
-        for name in self._ours:
-            parts = self._parts(name)
+        for name in self._prefixed_variables:
+            parts = self._split_name(name)
             if len(parts) > 2 and parts[0] == section.upper():
                 tables[parts[1].lower()] = name
         return tables
 
     def values(self, section: str, tree: Tree) -> Iterator[Given]:
-        """Yield the values that the environment sets in one section, those of `SHORT_VARIABLES` first."""
-        known = {variable(path): (path, field) for path, field in _flat((section,), tree)}
-        unusable_prefixes = tuple(variable((section, key)) + "__" for key, node in tree.items() if node is None)
-        for name, value in {**self._short, **self._ours}.items():
-            full_name = variable(tuple(SHORT_VARIABLES[name].split("."))) if name in SHORT_VARIABLES else name
-            if self._parts(full_name)[0] != section.upper() or full_name.startswith(unusable_prefixes):
+        """Yield the values that environment variables set in one section, whose allowed keys are `tree`.
+
+        Short aliases such as NODE_ID come first, so that their full forms override them. Raises ConfigError.
+        """
+        key_by_variable = {variable(path): (path, field) for path, field in _flatten_tree((section,), tree)}
+        unusable_plugins = [name for name, subtable in tree.items() if subtable is None]
+        ignored_prefixes = tuple(variable((section, name)) + "__" for name in unusable_plugins)
+        for name, value in {**self._short_variables, **self._prefixed_variables}.items():
+            full_name = _expand_short_variable(name)
+            is_in_section = self._split_name(full_name)[0] == section.upper()
+            if not is_in_section or full_name.startswith(ignored_prefixes):
                 continue
-            if full_name not in known:
-                raise self._unknown(name, known)
-            path, field = known[full_name]
-            yield Given(path, field, value, f"environment {name}", True, Path.cwd())
+            if full_name not in key_by_variable:
+                raise self._unknown_variable_error(name, key_by_variable)
+            path, field = key_by_variable[full_name]
+            yield Given(path, field, value, origin=f"environment {name}", text=True, base=Path.cwd())
 
     @staticmethod
-    def _parts(name: str) -> list[str]:
+    def _split_name(name: str) -> list[str]:
         return name[len(_PREFIX) :].split("__")
 
     @staticmethod
-    def _unknown(name: str, known: Mapping[str, Any] | list[str]) -> ConfigError:
+    def _unknown_variable_error(name: str, known: Mapping[str, Any] | list[str]) -> ConfigError:
         """Build the error for an unknown environment variable, with the most helpful hint."""
         if _SERVICE_LINK.match(name):
             return ConfigError(
@@ -229,17 +239,22 @@ class Environment:
         return ConfigError(f"environment variable {name} is not known{hint}.{suggestion}")
 
 
-def _flat(path: KeyPath, tree: Tree) -> Iterator[tuple[KeyPath, Field]]:
+def _expand_short_variable(name: str) -> str:
+    """Return the full name of a variable in `SHORT_VARIABLES`, and any other name unchanged."""
+    return variable(tuple(SHORT_VARIABLES[name].split("."))) if name in SHORT_VARIABLES else name
+
+
+def _flatten_tree(path: KeyPath, tree: Tree) -> Iterator[tuple[KeyPath, Field]]:
     for key, node in tree.items():
         if isinstance(node, dict):
-            yield from _flat((*path, key), node)
+            yield from _flatten_tree((*path, key), node)
         elif node is not None:
             yield (*path, key), node
 
 
 def option_values(options: Mapping[str, Any], section: str, tree: Tree) -> Iterator[Given]:
     """Yield the options of one section, given by dotted key (`storage.use`); strings are parsed as text."""
-    known = {".".join(path): (path, field) for path, field in _flat((section,), tree)}
+    known = {".".join(path): (path, field) for path, field in _flatten_tree((section,), tree)}
     for key, value in options.items():
         if key.split(".")[0] != section:
             continue
@@ -262,26 +277,35 @@ def _remedy(text: str, error: str) -> str:
     twice = re.match(r"Cannot declare .* twice \(at line (\d+)", error)
     if twice:
         lines_below = text.split("\n")[int(twice[1]) :]
-        keys_and_tables = filter(None, map(_LINE.match, lines_below))
-        keys = ", ".join(takewhile(bool, (line["key"] for line in keys_and_tables)))  # up to the next table
+        keys_and_tables = filter(None, map(_TABLE_OR_KEY_LINE.match, lines_below))
+        # A table's header has no key, so the list ends at the next table.
+        keys = ", ".join(takewhile(bool, (line["key"] for line in keys_and_tables)))
         return f"; set {keys or 'its keys'} in the first table of that name, and remove the second"
     return '; quote strings ("node1"); write true and false in lower case' if "Invalid value" in error else ""
 
 
-def _lines(text: str) -> dict[KeyPath, int]:
-    """Return the line numbers of tables and keys, which TOML parsers do not provide. A line inside a multi-line
-    string may cause a wrong line number in an error, but never a wrong value."""
-    found: dict[KeyPath, int] = {}
-    table: KeyPath = ()
-    for number, line in enumerate(text.splitlines(), 1):
-        match = _LINE.match(line)
+def _find_line_numbers(text: str) -> dict[KeyPath, int]:
+    """Return the first line on which each table and key of a TOML text appears; TOML parsers do not provide it.
+
+    A line inside a multi-line string may cause a wrong line number in an error, but never a wrong value.
+    """
+    line_numbers: dict[KeyPath, int] = {}
+    current_table: KeyPath = ()
+    for line_number, line in enumerate(text.splitlines(), 1):
+        match = _TABLE_OR_KEY_LINE.match(line)
         if match is None:
             continue
-        parts = tuple(part.strip("\"'") for part in re.findall(_KEY, match["table"] or match["key"]))
         if match["table"]:
-            table = parts
-        path = table if match["table"] else table + parts
+            current_table = _split_dotted_key(match["table"])
+            path = current_table
+        else:
+            path = current_table + _split_dotted_key(match["key"])
+        # A dotted name such as `a.b.c` also defines the tables `a` and `a.b`.
         for length in range(1, len(path) + 1):
-            found.setdefault(path[:length], number)
+            line_numbers.setdefault(path[:length], line_number)
 
-    return found
+    return line_numbers
+
+
+def _split_dotted_key(dotted_key: str) -> KeyPath:
+    return tuple(part.strip("\"'") for part in re.findall(_KEY, dotted_key))

@@ -87,7 +87,8 @@ class Registry:
         new = [name for name in names if name not in self._disabled]
         if new:
             self._disabled += new
-            self._rows = None  # rebuild later; that takes longer than the rest of reading a configuration
+            # The rows are rebuilt only when needed, which takes longer than the rest of reading a configuration.
+            self._rows = None
 
     def add_files(self, paths: Collection[str]) -> None:
         """Add plugins that are one file each (`[plugins] files`), by absolute path."""
@@ -137,10 +138,14 @@ class Registry:
 
     def defaults(self, kind: str) -> list[str]:
         """Return the names of the plugins of one `kind` that are used if the configuration selects none."""
-        installed = self.names(kind)
-        if kind not in {"storage", "consensus"}:
-            return ["http"] if kind == "transport" and "http" in installed else []
-        return ["solo"] if kind == "consensus" else ["lmdb" if "lmdb" in installed else "memory"]
+        usable = self.names(kind)
+        if kind == "storage":
+            return ["lmdb" if "lmdb" in usable else "memory"]
+        if kind == "consensus":
+            return ["solo"]
+        if kind == "transport" and "http" in usable:
+            return ["http"]
+        return []
 
     def commands(self) -> list[CommandPlugin]:
         """Return the usable commands, sorted by name."""
@@ -179,10 +184,10 @@ class Registry:
         raise PluginError(f"{kind} {name!r} {problem}: {owner}: {row.reason}")
 
     def _make_rows(self) -> list[PluginRow]:
-        """Return a row for each registered plugin, and for each entry point that is disabled or outdated."""
+        """Return the rows of the table that `raftkv plugins` prints. Imports each enabled, current entry point."""
         rows = []
         for entry in self.entry_points:
-            base = PluginRow(
+            entry_row = PluginRow(
                 kind="plugin",
                 name=entry.name,
                 distribution=entry.distribution,
@@ -190,42 +195,47 @@ class Registry:
                 entry_point=entry.name,
                 package=entry.package,
             )
-            if any(_is_named(base, name) for name in self._disabled):
-                rows.append(self._disable(base))
-            elif entry.api_version != str(API_VERSION):
-                if not self._has_current(entry):
-                    rows.append(replace(base, status="outdated", reason=_outdated(entry)))
-            else:
-                rows += self._rows_of(entry, base)
+            is_disabled = any(_is_named(entry_row, name) for name in self._disabled)
+            if is_disabled:
+                rows.append(self._mark_disabled(entry_row))
+            elif entry.api_version == str(API_VERSION):
+                rows += self._load_rows(entry, entry_row)
+            elif not self._has_entry_point_for_our_api(entry):
+                # A distribution may support several API versions. It is outdated only if ours is not among them.
+                rows.append(replace(entry_row, status="outdated", reason=_describe_outdated(entry)))
 
-        return sorted(_with_conflicts(rows), key=lambda row: (_KINDS.index(row.kind), row.name, row.distribution))
+        return sorted(_mark_conflicts(rows), key=lambda row: (_KINDS.index(row.kind), row.name, row.distribution))
 
-    def _rows_of(self, entry: PluginEntryPoint, base: PluginRow) -> list[PluginRow]:
-        """Load an entry point, and return a row for each plugin that it registers; `base` alone if it has none."""
-        descriptors, fault = load_entry_point(entry)
-        if fault:
-            base = replace(base, status="broken", reason=fault)
+    def _load_rows(self, entry: PluginEntryPoint, entry_row: PluginRow) -> list[PluginRow]:
+        """Load an entry point, and return a status row for each plugin that it registers.
+
+        `entry_row` describes the entry point itself. It is the template for these rows, or the only row if there is
+        no plugin.
+        """
+        descriptors, load_error = load_entry_point(entry)
+        if load_error:
+            entry_row = replace(entry_row, status="broken", reason=load_error)
 
         rows = []
         for descriptor in descriptors:
-            capabilities = default_capabilities(descriptor) if base.status == "ok" else ()
+            capabilities = () if load_error else default_capabilities(descriptor)
             summary = descriptor.help if isinstance(descriptor, CommandPlugin) else descriptor.summary
             row = replace(
-                base,
+                entry_row,
                 kind=descriptor.kind,
                 name=descriptor.name,
                 capabilities=capabilities,
                 summary=summary,
                 descriptor=descriptor,
             )
-            rows.append(self._disable(row) if row.name in self._disabled else _if_complete(row))
+            rows.append(self._mark_disabled(row) if row.name in self._disabled else _mark_if_dependency_missing(row))
 
-        return rows or [base]
+        return rows or [entry_row]
 
-    def _disable(self, row: PluginRow) -> PluginRow:
+    def _mark_disabled(self, row: PluginRow) -> PluginRow:
         return replace(row, status="disabled", reason="by [plugins] disabled; remove it there to use it")
 
-    def _has_current(self, entry: PluginEntryPoint) -> bool:
+    def _has_entry_point_for_our_api(self, entry: PluginEntryPoint) -> bool:
         """Return whether the distribution also has this entry point for the current API version."""
         return any(
             (other.name, other.distribution, other.api_version) == (entry.name, entry.distribution, str(API_VERSION))
@@ -243,23 +253,26 @@ def _is_named(row: PluginRow, name: str) -> bool:
 
     Distribution names are compared as packaging does: `Raftkv_Storage.LMDB` equals `raftkv-storage-lmdb`.
     """
-    if row.package in _BUILTIN and _normal(name) in ("builtin", "raftkv-core"):
+    if row.package in _BUILTIN and _normalize_name(name) in ("builtin", "raftkv-core"):
         return True
-    return name in {row.name, row.entry_point} or _normal(name) in {_normal(row.distribution), _normal(row.package)}
+    return name in {row.name, row.entry_point} or _normalize_name(name) in {
+        _normalize_name(row.distribution),
+        _normalize_name(row.package),
+    }
 
 
-def _normal(distribution: str) -> str:
+def _normalize_name(distribution: str) -> str:
     return re.sub(r"[-_.]+", "-", distribution).lower()
 
 
-def _outdated(entry: PluginEntryPoint) -> str:
+def _describe_outdated(entry: PluginEntryPoint) -> str:
     return (
         f"written for plugin API v{entry.api_version}; this raftkv uses v{API_VERSION}. "
         f"Install a {entry.distribution} for v{API_VERSION}"
     )
 
 
-def _if_complete(row: PluginRow) -> PluginRow:
+def _mark_if_dependency_missing(row: PluginRow) -> PluginRow:
     """Set the status "incomplete" if an extension's optional dependency is missing. Imports nothing."""
     if row.status != "ok" or not isinstance(row.descriptor, ExtensionPlugin):
         return row
@@ -267,10 +280,11 @@ def _if_complete(row: PluginRow) -> PluginRow:
     return replace(row, status="incomplete", reason=reason) if reason else row
 
 
-def _with_conflicts(rows: list[PluginRow]) -> list[PluginRow]:
+def _mark_conflicts(rows: list[PluginRow]) -> list[PluginRow]:
     """Mark plugins with the same kind and name as conflicting, until all but one are disabled."""
     run_commands = [row for row in rows if (row.kind, row.name, row.status) == ("command", "run", "ok")]
-    if len(run_commands) > 1:  # plugins could use this name before RaftKV did, so their command replaces ours
+    # Plugins could use this name before RaftKV did, so their command replaces ours.
+    if len(run_commands) > 1:
         rows = [row for row in rows if row not in run_commands or row.package != "raftkv_transport_http_falcon"]
 
     result = []

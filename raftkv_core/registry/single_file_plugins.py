@@ -38,19 +38,23 @@ def import_file(path: str) -> object:
         raise PluginError("the plugin file does not exist; correct the path")
 
     spec = spec_from_file_location(name, path)
+    # Commas separate the paths in the environment variable that passes them to child processes.
     is_valid_path = path.endswith(".py") and name.isidentifier() and "," not in path
     if spec is None or spec.loader is None or not is_valid_path:
         raise PluginError("a plugin file needs a module name, such as my_plugin.py, in a path without commas")
 
-    other = find_spec(name)
-    if other is not None and other.origin and Path(other.origin).resolve() != Path(path).resolve():
-        raise PluginError(f"the file would shadow the module {name!r} ({other.origin}); rename it")
+    namesake = find_spec(name)
+    if namesake is not None and namesake.origin and Path(namesake.origin).resolve() != Path(path).resolve():
+        raise PluginError(f"the file would shadow the module {name!r} ({namesake.origin}); rename it")
 
-    if other is None or name not in sys.modules:
-        module = sys.modules[name] = module_from_spec(spec)
+    is_already_imported = namesake is not None and name in sys.modules
+    if not is_already_imported:
+        module = module_from_spec(spec)
+        sys.modules[name] = module
         try:
             spec.loader.exec_module(module)
         except BaseException:
+            # Otherwise the next import would return the half-initialized module.
             del sys.modules[name]
             raise
 

@@ -46,7 +46,7 @@ class SoloConsensus(Consensus):
         self._machine: Machine | None = None
         self._unapplied: deque[Entry] = deque()
         """Entries appended since the start and not applied yet."""
-        self._applying = False
+        self._is_apply_task_scheduled = False
         """Whether a task is already scheduled to apply the remaining entries."""
 
     async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
@@ -70,7 +70,8 @@ class SoloConsensus(Consensus):
             raise ConfigError("no cluster is bootstrapped; set node.bootstrap = true (or BOOTSTRAP=true) once")
         self._machine = machine
         self._log.set_state(self._log.term + 1, self._node_id)
-        await self._log.wait_flushed()  # otherwise a crash now could reuse this term
+        # Without this sync, a crash now could reuse this term.
+        await self._log.wait_flushed()
         await self._replay(machine)
         self._log.on_synced = self._on_synced
         self._role = "leader"
@@ -159,23 +160,25 @@ class SoloConsensus(Consensus):
             index = entries[-1].index
             await self._context.clock.sleep(0)
 
-    def _on_synced(self, index: int) -> None:
-        """Apply a batch of committed entries. The log calls this once everything up to `index` is fsynced."""
-        if self._applying:
+    def _on_synced(self, synced_index: int) -> None:
+        """Apply a batch of committed entries. The log calls this once everything up to `synced_index` is on disk."""
+        if self._is_apply_task_scheduled:
             return
         assert self._machine is not None
         unapplied = self._unapplied
         batch: list[Entry] = []
+        # A state machine without room has too many writes waiting for storage, and gets no more for now.
         if self._machine.room:
-            size = 0
-            while unapplied and unapplied[0].index <= index and size < APPLY_BATCH_BYTES:
+            batch_bytes = 0
+            while unapplied and unapplied[0].index <= synced_index and batch_bytes < APPLY_BATCH_BYTES:
                 batch.append(unapplied.popleft())
-                size += len(batch[-1].data)
+                batch_bytes += len(batch[-1].data)
 
         if batch:
             self._machine.apply(batch[0].index - 1, batch)
-        if unapplied and unapplied[0].index <= index:
-            self._applying = True
+        if unapplied and unapplied[0].index <= synced_index:
+            # A task applies the remaining committed entries, so that this call does not block the event loop.
+            self._is_apply_task_scheduled = True
             self._context.spawn(self._apply_rest(), "apply")
 
     async def _apply_rest(self) -> None:
@@ -183,5 +186,5 @@ class SoloConsensus(Consensus):
         assert self._machine is not None
         if not self._machine.room:
             await self._machine.wait_for_room()
-        self._applying = False
+        self._is_apply_task_scheduled = False
         self._on_synced(self._log.synced_index)

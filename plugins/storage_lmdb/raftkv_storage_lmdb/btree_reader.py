@@ -42,6 +42,8 @@ _CHILD: Final = struct.Struct("=I")
 """The page number in a node of a branch, in a file below 16 TiB."""
 _PAGE_NUMBER: Final = struct.Struct("=Q")
 _OVERFLOW_FLAG: Final = 1
+_LEAF_DEPTH: Final = 1
+"""Depths count from the leaves up, so the root has the depth of the whole tree."""
 _DEPTH_MAX: Final = 32
 """Maximum tree depth, as in LMDB's cursors."""
 
@@ -85,7 +87,8 @@ class LeafSizes:
                 ends = pick(self._ends)[:-1]
                 is_in_page = min(ends) >= _ONE_KEY_END and max(ends) < self._page_bytes // 2
                 if is_in_page and all(map(le, ends, pick(self._nodes_at))):
-                    return int(sum(ends) - _PAGE.size * len(ends)) // 2  # each key has a two-byte offset
+                    # Each key has an offset of two bytes after the page's header.
+                    return int(sum(ends) - _PAGE.size * len(ends)) // 2
         raise _corruption_error(f"a B-tree leaf near page {numbers[0]} has an invalid header")
 
 
@@ -102,24 +105,26 @@ class BTreeReader:
         self._head_bytes = head_bytes
 
     def rows(self, bound: bytes, reverse: bool) -> _Rows:
-        """Iterate from `bound` on, or backwards from below it, to the end of the table.
+        """Yield the table's (key, value) rows from the key `bound` on, or with `reverse` backwards from below it.
 
-        Values in overflow pages are truncated to `head_bytes`.
+        LMDB keeps a large value in separate overflow pages. Only the start of such a value is read.
         """
         try:
-            for page, nodes in self._leaves(self._root, self._depth, bound, reverse):
-                for node in nodes:
-                    size, flags, key_bytes = _NODE.unpack_from(page, node)
-                    key_at = node + _NODE.size
-                    value_at = key_at + key_bytes
+            for page, node_offsets in self._leaves(self._root, self._depth, bound, reverse):
+                for node_offset in node_offsets:
+                    value_bytes, flags, key_bytes = _NODE.unpack_from(page, node_offset)
+                    key_offset = node_offset + _NODE.size
+                    value_offset = key_offset + key_bytes
                     if flags & _OVERFLOW_FLAG:
-                        (number,) = _PAGE_NUMBER.unpack_from(page, value_at)
-                        overflow_page = self._page(number, _PAGE.size + min(size, self._head_bytes))
-                        head = TruncatedValue(overflow_page[_PAGE.size :])
-                        head.full_bytes = size
-                        yield page[key_at:value_at], head
+                        (overflow_number,) = _PAGE_NUMBER.unpack_from(page, value_offset)
+                        overflow_page = self._read_page(
+                            overflow_number, _PAGE.size + min(value_bytes, self._head_bytes)
+                        )
+                        truncated = TruncatedValue(overflow_page[_PAGE.size :])
+                        truncated.full_bytes = value_bytes
+                        yield page[key_offset:value_offset], truncated
                     else:
-                        yield page[key_at:value_at], page[value_at : value_at + size]
+                        yield page[key_offset:value_offset], page[value_offset : value_offset + value_bytes]
         except struct.error as error:
             raise _corruption_error(error) from error
 
@@ -135,80 +140,98 @@ class BTreeReader:
             raise _corruption_error(error) from error
 
     def _count(
-        self, number: int, depth: int, start: bytes | None, end: bytes | None, sum_keys: _SumKeys
+        self, page_number: int, depth: int, start: bytes | None, end: bytes | None, sum_keys: _SumKeys
     ) -> Iterator[int]:
-        """Yield partial key counts for the subtree at page `number`. A bound outside the subtree is None."""
-        page, nodes = self._nodes(number, depth)
-        first = 0 if start is None else _first_node(page, nodes, start, depth)
-        last = None if end is None else _bisect_nodes(page, nodes, end, depth)
-        nodes = nodes[first:last]
-        if depth == 1:
-            yield len(nodes)
+        """Yield numbers that add up to the count of keys in [start, end) in the B-tree below a page.
+
+        A bound is None if it lies outside this subtree. `sum_keys` counts whole leaves at once from their headers,
+        or returns None if it cannot.
+        """
+        page, node_offsets = self._read_node_offsets(page_number, depth)
+        first = 0 if start is None else _index_of_first_node(page, node_offsets, start, depth)
+        stop = None if end is None else _bisect_nodes(page, node_offsets, end, depth)
+        offsets_in_range = node_offsets[first:stop]
+        if depth == _LEAF_DEPTH:
+            yield len(offsets_in_range)
             return
 
-        if not nodes:
-            raise _corruption_error(f"the B-tree branch at page {number} has an invalid header")
-        children = [*chain.from_iterable(map(_CHILD.unpack_from, repeat(page), nodes))]
+        if not offsets_in_range:
+            raise _corruption_error(f"the B-tree branch at page {page_number} has an invalid header")
+        children = _read_child_page_numbers(page, offsets_in_range)
 
         # Only the first and the last child can be partly outside the range.
         if start is not None:
-            yield from self._count(children.pop(0), depth - 1, start, None if children else end, sum_keys)
+            first_child = children.pop(0)
+            is_only_child = not children
+            yield from self._count(first_child, depth - 1, start, end if is_only_child else None, sum_keys)
         if end is not None and children:
             yield from self._count(children.pop(), depth - 1, None, end, sum_keys)
+        yield from self._count_whole_subtrees(children, depth - 1, sum_keys)
 
-        if depth == 2 and children:  # whole leaves remain, and their headers tell their key counts
-            keys = sum_keys(children)
-            if keys is not None:
-                yield keys
+    def _count_whole_subtrees(self, page_numbers: list[int], depth: int, sum_keys: _SumKeys) -> Iterator[int]:
+        """Yield numbers that add up to the count of all keys below the given pages."""
+        if depth == _LEAF_DEPTH and page_numbers:
+            key_count = sum_keys(page_numbers)
+            if key_count is not None:
+                yield key_count
                 return
 
-        for child in children:
-            yield from self._count(child, depth - 1, None, None, sum_keys)
+        for page_number in page_numbers:
+            yield from self._count(page_number, depth, None, None, sum_keys)
 
     def _leaves(
-        self, number: int, depth: int, bound: bytes | None, reverse: bool
+        self, page_number: int, depth: int, bound: bytes | None, reverse: bool
     ) -> Iterator[tuple[bytes, tuple[int, ...]]]:
-        """Yield the leaves below a page, each with the offsets of its nodes that lie past `bound`, in order."""
-        page, nodes = self._nodes(number, depth)
+        """Yield the B-tree's leaf pages below a page, in scan order, each with the offsets of its entries to visit.
+
+        These are the keys from `bound` on, or with `reverse` those below it, or all keys if `bound` is None.
+        """
+        page, node_offsets = self._read_node_offsets(page_number, depth)
         if bound is not None and reverse:
-            nodes = nodes[: _bisect_nodes(page, nodes, bound, depth)]
+            node_offsets = node_offsets[: _bisect_nodes(page, node_offsets, bound, depth)]
         elif bound is not None:
-            nodes = nodes[_first_node(page, nodes, bound, depth) :]
+            node_offsets = node_offsets[_index_of_first_node(page, node_offsets, bound, depth) :]
 
         if reverse:
-            nodes = nodes[::-1]
-        if depth == 1:
-            yield page, nodes
+            node_offsets = node_offsets[::-1]
+        if depth == _LEAF_DEPTH:
+            yield page, node_offsets
             return
 
-        for node in nodes:
-            low, high, _key_bytes = _NODE.unpack_from(page, node)
-            yield from self._leaves(high << 32 | low, depth - 1, bound, reverse)
-            bound = None  # the following children lie wholly past the bound
+        for node_offset in node_offsets:
+            low_bits, high_bits, _key_bytes = _NODE.unpack_from(page, node_offset)
+            child_page_number = high_bits << 32 | low_bits
+            yield from self._leaves(child_page_number, depth - 1, bound, reverse)
+            # Only the first child can contain the bound.
+            bound = None
 
-    def _nodes(self, number: int, depth: int) -> tuple[bytes, tuple[int, ...]]:
+    def _read_node_offsets(self, number: int, depth: int) -> tuple[bytes, tuple[int, ...]]:
         """Read and validate a leaf (depth 1) or branch page; return it with its node offsets.
 
         The page type is checked, because a leaf mistaken for a branch could cause a cycle.
         """
-        page = self._page(number, self._page_bytes)
+        page = self._read_page(number, self._page_bytes)
         _number, flags, end, nodes_at = _PAGE.unpack_from(page)
-        is_expected = 0 < depth <= _DEPTH_MAX and flags & _KINDS == (_LEAF if depth == 1 else _BRANCH)
+        is_expected = 0 < depth <= _DEPTH_MAX and flags & _KINDS == (_LEAF if depth == _LEAF_DEPTH else _BRANCH)
         if not (is_expected and _ONE_KEY_END <= end <= nodes_at):
             raise _corruption_error(f"page {number} has an invalid header")
         return page, struct.unpack_from(f"={(end - _PAGE.size) // 2}H", page, _PAGE.size)
 
-    def _page(self, number: int, size: int) -> bytes:
+    def _read_page(self, number: int, size: int) -> bytes:
         page = self._read(size, number * self._page_bytes) if number < _PAGES_MAX else b""
         if len(page) != size or _PAGE.unpack_from(page)[0] != number:
             raise _corruption_error(f"page {number} is truncated or has a wrong page number")
         return page
 
 
-def _first_node(page: bytes, nodes: tuple[int, ...], start: bytes, depth: int) -> int:
+def _read_child_page_numbers(branch_page: bytes, node_offsets: tuple[int, ...]) -> list[int]:
+    return [*chain.from_iterable(map(_CHILD.unpack_from, repeat(branch_page), node_offsets))]
+
+
+def _index_of_first_node(page: bytes, nodes: tuple[int, ...], start: bytes, depth: int) -> int:
     """Return the index of the first node that may hold `start`. In a branch, that child begins before `start`."""
     index = _bisect_nodes(page, nodes, start, depth)
-    return index - 1 if depth > 1 else index
+    return index - 1 if depth > _LEAF_DEPTH else index
 
 
 def _bisect_nodes(page: bytes, nodes: tuple[int, ...], bound: bytes, depth: int) -> int:
@@ -217,9 +240,10 @@ def _bisect_nodes(page: bytes, nodes: tuple[int, ...], bound: bytes, depth: int)
     def key_of(node: int) -> bytes:
         return page[node + _NODE.size : node + _NODE.size + _NODE.unpack_from(page, node)[2]]
 
-    if depth == 1:
+    if depth == _LEAF_DEPTH:
         return bisect_left(nodes, bound, key=key_of)
-    return bisect_right(nodes, bound, 1, key=key_of)  # the key of a branch's first node means nothing
+    # The search skips a branch's first node, whose key has no meaning.
+    return bisect_right(nodes, bound, 1, key=key_of)
 
 
 def _corruption_error(why: object) -> StorageDamaged:

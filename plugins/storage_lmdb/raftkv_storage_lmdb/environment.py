@@ -58,9 +58,9 @@ _TOO_LARGE_FOR_THE_SYSTEM: Final = (errno.ENOMEM, errno.EOVERFLOW, errno.EFBIG)
 
 
 def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = False) -> lmdb.Environment:
-    """Open the environment in `folder`, which must exist. Raises StorageError.
+    """Open the LMDB environment in `folder`, which must exist. Raises StorageError.
 
-    If the system refuses the map's size, halve it until the file would barely fit.
+    If the system refuses the memory map's size, halve it until the file would barely fit.
     """
     map_size = _map_size(folder, settings)
     smallest_size = _file_bytes(folder) + (1 << 20)
@@ -82,11 +82,17 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
             if error.code in _TOO_LARGE_FOR_THE_SYSTEM and map_size > smallest_size:
                 map_size = max(map_size // 2, smallest_size)
                 continue
-
-            # LMDB maps as much as the file's header says. If our own size would fit, the header claims too much.
-            if error.code == errno.ENOMEM and _file_bytes(folder) and can_map(map_size + _UNWRITTEN_BYTES_MAX):
-                raise _too_short(folder) from error
+            if error.code == errno.ENOMEM and _header_claims_too_much(folder, map_size):
+                raise _truncated_file_error(folder) from error
             raise to_storage_error(error, f"opening {folder}") from error
+
+
+def _header_claims_too_much(folder: Path, map_size: int) -> bool:
+    """Return whether a corrupt header explains why LMDB could not map the data file.
+
+    LMDB maps at least as much as the header says. So the header is at fault if the size that we asked for would fit.
+    """
+    return _file_bytes(folder) > 0 and can_map(map_size + _UNWRITTEN_BYTES_MAX)
 
 
 def extend_short_file(env: lmdb.Environment, folder: Path) -> None:
@@ -97,12 +103,12 @@ def extend_short_file(env: lmdb.Environment, folder: Path) -> None:
     size = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
     missing = size - _file_bytes(folder)
     if missing > _UNWRITTEN_BYTES_MAX:
-        raise _too_short(folder)
+        raise _truncated_file_error(folder)
     if missing > 0:
         os.truncate(folder / DATA_NAME, size)
 
 
-def _too_short(folder: Path) -> StorageDamaged:
+def _truncated_file_error(folder: Path) -> StorageDamaged:
     return StorageDamaged(f"lmdb: {folder / DATA_NAME} is far shorter than its header says")
 
 
@@ -137,8 +143,7 @@ def to_storage_error(error: lmdb.Error, operation: str) -> StorageError:
 
 
 def _map_size(folder: Path, settings: LmdbSettings) -> int:
-    """The initial map size: at least twice the file, so that the map is not full at the start, and at most
-    `size_max`."""
+    """Return the initial map size: at least twice the file, so that the map has room, and at most `size_max`."""
     size = settings.map_size
     while size < 2 * _file_bytes(folder):
         size *= 2

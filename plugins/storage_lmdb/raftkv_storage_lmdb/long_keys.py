@@ -43,7 +43,8 @@ def split(table: str, key: bytes) -> tuple[list[_Row], bytes]:
         branch = key[:BRANCH_BYTES]
         head = _TRIE_PREFIX + blake2b(table_prefix + branch, digest_size=POINTER_BYTES - len(_TRIE_PREFIX)).digest()
         branches.append((branch, head))
-        table_prefix = b""  # deeper branches begin with the previous head, which already depends on the table
+        # Deeper branches begin with the previous head, which already depends on the table.
+        table_prefix = b""
         key = head + key[BRANCH_BYTES:]
     return branches, key
 
@@ -71,38 +72,54 @@ def walk(
     *,
     btree: BTreeReader | None = None,
 ) -> Iterator[_Row]:
-    """Iterate over the rows in [start, end), reassembling long keys and chunked values.
+    """Yield the rows in [start, end), reassembling long keys and values that were split into chunks.
 
-    With `btree`, that reader replaces the cursor, and large values are truncated.
+    A value of exactly `POINTER_BYTES` may point to chunks. A key that is too long for LMDB is cut to `BRANCH_BYTES`,
+    and its value, of that same size, points to the rest. With `btree`, large values are truncated instead of loaded.
     """
     first = start[:BRANCH_BYTES]
     stop = _ABOVE_ALL_KEYS if end is None else end
     with txn.cursor(db) as cursor:
-        rows = btree.rows(stop if reverse else first, reverse) if btree else _seek(cursor, first, stop, reverse)
+        origin = stop if reverse else first
+        rows = btree.rows(origin, reverse) if btree else _seek(cursor, first, stop, reverse)
         for row in rows:
-            if not first <= row[0] < stop:
+            key, value = row
+            if not first <= key < stop:
                 return
-            if len(row[1]) != POINTER_BYTES:  # an ordinary row
+            if len(value) != POINTER_BYTES:
                 yield row
-            elif len(row[0]) < BRANCH_BYTES:  # the value points to chunks
-                yield row[0], reassemble(txn, row[1])
-            else:  # a branch: the rest of its keys follow `head` in the unnamed table
-                branch, head = row
-                low = start[BRANCH_BYTES:] if branch == first else b""
-                high = end[BRANCH_BYTES:] if end is not None and end.startswith(branch) else None
-                above_head = head.rstrip(b"\xff")
-                above_head = above_head[:-1] + bytes((above_head[-1] + 1,))
-                for key, value in walk(txn, None, head + low, above_head if high is None else head + high, reverse):
-                    yield branch + key[POINTER_BYTES:], value
+            elif len(key) < BRANCH_BYTES:
+                yield key, reassemble(txn, value)
+            else:
+                yield from _walk_branch(txn, key, value, start, end, reverse=reverse)
+
+
+def _walk_branch(
+    txn: Transaction[bytes], branch: bytes, head: bytes, start: bytes, end: bytes | None, *, reverse: bool
+) -> Iterator[_Row]:
+    """Yield the rows in [start, end) whose long keys begin with `branch`.
+
+    The rest of each key is stored in LMDB's unnamed table, with `head` as its prefix.
+    """
+    inner_start = head + start[BRANCH_BYTES:] if start.startswith(branch) else head
+    if end is not None and end.startswith(branch):
+        inner_end = head + end[BRANCH_BYTES:]
+    else:
+        stem = head.rstrip(b"\xff")
+        inner_end = stem[:-1] + bytes((stem[-1] + 1,))
+    for inner_key, value in walk(txn, None, inner_start, inner_end, reverse):
+        yield branch + inner_key[POINTER_BYTES:], value
 
 
 def _seek(cursor: Cursor[bytes], start: bytes, end: bytes, reverse: bool) -> Iterator[_Row]:
-    """Position the cursor and iterate forward from `start`, or backward from `end`, ignoring the other bound."""
+    """Position the cursor and iterate forward from `start`, or backward from below `end`. Ignores the other bound."""
     if not reverse:
         return cursor.iternext() if cursor.set_range(start) else iter(())
-    is_found = cursor.set_range(end[:BRANCH_BYTES])
-    if not is_found:
-        is_found = cursor.last()
-    elif cursor.key() >= end:  # otherwise it is the branch that `end` is in
-        is_found = cursor.prev()
-    return cursor.iterprev() if is_found else iter(())
+
+    # Long keys are cut to `BRANCH_BYTES`, so the row found here may still lead to keys below `end`.
+    is_positioned = cursor.set_range(end[:BRANCH_BYTES])
+    if not is_positioned:
+        is_positioned = cursor.last()
+    elif cursor.key() >= end:
+        is_positioned = cursor.prev()
+    return cursor.iterprev() if is_positioned else iter(())

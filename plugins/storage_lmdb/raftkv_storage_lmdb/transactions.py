@@ -115,18 +115,27 @@ class LmdbRead(_BaseTransaction):
         """Why the transaction is no longer usable; empty while it is open."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        """Return a key's value, following a long key to its leaf row and a pointer to its chunks."""
+        """Return a key's value, or None if the key does not exist.
+
+        A key that is too long for LMDB is stored under a derived key. A value of `POINTER_BYTES` may point to chunks.
+        """
         db = self._tables[table]
         txn = self.txn
         try:
-            value = txn.get(key, None, db) if len(key) < BRANCH_BYTES else txn.get(split(table, key)[1])
+            if len(key) < BRANCH_BYTES:
+                value = txn.get(key, None, db)
+            else:
+                _branches, derived_key = split(table, key)
+                value = txn.get(derived_key)
             if value is None:
                 return None
             size = len(value)
-            if size > LARGE_VALUE_BYTES:  # too late for this one, but more are likely to follow
+            if size > LARGE_VALUE_BYTES:
+                # Read-ahead comes too late for this value, but more large ones are likely to follow.
                 self._owner.read_ahead.begin()
             return value if size != POINTER_BYTES else reassemble(txn, value)
         except lmdb.Error as error:
+            # Enlarging the memory map replaces the transaction, and the read can then be repeated.
             self._raise_unless_renewed(txn, error)
             return self.get(table, key)
 
@@ -143,21 +152,26 @@ class LmdbRead(_BaseTransaction):
             return self.get_many(table, keys)
 
     def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
-        """List keys without reading values. If a long key's branch is among them, fall back on `scan`."""
+        """Return up to `limit` keys in [start, end), without reading their values if possible."""
         if limit > LONG_SCAN_ROWS:
             self._owner.read_ahead.begin()
         txn = self.txn
         try:
             with txn.cursor(self._tables[table]) as cursor:
-                is_found = cursor.set_range(start[:BRANCH_BYTES])
-                keys = [*islice(cursor.iternext(values=False), limit)] if is_found else []
-            del keys[bisect_left(keys, end) :]  # quicker than comparing each key
-            has_branch = has_long_keys(txn) and BRANCH_BYTES in map(len, keys)
+                is_positioned = cursor.set_range(start[:BRANCH_BYTES])
+                keys = [*islice(cursor.iternext(values=False), limit)] if is_positioned else []
+            # Cutting the list once is quicker than comparing each key with `end`.
+            del keys[bisect_left(keys, end) :]
+            has_truncated_key = has_long_keys(txn) and BRANCH_BYTES in map(len, keys)
         except lmdb.Error as error:
+            # Enlarging the memory map replaces the transaction, and the read can then be repeated.
             self._raise_unless_renewed(txn, error)
             return self.scan_keys(table, start, end, limit)
 
-        return super().scan_keys(table, start, end, limit) if has_branch else keys
+        if has_truncated_key:
+            # Only a full scan reassembles keys that were too long for LMDB.
+            return super().scan_keys(table, start, end, limit)
+        return keys
 
     def count_keys(self, table: str, start: bytes, end: bytes) -> Iterator[int]:
         """Count keys from the leaf page headers, or with a cursor if the range is short.
@@ -194,7 +208,7 @@ class LmdbRead(_BaseTransaction):
             key, value = row
             if len(value) > _UNREAD_BYTES_MIN:
                 start, rest_end = _range_after(key, start, end, reverse)
-                # so that no truncated value looks like a chunk pointer
+                # A truncated value must be longer than a chunk pointer, or it would be mistaken for one.
                 btree = self._owner.btree(self, table, max(head_bytes, POINTER_BYTES + 1))
                 yield from self._scan(db, start, rest_end, reverse, btree)
                 return
@@ -206,7 +220,10 @@ class LmdbRead(_BaseTransaction):
     def _scan(
         self, db: _Database, start: bytes, end: bytes | None, reverse: bool, btree: BTreeReader | None = None
     ) -> _Rows:
-        """Yield the rows of a range, and turn on read-ahead for a long scan. After a map resize, it resumes."""
+        """Yield the rows in [start, end), with the kernel's read-ahead turned on for large values and long scans.
+
+        With `btree`, that reader replaces LMDB's cursor. It skips large values, so read-ahead would not help.
+        """
         row = None
         while True:
             txn = self.txn
@@ -217,7 +234,7 @@ class LmdbRead(_BaseTransaction):
                         self._owner.read_ahead.begin()
                     yield row
 
-                # The scan is long: keep read-ahead on, by renewing it after every `LONG_SCAN_ROWS` rows.
+                # Read-ahead expires, so a long scan renews it. The inner loop avoids a check for every row.
                 for row in rows:
                     if btree is None:
                         self._owner.read_ahead.begin()
@@ -229,7 +246,8 @@ class LmdbRead(_BaseTransaction):
             except lmdb.Error as error:
                 self._raise_unless_renewed(txn, error)
 
-            if row is not None:  # the map was resized: resume after the last row that was yielded
+            # Enlarging the memory map has replaced the transaction. Resume after the last row that was yielded.
+            if row is not None:
                 start, end = _range_after(row[0], start, end, reverse)
 
     def close(self) -> None:
@@ -268,8 +286,8 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         self._txn: Transaction[bytes] | None = txn
         self._tables = tables
         self._budget = budget
-        self._broken: StorageError | None = None
-        self._written: list[Callable[[], Any]] = []
+        self._failure: StorageError | None = None
+        self._writes_to_replay: list[Callable[[], Any]] = []
         self._chunked_rows = 0
         """The number of values that this transaction has split into chunks."""
         self._has_chunks = has_chunks(txn)
@@ -293,7 +311,8 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         try:
             yield from walk(self._require_txn(), db, start, end, reverse)
         except lmdb.Error as error:
-            self._require_txn()  # raises if the transaction is closed
+            # If the transaction was closed, this raises the clearer error.
+            self._require_txn()
             raise to_storage_error(error, "reading") from error
 
     def put(self, table: str, key: bytes, value: bytes) -> None:
@@ -302,13 +321,14 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
     def put_many(self, table: str, rows: Iterable[tuple[bytes, bytes]]) -> None:
         db = self._tables[table]
         rows = [*rows]
-        if set(map(type, rows)) - {tuple}:  # LMDB only accepts tuples
+        # LMDB accepts rows only as tuples.
+        if set(map(type, rows)) - {tuple}:
             rows = [(key, value) for key, value in rows]
 
         longest_key, sizes = self._check_limits(table, rows)
         try:
             if longest_key >= BRANCH_BYTES:
-                self._put_long(table, [row for row in rows if len(row[0]) >= BRANCH_BYTES])
+                self._put_long_keys(table, [row for row in rows if len(row[0]) >= BRANCH_BYTES])
                 rows = [row for row in rows if len(row[0]) < BRANCH_BYTES]
             self._put_values(db, rows, sizes)
         except lmdb.Error as error:
@@ -318,7 +338,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         db = self._tables[table]
         try:
             if len(key) >= BRANCH_BYTES:
-                return self._delete_long(table, key)
+                return self._delete_long_key(table, key)
             if self._has_chunks:
                 self._delete_chunks(db, [key])
             return bool(self._write(lambda: self._require_txn().delete(key, b"", db)))
@@ -326,13 +346,15 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             raise self._mark_failed(to_storage_error(error, f"deleting from table {table}")) from error
 
     def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
+        """Delete rows, together with the extra rows that hold the rest of long keys and the chunks of values."""
         db = self._tables[table]
         keys = list(keys)
         try:
-            if max(map(len, keys), default=0) >= BRANCH_BYTES:
+            has_long_key = max(map(len, keys), default=0) >= BRANCH_BYTES
+            if has_long_key:
                 for key in keys:
                     if len(key) >= BRANCH_BYTES:
-                        self._delete_long(table, key)
+                        self._delete_long_key(table, key)
                 keys = [key for key in keys if len(key) < BRANCH_BYTES]
             if self._has_chunks:
                 self._delete_chunks(db, keys)
@@ -342,9 +364,9 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
 
     def commit(self) -> None:
         self._require_txn()
-        if self._broken is not None:
+        if self._failure is not None:
             self.close()
-            raise StorageError(f"lmdb: not committed, because an earlier write failed: {self._broken}")
+            raise StorageError(f"lmdb: not committed, because an earlier write failed: {self._failure}")
         try:
             self._write(lambda: self._require_txn().commit())
         except lmdb.Error as error:
@@ -355,7 +377,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
     def close(self) -> None:
         if self._txn is not None:
             self._abort()
-            self._written.clear()
+            self._writes_to_replay.clear()
             self._owner.end_write()
 
     # ---------------------------------------------------------------- calls of LMDB
@@ -377,7 +399,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
 
     def _write(self, work: Callable[[], Any]) -> Any:
         """Execute a write. If the map is full, enlarge it and repeat the transaction. Raises LMDB's errors."""
-        self._written.append(work)
+        self._writes_to_replay.append(work)
         to_do = [work]
         while True:
             try:
@@ -385,10 +407,11 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             except lmdb.MapFullError as error:
                 if not self._owner.can_grow():
                     raise
-                error.__traceback__ = None  # it refers to the transaction; see `_abort`
+                # The traceback refers to the transaction, and would keep `_abort` from ending it at once.
+                error.__traceback__ = None
             self._abort()
             self._txn = self._owner.grow_and_begin()
-            to_do = self._written
+            to_do = self._writes_to_replay
 
     def _abort(self) -> None:
         """Abort the LMDB transaction. py-lmdb's `abort` waits until no thread reads, which may never happen.
@@ -404,7 +427,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
 
     # ---------------------------------------------------------------- long keys
 
-    def _put_long(self, table: str, rows: list[tuple[bytes, bytes]]) -> None:
+    def _put_long_keys(self, table: str, rows: list[tuple[bytes, bytes]]) -> None:
         """Write rows with long keys: any missing branches of the trie (`long_keys.py`), then the leaves."""
         top_branches: dict[bytes, bytes] = {}
         deeper_branches: dict[bytes, bytes] = {}
@@ -419,7 +442,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         self._put(None, [*deeper_branches.items()], overwrite=False)
         self._put_values(None, leaves, [len(value) for _leaf, value in leaves])
 
-    def _delete_long(self, table: str, key: bytes) -> bool:
+    def _delete_long_key(self, table: str, key: bytes) -> bool:
         """Delete a long key's leaf row and its unused branches; return whether the key existed."""
         branches, leaf = split(table, key)
         if self._has_chunks:
@@ -436,20 +459,25 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         if self._has_chunks:
             self._delete_chunks(db, [key for key, _value in rows])
         if POINTER_BYTES in sizes or max(sizes, default=0) > self._budget.chunk_bytes:
-            rows = self._split_long_rows(rows)
+            rows = self._chunk_large_values(rows)
         self._put(db, rows)
 
-    def _split_long_rows(self, rows: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """Chunk the large values for which the file cannot grow, and return the rows with pointers in their place."""
-        fitting = []
-        for key, value in dict(rows).items():
-            fits = len(value) <= self._budget.chunk_bytes
-            if not fits:
+    def _chunk_large_values(self, rows: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+        """Return the rows with a pointer to chunks in place of each value that cannot be stored whole.
+
+        A large value needs adjacent pages, for which the file may have to grow. Small chunks fit into any free pages.
+        """
+        stored_rows = []
+        last_value_by_key = dict(rows)
+        for key, value in last_value_by_key.items():
+            can_stay_whole = True
+            if len(value) > self._budget.chunk_bytes:
                 self._budget.growth_bytes -= len(value) + self._budget.chunk_bytes
-                fits = self._budget.growth_bytes >= 0
-            stored = value if fits and not is_pointer(value) else self._put_chunks(value)
-            fitting.append((key, stored))
-        return fitting
+                can_stay_whole = self._budget.growth_bytes >= 0
+            # A value that looks like a pointer is chunked too, or a read would follow it.
+            stored = value if can_stay_whole and not is_pointer(value) else self._put_chunks(value)
+            stored_rows.append((key, stored))
+        return stored_rows
 
     def _put_chunks(self, value: bytes) -> bytes:
         pointer, rows = split_value(value, self._require_txn().id(), self._chunked_rows, self._budget.chunk_bytes)
@@ -467,7 +495,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
     # ---------------------------------------------------------------- admission
 
     def _check_limits(self, table: str, rows: list[tuple[bytes, bytes]]) -> tuple[int, list[int]]:
-        """Refuse rows that exceed RaftKV's size limits, or would use the reserved space.
+        """Fail the transaction if rows exceed RaftKV's size limits, or the space that is left.
 
         Returns the size of the longest key, and the sizes of the values.
         """
@@ -477,19 +505,16 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         value_sizes = [len(value) for _key, value in rows]
         longest_key = max(key_sizes)
         if min(key_sizes) < 1 or longest_key > LONG_TABLE_KEY_BYTES_MAX:
-            raise self._mark_failed(
-                StorageError(
-                    f"lmdb: a key for table {table} is empty or longer than {LONG_TABLE_KEY_BYTES_MAX} bytes"
-                )
-            )
+            message = f"lmdb: a key for table {table} is empty or longer than {LONG_TABLE_KEY_BYTES_MAX} bytes"
+            raise self._mark_failed(StorageError(message))
         if max(value_sizes) > LARGE_ROW_BYTES_MAX:
-            raise self._mark_failed(
-                StorageError(f"lmdb: a row for table {table} is longer than {LARGE_ROW_BYTES_MAX} bytes")
-            )
+            message = f"lmdb: a row for table {table} is longer than {LARGE_ROW_BYTES_MAX} bytes"
+            raise self._mark_failed(StorageError(message))
 
         if self._budget.put_bytes is not None:
             self._budget.put_bytes -= sum(key_sizes) + sum(value_sizes) + _ROW_COST_BYTES * len(rows)
-            if self._budget.put_bytes < 0:
+            is_space_exhausted = self._budget.put_bytes < 0
+            if is_space_exhausted:
                 raise self._mark_failed(
                     StorageFull(
                         "lmdb: the store is full except for its emergency reserve; delete rows, free space on the "
@@ -500,5 +525,5 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         return longest_key, value_sizes
 
     def _mark_failed(self, error: StorageError) -> StorageError:
-        self._broken = error
+        self._failure = error
         return error

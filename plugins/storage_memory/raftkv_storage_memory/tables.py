@@ -1,16 +1,16 @@
 """Multi-version tables for the memory engine: current rows in dicts, older versions in per-snapshot undo logs.
 
 Each table has a dictionary with the newest rows, and a sorted index of its keys. A snapshot copies nothing: it is a
-*pin* on a commit. While pins are open, each commit saves the rows that it replaces in the *notes* (the undo log) of
+*pin* on a commit. While pins are open, each commit saves the rows that it replaces in the *undo log* of
 the newest pin (None: there was no row), unless that pin already has an older state. A snapshot therefore reads its
-own pin's notes, then those of each newer pin, then the newest rows. A pin that closes passes its notes to the next
+own pin's log, then that of each newer pin, then the newest rows. A pin that closes passes its log to the next
 older one. As a result,
 
 - a commit costs as much as the rows it writes, regardless of the number and age of snapshots;
 - a read costs one more look-up per pin between it and the newest rows (usually two: apply's and a backup's);
 - an open snapshot keeps each row that was replaced since in memory, once.
 
-A key that exists only in some pin's notes stays in the index as a *tombstone*, so that all snapshots share one index.
+A key that exists only in some undo log stays in the index as a *tombstone*, so that all snapshots share one index.
 
 Threads: one writer, any number of readers. The lock is held for one chunk of a scan or one slice of a commit, never
 for a whole scan or commit. A get takes no lock, because a signal handler may interrupt it and then wait for the
@@ -40,16 +40,16 @@ _Rows = dict[bytes, "bytes | None"]
 
 
 class Pin:
-    """A commit that open snapshots read from. `notes` is its undo log: the rows replaced since, by table."""
+    """A commit that open snapshots read from. Its undo log holds the rows replaced since, by table."""
 
-    __slots__ = ("commit", "newer", "notes", "older", "open")
+    __slots__ = ("commit", "newer", "older", "open", "undo_log")
 
     def __init__(self, commit: int, older: Pin | None) -> None:
         self.commit = commit
         self.older = older
         self.newer: Pin | None = None
         self.open = 1
-        self.notes: dict[str, _Rows] = {}
+        self.undo_log: dict[str, _Rows] = {}
 
 
 class _Table:
@@ -106,29 +106,34 @@ class MemoryTables:
     def _scan(
         self, table: _Table, start: bytes, end: bytes | None, reverse: bool, pin_now: Callable[[], Pin]
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of a range in growing chunks, and hold the lock only while a chunk is copied."""
-        chunk = _CHUNK_ROWS_FIRST
+        """Yield the rows in [start, end) as of the snapshot that `pin_now` returns.
+
+        The lock is held only while a chunk of rows is copied. Chunks grow, so that a short scan stays cheap.
+        """
+        chunk_rows = _CHUNK_ROWS_FIRST
         while True:
             self.check_open()
             with self._lock:
                 pin = pin_now()
                 if reverse:
-                    keys = table.index.descending(start, end, chunk)
+                    keys = table.index.descending(start, end, chunk_rows)
                 else:
-                    keys = table.index.ascending(start, end, chunk)
+                    keys = table.index.ascending(start, end, chunk_rows)
                 rows = [(key, _row_at(table, key, pin)) for key in keys]
 
             for key, row in rows:
+                # All snapshots share the index, so it has keys that do not exist in this one.
                 if row is not None:
                     yield key, row
 
-            if len(keys) < chunk:
+            is_last_chunk = len(keys) < chunk_rows
+            if is_last_chunk:
                 return
             if reverse:
                 end = keys[-1]
             else:
                 start = keys[-1] + b"\x00"
-            chunk = min(2 * chunk, _CHUNK_ROWS_MAX)
+            chunk_rows = min(2 * chunk_rows, _CHUNK_ROWS_MAX)
 
     # ---------------------------------------------------------------- snapshots
 
@@ -160,8 +165,8 @@ class MemoryTables:
                 self._newest_pin = older
 
             if older is not None:
-                # Merge first, or a concurrent get could find the notes in neither pin.
-                _merge_notes(pin.notes, older.notes)
+                # Merge first, or a concurrent get could find the old rows in neither pin.
+                _merge_undo_logs(pin.undo_log, older.undo_log)
                 older.newer = newer
             else:
                 self._drop_tombstones(pin)
@@ -177,13 +182,10 @@ class MemoryTables:
 
     def _drop_tombstones(self, oldest: Pin) -> None:
         """After the oldest snapshot has closed, remove from the index the deleted keys that only it could see."""
-        for name, notes in oldest.notes.items():
+        for name, replaced_rows in oldest.undo_log.items():
             table = self._tables[name]
-            for key in notes.keys() & table.tombstones:
-                pin = oldest.newer
-                while pin is not None and pin.notes.get(name, {}).get(key) is None:
-                    pin = pin.newer
-                if pin is None:
+            for key in replaced_rows.keys() & table.tombstones:
+                if not _is_kept_for_snapshot(name, key, oldest.newer):
                     table.tombstones.remove(key)
                     table.index.remove(key)
 
@@ -217,36 +219,37 @@ class MemoryTables:
             self.unpin(before)
 
     def _replace(self, name: str, chunk: list[tuple[bytes, bytes | None]]) -> None:
-        """Write rows to a table, and keep what they replace for the open snapshots."""
+        """Write rows to the table `name`, and save what they replace for the open snapshots. None deletes a row."""
         table = self._tables[name]
         rows = table.rows
         index = table.index
         tombstones = table.tombstones
-        assert self._newest_pin is not None  # `apply` holds a pin
-        notes = self._newest_pin.notes.setdefault(name, {})
-        grown = 0
-        for key, row in chunk:
-            old = rows.get(key)
-            if key not in notes:
-                notes[key] = old
-            if old is not None:
-                grown -= len(key) + len(old) + ROW_COST_BYTES
+        assert self._newest_pin is not None, "`apply` holds a pin"
+        undo_log = self._newest_pin.undo_log.setdefault(name, {})
+        added_bytes = 0
+        for key, new_row in chunk:
+            old_row = rows.get(key)
+            if key not in undo_log:
+                undo_log[key] = old_row
+            if old_row is not None:
+                added_bytes -= len(key) + len(old_row) + ROW_COST_BYTES
 
-            if row is None:
-                if old is not None:
+            if new_row is None:
+                if old_row is not None:
                     del rows[key]
+                    # The key stays in the index, because older snapshots must still find it.
                     tombstones.add(key)
                 continue
 
-            rows[key] = row
-            grown += len(key) + len(row) + ROW_COST_BYTES
-            if old is None:
+            rows[key] = new_row
+            added_bytes += len(key) + len(new_row) + ROW_COST_BYTES
+            if old_row is None:
                 if key in tombstones:
                     tombstones.remove(key)
                 else:
                     index.add(key)
 
-        self.used_bytes += grown
+        self.used_bytes += added_bytes
 
     # ---------------------------------------------------------------- lifecycle
 
@@ -274,28 +277,36 @@ class MemoryTables:
 def _row_at(table: _Table, key: bytes, pin: Pin | None) -> bytes | None:
     """Return a row as the snapshot `pin` sees it: from the oldest undo log since then, or else the live row.
 
-    This needs no lock, as it reads in the opposite order of the writer. The writer saves a note before it replaces
-    the live row, and merges a closed pin's notes into the older pin before it unlinks the closed pin.
+    This needs no lock, as it reads in the opposite order of the writer. The writer saves the old row before it
+    replaces the live row, and merges a closed pin's log into the older pin before it unlinks the closed pin.
     """
     live_row = table.rows.get(key)
     while pin is not None:
         newer = pin.newer
-        notes = pin.notes.get(table.name)
-        if notes is not None and key in notes:
-            return notes[key]
+        undo_log = pin.undo_log.get(table.name)
+        if undo_log is not None and key in undo_log:
+            return undo_log[key]
         pin = newer
     return live_row
 
 
-def _merge_notes(notes: dict[str, _Rows], older: dict[str, _Rows]) -> None:
+def _is_kept_for_snapshot(table_name: str, key: bytes, pin: Pin | None) -> bool:
+    """Return whether the undo log of `pin`, or of a newer pin, holds a row for `key`."""
+    while pin is not None and pin.undo_log.get(table_name, {}).get(key) is None:
+        pin = pin.newer
+    return pin is not None
+
+
+def _merge_undo_logs(closing_log: dict[str, _Rows], older_log: dict[str, _Rows]) -> None:
     """Merge a closing snapshot's undo log into that of the next older snapshot, whose entries take precedence."""
-    for name, rows in notes.items():
-        older_rows = older.get(name)
+    for table_name, rows in closing_log.items():
+        older_rows = older_log.get(table_name)
         if older_rows is None:
-            older[name] = rows
-        elif len(older_rows) < len(rows):  # copy the smaller log into the larger
+            older_log[table_name] = rows
+        elif len(older_rows) < len(rows):
+            # Copying the smaller log into the larger one takes less time under the lock.
             rows.update(older_rows)
-            older[name] = rows
+            older_log[table_name] = rows
         else:
             for key, row in rows.items():
                 older_rows.setdefault(key, row)

@@ -99,7 +99,8 @@ class SkipRevisions(AdminOperation, frozen=True):
     audit_name = "skip_revisions"
 
     def check(self) -> None:
-        check_number("a revision", self.revision, "bad_revision", maximum=1 << 52)  # JSON is exact up to 2^53
+        # The limit leaves room below 2^53, beyond which many JSON parsers round numbers.
+        check_number("a revision", self.revision, "bad_revision", maximum=1 << 52)
 
     def audit_facts(self) -> Mapping[str, Any]:
         return {"up_to": self.revision}
@@ -246,9 +247,10 @@ class Genesis(NodeOperation, frozen=True):
     settings: dict[str, int]
     base_revision: int
     base: Sequence[int]
-    """The fields of a `Base`."""
+    """The fields of a `Base`, which describes the data that the log starts from."""
 
     def check(self) -> None:
+        """Raise InvalidRequest unless this is a valid first command for a new Raft log."""
         check_id("a cluster's id", self.cluster_id)
         check_id("a history's id", self.history_id)
         if type(self.row_format) is not int or self.row_format not in limits.FORMATS_READABLE:
@@ -261,16 +263,20 @@ class Genesis(NodeOperation, frozen=True):
             raise InvalidRequest("the bootstrap command must include every setting", code="bad_setting")
 
         check_number("a base revision", self.base_revision, "bad_revision")
+        self._check_base()
+
+    def _check_base(self) -> None:
+        """Validate the description of the data that the log starts from, such as a restored backup."""
         if type(self.base) not in (list, tuple, Base) or len(self.base) != len(Base._fields):
             raise InvalidRequest("bootstrap `base` must hold a revision, a clock and two digests", code="bad_base")
 
-        revision, clock_ms, *digests = self.base
-        check_number("the base's revision", revision, "bad_base")
+        data_revision, clock_ms, *digests = self.base
+        check_number("the base's revision", data_revision, "bad_base")
         check_number("the base's clock", clock_ms, "bad_base")
         check_digests(digests, "bad_base")
-        if revision > self.base_revision:
+        if data_revision > self.base_revision:
             raise InvalidRequest(
-                f"a cluster cannot start at revision {self.base_revision}, below that of its data ({revision})",
+                f"a cluster cannot start at revision {self.base_revision}, below that of its data ({data_revision})",
                 code="bad_base",
             )
 

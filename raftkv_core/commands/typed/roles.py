@@ -76,16 +76,17 @@ class _PermissionsChange(_RoleChange, frozen=True):
     """Each has the fields of `Permission`."""
 
     def check(self) -> None:
+        """Raise InvalidRequest unless the role's name is valid, and each row holds the fields of a `Permission`."""
         super().check()
         if type(self.permission_rows) not in (list, tuple) or len(self.permission_rows) > RULES_MAX:
             raise InvalidRequest(f"a role needs a list of at most {RULES_MAX} rules", code="bad_rule")
         for row in self.permission_rows:
             if not isinstance(row, list | tuple) or len(row) != len(Permission._fields):
                 raise InvalidRequest(f"a permission needs fields {', '.join(Permission._fields)}", code="bad_type")
-        for each in self.permissions():
-            check_bound(each.key)
-            check_bound(each.range_end)
-            check_flag("writes", each.writes)
+        for permission in self.permissions():
+            check_bound(permission.key)
+            check_bound(permission.range_end)
+            check_flag("writes", permission.writes)
 
     def permissions(self) -> list[Permission]:
         return [Permission(*row) for row in self.permission_rows]
