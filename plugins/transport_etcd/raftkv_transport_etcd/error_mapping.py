@@ -40,7 +40,9 @@ _TOO_MANY: Final = GrpcStatus.RESOURCE_EXHAUSTED, "etcdserver: too many requests
 _NEVER_SENT: Final = GrpcStatus.UNAVAILABLE, "there is no connection available"
 """The error that makes Go's client retry a write on the next member. None of etcd's own errors does."""
 
-_IN_PARTS: Final = "; take smaller ranges. To delete many keys, run `raftkv delete --prefix PREFIX`, and repeat this"
+_SMALLER_RANGES_ADVICE: Final = (
+    "; take smaller ranges. To delete many keys, run `raftkv delete --prefix PREFIX`, and repeat this"
+)
 
 _BY_CODE: Final = {
     "empty_key": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: key is not provided"),
@@ -109,28 +111,38 @@ class Failure(NamedTuple):
 
 
 def failure_of(error: Exception, *, is_write: bool = False) -> Failure:
-    """Convert any exception to an etcd-compatible error, and log it if it indicates a bug.
+    """Convert any exception to the gRPC status, text and headers that etcd's clients expect. Logs a bug.
 
-    Only the code `no_leader` becomes etcd's "no leader": clients give a watch up after that text, and resume it after
-    any other. `is_write` says that the call changes the store with at most one command, which is its last step that
-    can fail. Only then does `node_away` prove that the whole call may be repeated.
+    `is_write` says that the call changes the store with at most one command, as its last step that can fail.
     """
-    if not isinstance(error, (errors.RequestError, errors.StorageDamaged)):  # the storage reader has reported it
+    # Corruption is no bug, and the storage reader has already reported it.
+    if not isinstance(error, (errors.RequestError, errors.StorageDamaged)):
         _logger.error("internal error in an etcd API request", exc_info=error)
     request_error = to_request_error(error)
     detail = str(request_error)[:TEXT_CHARACTERS_MAX]
-    if request_error.code == "too_large" and "touches more than" in detail:
-        detail += _IN_PARTS
+    touches_too_many_keys = request_error.code == "too_large" and "touches more than" in detail
+    if touches_too_many_keys:
+        detail += _SMALLER_RANGES_ADVICE
 
-    otherwise = GrpcStatus.UNAVAILABLE if request_error.retryable else GrpcStatus.FAILED_PRECONDITION, ""
-    status, text = _BY_CODE.get(request_error.code) or _BY_KIND.get(type(request_error), otherwise)
-    if is_write and request_error.code == "node_away":
-        status, text = _NEVER_SENT
-
-    headers = {b"raftkv-code": request_error.code, b"raftkv-outcome": request_error.outcome, b"raftkv-detail": detail}
-    return Failure(
-        status, text or f"raftkv: {detail}", tuple((name, printable(each)) for name, each in headers.items())
+    status, etcd_text = _find_status_and_text(request_error, is_write=is_write)
+    headers = (
+        (b"raftkv-code", printable(request_error.code)),
+        (b"raftkv-outcome", printable(request_error.outcome)),
+        (b"raftkv-detail", printable(detail)),
     )
+    return Failure(status, etcd_text or f"raftkv: {detail}", headers)
+
+
+def _find_status_and_text(error: errors.RequestError, *, is_write: bool) -> tuple[GrpcStatus, str]:
+    """Return the gRPC status for an error, with etcd's text for it, or "" if etcd has no such error.
+
+    Only the code `no_leader` becomes etcd's "no leader", because clients give up a watch after that text.
+    """
+    if is_write and error.code == "node_away":
+        # The write's only command never reached the node, so the client may safely repeat the whole call.
+        return _NEVER_SENT
+    fallback_status = GrpcStatus.UNAVAILABLE if error.retryable else GrpcStatus.FAILED_PRECONDITION
+    return _BY_CODE.get(error.code) or _BY_KIND.get(type(error), (fallback_status, ""))
 
 
 def printable(text: str) -> bytes:

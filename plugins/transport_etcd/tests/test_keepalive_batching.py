@@ -1,8 +1,8 @@
-"""Renewals of several streams share a command."""
+"""RenewalBatcher of several streams share a command."""
 
 import asyncio
 
-from raftkv_transport_etcd.services.keepalive_batching import Renewals
+from raftkv_transport_etcd.services.keepalive_batching import RenewalBatcher
 
 from raftkv_core import commands
 from raftkv_server.auth import Access, Administration, Forbidden
@@ -13,7 +13,7 @@ def test_batched_keepalive_failure_affects_only_its_stream():
     """Another name's lease fails only the stream that sent it, and a stream that ends takes no other with it."""
 
     async def scenario():
-        store, renewals = MachineStore(), Renewals()
+        store, renewals = MachineStore(), RenewalBatcher()
         token = (await Administration(store).add("red", write=["red/*"]))["token"]
         await (access := Access(store)).start()
         red = access.door(names=True).enter(token.encode())

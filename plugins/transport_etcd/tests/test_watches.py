@@ -290,7 +290,7 @@ def test_progress_notifications_are_sent_only_on_request(serve):
 @pytest.mark.parametrize("fragment", [False, True])
 def test_revision_is_split_only_if_the_client_allows_fragments(server, stream, monkeypatch, fragment):
     """Between revisions, a long run of events is split for every client."""
-    monkeypatch.setattr(events, "RUN_BYTES", 250)
+    monkeypatch.setattr(events, "BATCH_BYTES", 250)
     for _ in range(2):
         server.apply(commands.txn([], commands.op_puts([b"a", b"b", b"c"], [bytes(200)] * 3)))
     create(stream, **ALL, start_revision=2, fragment=fragment)

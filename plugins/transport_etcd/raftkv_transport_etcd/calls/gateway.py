@@ -74,40 +74,43 @@ class Gateway:
         return message_of(kind, document)
 
     def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
-        """Decode and consume up to `count_max` complete JSON documents from the start of the body."""
-        found: list[RequestT] = []
-        while len(found) < count_max and exchange.body:
-            text = exchange.body[:STREAMED_BYTES_MAX].decode("latin-1")  # one character per byte; no field holds text
-            blank = len(text) - len(text.lstrip())
-            if blank:
-                exchange.take(blank)
+        """Decode and consume up to `count_max` complete JSON documents from the start of a streamed request body."""
+        decoded: list[RequestT] = []
+        while len(decoded) < count_max and exchange.body:
+            # Latin-1 keeps one character per byte. It garbles nothing, because streamed requests have no text fields.
+            text = exchange.body[:STREAMED_BYTES_MAX].decode("latin-1")
+            leading_whitespace = len(text) - len(text.lstrip())
+            if leading_whitespace:
+                exchange.take(leading_whitespace)
                 continue
 
             try:
                 document, length = _decode_first(text)
             except (ValueError, RecursionError):
                 may_be_incomplete = not exchange.is_complete and len(text) < STREAMED_BYTES_MAX
-                if found or may_be_incomplete:  # the next call sees this document again
+                if decoded or may_be_incomplete:
+                    # The valid requests are served first. The next call tries this document again.
                     break
                 raise InvalidRequest(
                     f"each request in a stream must be JSON of at most {STREAMED_BYTES_MAX} bytes", code="malformed"
                 ) from None
 
-            found.append(message_of(kind, document))
+            decoded.append(message_of(kind, document))
             exchange.take(length)
 
-        return found
+        return decoded
 
     def answer(self, exchange: Exchange, response: Message) -> None:
         if response.ByteSize() <= PART_BYTES:
             exchange.answer(_OK, _encode(document_of(response)))
         else:
-            exchange.defer(_gather(parts_of(response), partial(exchange.answer, _OK)))
+            exchange.defer(_concatenate_and_send(parts_of(response), partial(exchange.answer, _OK)))
 
     async def answer_long(self, exchange: Exchange, response: LongRange) -> None:
         """Send a large range as one JSON object, in chunks, yielding to other clients in between."""
         exchange.begin(_OK)
-        gathered = bytearray(_encode(document_of(response.summary))[:-1])  # without its closing brace
+        # The summary's closing brace is cut off, so that the rows can follow inside the same object.
+        gathered = bytearray(_encode(document_of(response.summary))[:-1])
         separator = b',"kvs":['
         async for part in response.parts:
             until = monotonic() + TIME_SLICE_S
@@ -132,11 +135,11 @@ class Gateway:
         if len(response) <= PART_BYTES and not exchange.deferred:
             exchange.send(_encode({"result": document_of(message)}) + b"\n")
         else:
-            exchange.defer(_gather(chain([b'{"result":'], parts_of(message), [b"}\n"]), exchange.send))
+            exchange.defer(_concatenate_and_send(chain([b'{"result":'], parts_of(message), [b"}\n"]), exchange.send))
 
     def end(self, exchange: Exchange) -> None:
         if exchange.has_begun:
-            exchange.defer(_gather([], lambda _nothing: exchange.end()))
+            exchange.defer(_concatenate_and_send([], lambda _nothing: exchange.end()))
         else:
             exchange.answer(_OK, b"")
 
@@ -153,7 +156,7 @@ class Gateway:
             answer_document(exchange, status, {"error": text, "message": text, "code": code}, *failure.headers)
 
 
-def _gather(parts: Iterable[bytes], send: Callable[[bytes], None]) -> Iterator[None]:
+def _concatenate_and_send(parts: Iterable[bytes], send: Callable[[bytes], None]) -> Iterator[None]:
     """Concatenate `parts` and send them, yielding after each time slice so that other clients are served."""
     gathered = bytearray()
     until = monotonic() + TIME_SLICE_S

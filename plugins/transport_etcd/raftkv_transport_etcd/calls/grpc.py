@@ -19,10 +19,11 @@ __all__ = ["Grpc"]
 
 _PREFIX: Final = Struct(">BL")
 """The gRPC message prefix: the compression flag and the message length."""
+_PREFIX_BYTES: Final = _PREFIX.size
 _TYPE: Final = b"content-type", b"application/grpc"
 _BEGIN: Final = Fields(200, _TYPE)
 _OK: Final = Fields(None, (b"grpc-status", b"0"))
-_NOTHING: Final = Fields(200, _TYPE, (b"grpc-status", b"0"))
+_EMPTY_STREAM: Final = Fields(200, _TYPE, (b"grpc-status", b"0"))
 
 
 class Grpc:
@@ -34,31 +35,33 @@ class Grpc:
 
     def request(self, exchange: Exchange, kind: type[RequestT]) -> RequestT:
         body = exchange.body
-        length = len(body) - 5
+        length = len(body) - _PREFIX_BYTES
         if length < 0 or _PREFIX.unpack_from(body)[1] != length:
             raise InvalidRequest("this method takes exactly one message", code="malformed")
         exchange.worker.grpc_counts[RECEIVED_BYTES] += length
-        return _message(kind, body[5:], body[0])
+        return _decode_message(kind, body[_PREFIX_BYTES:], body[0])
 
     def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
-        """Decode and consume up to `count_max` complete messages, each after its 5-byte `_PREFIX`."""
-        found: list[RequestT] = []
+        """Decode and consume up to `count_max` complete gRPC messages from the start of a streamed request body."""
+        decoded: list[RequestT] = []
         body = exchange.body
-        at = 0
-        while len(found) < count_max and len(body) - at >= 5:
-            is_compressed, length = _PREFIX.unpack_from(body, at)
+        offset = 0
+        while len(decoded) < count_max and len(body) - offset >= _PREFIX_BYTES:
+            is_compressed, length = _PREFIX.unpack_from(body, offset)
             if length > COMMAND_BYTES_MAX:
                 raise InvalidRequest(f"a message has more than {COMMAND_BYTES_MAX} bytes", code="command_too_large")
-            if at + 5 + length > len(body):
+            message_start = offset + _PREFIX_BYTES
+            message_end = message_start + length
+            if message_end > len(body):
                 break
-            found.append(_message(kind, body[at + 5 : at + 5 + length], is_compressed))
+            decoded.append(_decode_message(kind, body[message_start:message_end], is_compressed))
             exchange.worker.grpc_counts[RECEIVED_BYTES] += length
-            at += 5 + length
+            offset = message_end
 
-        exchange.take(at)
-        if not found and exchange.is_complete and exchange.body:
+        exchange.take(offset)
+        if not decoded and exchange.is_complete and exchange.body:
             raise InvalidRequest("the stream ended in the middle of a message", code="malformed")
-        return found
+        return decoded
 
     def answer(self, exchange: Exchange, response: Message) -> None:
         serialized = response.SerializeToString()
@@ -90,7 +93,7 @@ class Grpc:
         if exchange.has_begun:
             exchange.end(_OK)
         else:
-            exchange.answer(_NOTHING, b"")
+            exchange.answer(_EMPTY_STREAM, b"")
 
     def refuse(self, exchange: Exchange, failure: Failure) -> None:
         """Count the call as failed, and end it with the error's status in the trailers."""
@@ -108,7 +111,7 @@ class Grpc:
             exchange.answer(Fields(200, _TYPE, *status), b"")
 
 
-def _message(kind: type[RequestT], serialized: bytes | bytearray, is_compressed: int) -> RequestT:
+def _decode_message(kind: type[RequestT], serialized: bytes | bytearray, is_compressed: int) -> RequestT:
     if is_compressed:
         raise InvalidRequest("requests must not be compressed; turn compression off", code="unimplemented")
     try:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import binascii
 import re
 from base64 import b64decode
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from fractions import Fraction
 from functools import cache
 from typing import Any, Final
@@ -40,35 +40,42 @@ _URL_SAFE: Final = str.maketrans("-_", "+/")
 def document_of(message: Message) -> dict[str, Any]:
     document = {}
     for field, value in message.ListFields():
-        name, write = _writer(field)
+        name, write = _name_and_converter(field)
         document[name] = write(value)
     return document
 
 
 def parts_of(message: Message) -> Iterator[bytes]:
-    """Yield the JSON encoding of a message in chunks that are each quick to produce."""
+    """Yield the JSON encoding of a protobuf message in parts, so that the caller can yield between them."""
     if message.ByteSize() <= PART_BYTES:
         yield msgspec.json.encode(document_of(message))
         return
 
-    for number, (field, value) in enumerate(message.ListFields()):
-        name, write = _writer(field)
-        yield b'%b"%b":' % (b"," if number else b"{", name.encode())
+    separator = b"{"
+    for field, value in message.ListFields():
+        name, to_json_value = _name_and_converter(field)
+        yield b'%b"%b":' % (separator, name.encode())
+        separator = b","
         if field.type != FieldDescriptor.TYPE_MESSAGE:
-            yield msgspec.json.encode(write(value))
+            yield msgspec.json.encode(to_json_value(value))
         elif field.is_repeated:
-            for index, each in enumerate(value):
-                yield b"," if index else b"["
-                yield from parts_of(each)
-            yield b"]"
+            yield from _parts_of_list(value)
         else:
             yield from parts_of(value)
 
     yield b"}"
 
 
+def _parts_of_list(messages: Iterable[Message]) -> Iterator[bytes]:
+    """Yield the JSON encoding of a list of messages, which must not be empty, in parts."""
+    for index, message in enumerate(messages):
+        yield b"," if index else b"["
+        yield from parts_of(message)
+    yield b"]"
+
+
 @cache
-def _writer(field: Any) -> tuple[str, Callable[[Any], Any]]:
+def _name_and_converter(field: Any) -> tuple[str, Callable[[Any], Any]]:
     """Return a protobuf field's name, and the function that converts its value for JSON."""
     writers: dict[int, Callable[[Any], Any]] = {
         FieldDescriptor.TYPE_MESSAGE: document_of,
@@ -94,30 +101,32 @@ def parse_float(text: str) -> int | float:
 
 def message_of(kind: type[RequestT], document: Any) -> RequestT:
     """Build a protobuf request from JSON, or raise InvalidRequest. Like etcd, ignore unknown fields and nulls."""
-    arguments = _arguments(kind.DESCRIPTOR, document, 0)
+    arguments = _to_arguments(kind.DESCRIPTOR, document, 0)
     try:
         return kind(**arguments)
-    except (ValueError, TypeError) as error:  # a number out of range, or text that is not Unicode
+    except (ValueError, TypeError) as error:
+        # protobuf refuses a number that is out of range, and text that is not valid Unicode.
         raise InvalidRequest(f"the request is not a {kind.__name__}: {error}", code="malformed") from None
 
 
-def _arguments(descriptor: Any, document: Any, depth: int) -> dict[str, Any]:
-    """Convert a JSON object to the constructor arguments of a protobuf message. Unknown fields are ignored."""
+def _to_arguments(descriptor: Any, document: Any, depth: int) -> dict[str, Any]:
+    """Convert a JSON object to the constructor arguments of the protobuf message type `descriptor`."""
     if not isinstance(document, dict):
         raise InvalidRequest(f"a {descriptor.name} must be a JSON object", code="malformed")
     if depth > DEPTH_MAX:
         raise InvalidRequest(f"the request is nested more than {DEPTH_MAX} levels deep", code="malformed")
 
-    fields = _fields(descriptor)
+    fields = _fields_by_name(descriptor)
     arguments = {}
     for name, value in document.items():
         field = fields.get(name)
         if field is None or value is None:
+            # Like etcd, ignore unknown fields and nulls.
             continue
         if not field.is_repeated:
-            arguments[field.name] = _value(field, value, depth)
+            arguments[field.name] = _to_field_value(field, value, depth)
         elif isinstance(value, list):
-            arguments[field.name] = [_value(field, each, depth) for each in value]
+            arguments[field.name] = [_to_field_value(field, each, depth) for each in value]
         else:
             raise InvalidRequest(f'"{field.name}" must be a list', code="malformed")
 
@@ -125,43 +134,45 @@ def _arguments(descriptor: Any, document: Any, depth: int) -> dict[str, Any]:
 
 
 @cache
-def _fields(descriptor: Any) -> dict[str, Any]:
+def _fields_by_name(descriptor: Any) -> dict[str, Any]:
     return {name: field for field in descriptor.fields for name in (field.name, field.json_name)}
 
 
-def _value(field: Any, value: Any, depth: int) -> Any:
+def _to_field_value(field: Any, value: Any, depth: int) -> Any:
     """Convert one JSON value to the type of its protobuf field. Raises InvalidRequest."""
-    kind = field.type
+    field_type = field.type
     is_text = isinstance(value, str)
-    if kind == FieldDescriptor.TYPE_MESSAGE:
-        return _arguments(field.message_type, value, depth + 1)
-    if kind == FieldDescriptor.TYPE_BYTES:
-        return _bytes(field.name, value)
+    if field_type == FieldDescriptor.TYPE_MESSAGE:
+        return _to_arguments(field.message_type, value, depth + 1)
+    if field_type == FieldDescriptor.TYPE_BYTES:
+        return _decode_base64(field.name, value)
 
-    if kind == FieldDescriptor.TYPE_BOOL:
-        fits = isinstance(value, bool)
+    if field_type == FieldDescriptor.TYPE_BOOL:
+        is_valid = isinstance(value, bool)
         expected = "true or false"
-    elif kind == FieldDescriptor.TYPE_STRING:
-        fits = is_text
+    elif field_type == FieldDescriptor.TYPE_STRING:
+        is_valid = is_text
         expected = "a string"
-    elif kind == FieldDescriptor.TYPE_ENUM:
-        names = field.enum_type.values_by_name
-        fits = type(value) is int or (is_text and value in [*names])
+    elif field_type == FieldDescriptor.TYPE_ENUM:
+        names = list(field.enum_type.values_by_name)
+        is_valid = type(value) is int or (is_text and value in names)
         expected = f"one of {', '.join(names)}"
     else:
+        # All other fields of etcd's API are integers, which protobuf's JSON may write as strings.
         if is_text and _NUMBER.fullmatch(value):
             value = int(value) if value.isdecimal() else parse_float(value)
-        fits = type(value) is int
+        is_valid = type(value) is int
         expected = "a whole number"
 
-    if not fits:
+    if not is_valid:
         raise InvalidRequest(f'"{field.name}" must be {expected}', code="malformed")
     return value
 
 
-def _bytes(name: str, value: Any) -> bytes:
+def _decode_base64(name: str, value: Any) -> bytes:
     try:
-        text = value.replace("\n", "")  # the `base64` command breaks its lines
+        # The `base64` command breaks its output into lines.
+        text = value.replace("\n", "")
         return b64decode(text.translate(_URL_SAFE) if "-" in text or "_" in text else text, validate=True)
     except (AttributeError, ValueError):
         raise InvalidRequest(f'"{name}" must be in base64, with padding', code="malformed") from None

@@ -96,37 +96,42 @@ class _Metrics(BaseRoute):
             store.require("metrics")
             try:
                 status = await store.status()
-            except RequestError:  # reported by `raftkv_node_up`
+            except RequestError:
+                # The scrape must still succeed. The metric `raftkv_node_up` reports that the node did not respond.
                 status = None
 
-            families = [
-                *node_metrics(status),
-                *(_etcd_metrics(status) if status else ()),
-                *_calls(exchange.worker.metrics),
-            ]
-            families += await quota_metrics(store) if status else []
+            families = list(node_metrics(status))
+            if status:
+                families += _etcd_metrics(status)
+            families += _grpc_call_metrics(exchange.worker.metrics)
+            if status:
+                families += await quota_metrics(store)
             _answer(exchange, 200, *encode_metrics(families))
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a bug is logged
             self.refuse(exchange, error)
 
 
 def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
-    """Yield the Prometheus metrics of etcd that have the same meaning in RaftKV."""
-    from prometheus_client.metrics_core import (  # noqa: PLC0415 - see `_calls`
+    """Yield, from a node's `status`, those Prometheus metrics of etcd that have the same meaning in RaftKV."""
+    from prometheus_client.metrics_core import (  # noqa: PLC0415 - most workers never serve metrics
         CounterMetricFamily,
         GaugeMetricFamily,
         HistogramMetricFamily,
     )
 
     proposer = status["figures"].get("proposer", {})
-    failed = proposer.get("refused", 0) + proposer.get("unknown", 0)
+    failed_count = proposer.get("refused", 0) + proposer.get("unknown", 0)
     for name, help_text, value in (
         ("server_has_leader", "Whether this node knows a leader", bool(status["leader"])),
         ("server_is_leader", "Whether this node leads", status["role"] == "leader"),
         ("server_is_learner", "Whether this node is a learner", status["role"] in ("learner", "observer")),
         ("server_proposals_committed_total", "Index of the last committed entry", status["commit_index"]),
         ("server_proposals_applied_total", "Index of the last applied entry", status["applied_index"]),
-        ("server_proposals_failed_total", "Commands that were refused at once, or whose outcome is unknown", failed),
+        (
+            "server_proposals_failed_total",
+            "Commands that were refused at once, or whose outcome is unknown",
+            failed_count,
+        ),
         ("server_proposals_pending", "Commands under way", proposer.get("waiting", 0)),
         ("server_leader_changes_seen_total", "Leaders that this node has seen", status["leader_changes"]),
         ("server_quota_backend_bytes", "Used and free space of the store", quota_of(status)),
@@ -140,21 +145,24 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
     version = GaugeMetricFamily("etcd_server_version", "The version reported to clients", labels=["server_version"])
     version.add_metric([VERSION], 1)
     yield version
-    with suppress(OSError):  # the node process has just exited
+    # The node's process may have exited since it reported its status.
+    with suppress(OSError):
         memory_bytes = resident_bytes(status["pid"])
         yield GaugeMetricFamily("process_resident_memory_bytes", "Memory of all processes of the node", memory_bytes)
 
     consensus = status["figures"].get("consensus", {})
     for name in "peer_sent_bytes", "peer_received_bytes":
+        # Not every consensus engine counts its traffic.
         if name in consensus:
             yield CounterMetricFamily(f"etcd_network_{name}", "Traffic with all peers together", consensus[name])
 
-    for each in status["durations"]:
-        name = _HISTOGRAMS[each["of"]]
-        yield HistogramMetricFamily(name, "Each counts at the average of its second", each["buckets"], each["sum_s"])
+    for histogram in status["durations"]:
+        name = _HISTOGRAMS[histogram["of"]]
+        help_text = "Each counts at the average of its second"
+        yield HistogramMetricFamily(name, help_text, histogram["buckets"], histogram["sum_s"])
 
 
-def _calls(metrics: SharedMetrics) -> Iterator[Any]:
+def _grpc_call_metrics(metrics: SharedMetrics) -> Iterator[Any]:
     """Yield the metrics of gRPC calls and traffic, under the names that etcd uses."""
     from prometheus_client.metrics_core import CounterMetricFamily  # noqa: PLC0415 - most workers never show metrics
 

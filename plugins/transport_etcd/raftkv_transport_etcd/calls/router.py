@@ -21,6 +21,8 @@ from raftkv_transport_etcd.services.rpc_types import Method, ServerStreaming, Un
 __all__ = ["Router"]
 
 PREFIXES: Final = ("/v3/", "/v3beta/")
+_GRPC: Final = True
+_PLAIN_HTTP: Final = False
 _ONLY_POST: Final = (
     "no such route; this gateway takes only POST, and unlike etcd's offers no WebSocket. "
     "To watch, use gRPC, or POST /v3/watch and read its streamed response"
@@ -29,29 +31,39 @@ _ONLY_POST: Final = (
 
 class Router:
     def __init__(self, methods: Iterable[Method], node: Node, authenticator: Authenticator) -> None:
-        """Build the routing table, whose keys are the first fields of `Head`: method, path and `is_grpc`."""
-        grpc = Grpc(CALL_COUNTERS["unary", ""])
+        """Build the routing table, whose keys are a request's HTTP method, its path, and whether it is gRPC."""
         gateway = Gateway()
-
-        def route(codec: Codec, method: Method) -> Route:
-            if isinstance(method, Unary):
-                return UnaryRoute(codec, authenticator, method, node.store)
-            if isinstance(method, ServerStreaming):
-                return ServerStreamRoute(codec, authenticator, method, node.store.leader_monitor())
-            return StreamRoute(codec, authenticator, method, node.store)
-
         self._routes: dict[tuple[bytes, bytes, bool], Route] = {}
         for method in methods:
-            self._routes[b"POST", f"/{method.path}".encode(), True] = route(Grpc(_counters_of(method)), method)
-            for path in (prefix + name for name in method.routes.split() for prefix in PREFIXES):
-                self._routes[b"POST", path.encode(), False] = route(gateway, method)
+            grpc_route = _build_route(method, Grpc(_counters_of(method)), node, authenticator)
+            self._routes[b"POST", f"/{method.path}".encode(), _GRPC] = grpc_route
+            for path in _gateway_paths(method):
+                self._routes[b"POST", path.encode(), _PLAIN_HTTP] = _build_route(method, gateway, node, authenticator)
 
         for path, page in monitoring_routes(node, authenticator).items():
-            self._routes |= {(verb, path.encode(), False): page for verb in (b"GET", b"HEAD")}
-        self._unknown = {True: _Unknown(grpc, authenticator), False: _Unknown(gateway, authenticator)}
+            for http_method in (b"GET", b"HEAD"):
+                self._routes[http_method, path.encode(), _PLAIN_HTTP] = page
+
+        self._unknown = {
+            _GRPC: _UnknownRoute(Grpc(CALL_COUNTERS["unary", ""]), authenticator),
+            _PLAIN_HTTP: _UnknownRoute(gateway, authenticator),
+        }
 
     def route(self, head: Head) -> Route:
         return self._routes.get(head[:3]) or self._unknown[head.is_grpc]
+
+
+def _build_route(method: Method, codec: Codec, node: Node, authenticator: Authenticator) -> Route:
+    if isinstance(method, Unary):
+        return UnaryRoute(codec, authenticator, method, node.store)
+    if isinstance(method, ServerStreaming):
+        return ServerStreamRoute(codec, authenticator, method, node.store.leader_monitor())
+    return StreamRoute(codec, authenticator, method, node.store)
+
+
+def _gateway_paths(method: Method) -> list[str]:
+    """Return the paths at which the JSON gateway serves an RPC method, such as `/v3/kv/range`."""
+    return [prefix + name for name in method.routes.split() for prefix in PREFIXES]
 
 
 def _counters_of(method: Method) -> CallCounters:
@@ -61,20 +73,22 @@ def _counters_of(method: Method) -> CallCounters:
     return CALL_COUNTERS.get(("bidi_stream", service), CALL_COUNTERS["server_stream", ""])
 
 
-class _Unknown(BaseRoute):
+class _UnknownRoute(BaseRoute):
     """The route for unknown paths. It fails before the body ends, because a streaming client may be waiting."""
 
     is_stream = True
 
     def admit(self, exchange: Exchange) -> NoReturn:
-        """Reject the request, with the most specific advice that its path and method allow."""
+        """Reject a request to an unknown path, with the most specific advice that its path and method allow."""
         head = exchange.head
-        remedy = remedy_for(head.path.decode("latin-1")) if head.method == b"POST" else ""
-        if remedy:
-            raise InvalidRequest(remedy, code="unimplemented")
+        path = head.path.decode("latin-1")
+        advice_for_unsupported_rpc = remedy_for(path) if head.method == b"POST" else ""
+        if advice_for_unsupported_rpc:
+            raise InvalidRequest(advice_for_unsupported_rpc, code="unimplemented")
         if head.is_grpc:
             raise InvalidRequest("unknown service or method; this port serves the etcd 3.6 API", code="unimplemented")
-        if head.method == b"GET" and head.path.decode("latin-1").startswith(PREFIXES):
+        is_gateway_path = path.startswith(PREFIXES)
+        if head.method == b"GET" and is_gateway_path:
             raise InvalidRequest(_ONLY_POST, code="no_such_route")
 
         raise InvalidRequest(

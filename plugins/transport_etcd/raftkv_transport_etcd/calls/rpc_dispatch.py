@@ -76,16 +76,18 @@ class BaseRoute:
         head = exchange.head
         connection = exchange.connection
         if head.is_from_browser:
-            self._check_origin(head)
+            self._refuse_cross_site_request(head)
 
         try:
             store = self._authenticator.enter(head.token, connection.subject, connection.address)
         except Unauthorized as error:
             if head.token:
                 raise
+            # etcd's clients expect different errors for a missing token and for a wrong one.
             raise Unauthorized(str(error), code="no_token") from None
 
         if not (self._authenticator.is_open or connection.is_closing):
+            # The connection now counts towards this user's fair share of the worker's resources.
             connection.worker.shares.assign(connection, store.share)
         return store
 
@@ -97,7 +99,7 @@ class BaseRoute:
             except SignInPending as pending:
                 await pending.wait()
 
-    def _check_origin(self, head: Head) -> None:
+    def _refuse_cross_site_request(self, head: Head) -> None:
         """Prevent CSRF: reject browser requests unless a token authenticates them.
 
         Any web page can make a browser send a POST, even to loopback and with a client certificate.
@@ -110,7 +112,8 @@ class BaseRoute:
         if is_server_error(error):
             exchange.worker.metrics["server_errors_total"] += 1
         self.codec.refuse(exchange, failure_of(error, is_write=self.is_write))
-        error.__traceback__ = None  # avoids a reference cycle that would keep the request body alive
+        # The traceback forms a reference cycle that would keep the request body alive.
+        error.__traceback__ = None
 
 
 class UnaryRoute(BaseRoute):
@@ -121,16 +124,20 @@ class UnaryRoute(BaseRoute):
         self._method = method
         self.is_write = method.kind == "write"
         self.waits = method.kind == "wait"
-        if method.answer is None:  # Authenticate: the password may be as long as a token header
+        is_always_anonymous = method.answer is None
+        if is_always_anonymous:
+            # Authenticate is such a method, and its password may be as long as a token header.
             self.small_bytes = HEAD_BYTES_MAX
 
     async def run(self, exchange: Exchange) -> None:  # noqa: PLR0912 - hot path; function calls are costly
-        """Authenticate the client, decode its request, call the method, and send the response or the error.
+        """Serve one unary RPC: authenticate, decode the request, call the method, and send the response or error.
 
-        A pending sign-in or a rate limit sets `exchange.pause` instead, so that the exchange runs this route again.
+        A method has a handler for authenticated callers (`answer`), one for anonymous callers, or both. If the
+        request must wait before it has had any effect, this sets `exchange.pause`, and is called again afterwards.
         """
         method = self._method
         codec = self.codec
+        # The user's store is None until the handler starts. The `except` clauses rely on that.
         store = None
         began = perf_counter()
         outcome = "cancelled"
@@ -141,18 +148,19 @@ class UnaryRoute(BaseRoute):
                 self._leader.require_leader()
 
             if method.answer is not None and (method.answer_anonymous is None or self._is_authenticated(exchange)):
-                admitted = self.admit(exchange)
+                admitted_store = self.admit(exchange)
                 request = codec.request(exchange, method.request)
-                store = admitted  # only now, as the handlers below tell by it whether the method has started
+                store = admitted_store
                 store.begin_request()
                 if needs_leader and self.waits:
+                    # A call that blocks, such as Lock, must also fail if the leader is lost meanwhile.
                     with self._leader.guard():
                         response = await method.answer(store, request)
                 else:
                     response = await method.answer(store, request)
             else:
                 assert method.answer_anonymous is not None
-                self._check_origin(exchange.head)
+                self._refuse_cross_site_request(exchange.head)
                 request = codec.request(exchange, method.request)
                 response = await method.answer_anonymous(request, exchange.connection.address)
 
@@ -164,6 +172,7 @@ class UnaryRoute(BaseRoute):
 
             outcome = "ok"
         except SignInPending as pending:
+            # A plugin is still checking the token. Only a handler that has not started can safely run again.
             if store is None:
                 exchange.pause = pending.wait
             else:
@@ -174,7 +183,7 @@ class UnaryRoute(BaseRoute):
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a bug is logged
             outcome = to_request_error(error).outcome
             if store is None and isinstance(error, Unavailable):
-                self._count_early_failure(error)
+                self._count_failure_before_store(error)
             self.refuse(exchange, error)
         finally:
             duration_s = perf_counter() - began
@@ -187,7 +196,7 @@ class UnaryRoute(BaseRoute):
                     outcome=outcome,
                 )
 
-    def _count_early_failure(self, error: Unavailable) -> None:
+    def _count_failure_before_store(self, error: Unavailable) -> None:
         """Report to `raftkv doctor` that a request has failed before it reached the store, as in a sign-in."""
         if self.is_write:
             self._failures.writes.add_error(error)
@@ -216,19 +225,20 @@ class ServerStreamRoute(BaseRoute):
         self._leader = leader
 
     async def run(self, exchange: Exchange) -> None:
-        """Decode the one request, and send the method's responses as fast as the client reads them."""
+        """Serve an RPC with one request and a stream of responses, which are sent as fast as the client reads."""
         method = self._method
         codec = self.codec
         try:
             if exchange.head.needs_leader:
                 self._leader.require_leader()
-            if method.serve is not None:
+            if method.serve is None:
+                # Only a method that needs no authentication, such as the health watch, has no `serve`.
+                assert method.serve_anonymous is not None
+                responses = method.serve_anonymous(codec.request(exchange, method.request))
+            else:
                 store = await self.enter(exchange)
                 store.begin_request()
                 responses = method.serve(store, codec.request(exchange, method.request))
-            else:
-                assert method.serve_anonymous is not None
-                responses = method.serve_anonymous(codec.request(exchange, method.request))
 
             async with aclosing(responses):
                 async for response in responses:
@@ -259,6 +269,7 @@ class StreamRoute(BaseRoute):
             needs_leader = exchange.head.needs_leader
             if needs_leader:
                 if self._leader.state is LeaderState.ELECTION:
+                    # Clients of a stopping leader reconnect just now, and an error would end their watches for good.
                     await asyncio.sleep(ELECTION_WAIT_S)
                 self._leader.require_leader()
             with self._leader.guard() if needs_leader else nullcontext():
@@ -283,7 +294,8 @@ class _Call(Generic[RequestT]):
 
     async def receive(self) -> list[RequestT]:
         exchange = self._exchange
-        if exchange.body:  # requests are waiting already, so let other clients run first
+        # Requests are waiting already, so the loop below would never yield to other clients.
+        if exchange.body:
             await asyncio.sleep(0)
 
         while True:

@@ -113,9 +113,9 @@ class ClientSocket(asyncio.Protocol):
         self.address = self.subject = ""
         """The client's IP address, and the common name in its certificate."""
         self._is_stale = is_stale
-        self._version: HttpVersion | None = None
-        self._feed: Callable[[bytes], None] = self._choose_version
-        self._first = b""
+        self._protocol_handler: HttpVersion | None = None
+        self._feed: Callable[[bytes], None] = self._detect_protocol
+        self._first_bytes = b""
         self._write_buffer = bytearray()
 
     # ---------------------------------------------------------------- for the event loop
@@ -138,7 +138,7 @@ class ClientSocket(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         is_tls = self.transport.get_extra_info("sslcontext") is not None
-        return not is_tls and self._version is not None and self._version.on_half_close()
+        return not is_tls and self._protocol_handler is not None and self._protocol_handler.on_half_close()
 
     def pause_writing(self) -> None:
         self.input.pause()
@@ -148,13 +148,13 @@ class ClientSocket(asyncio.Protocol):
         self.output.resume()
         if not self.output.is_full:
             self.input.resume()
-            if self._version is not None and not self.is_closing:
-                self._version.resume()
+            if self._protocol_handler is not None and not self.is_closing:
+                self._protocol_handler.resume()
 
     def connection_lost(self, _error: Exception | None) -> None:
         if self not in self.worker.connections:
             return
-        self._end()
+        self._stop_io()
         self.worker.connections.remove(self)
         self.worker.shares.release(self)
         self.worker.metrics["connections"] -= 1
@@ -198,7 +198,7 @@ class ClientSocket(asyncio.Protocol):
         """Close the socket once its buffer is sent."""
         if not self.is_closing:
             self.flush()
-            self._end()
+            self._stop_io()
             self.output.close()
 
     def drop(self, reason: str) -> None:
@@ -213,30 +213,31 @@ class ClientSocket(asyncio.Protocol):
     # ---------------------------------------------------------------- for the transport
 
     def expire(self, now: float) -> None:
-        """Enforce the timeouts.
+        """Enforce the connection's timeouts. The worker calls this periodically.
 
-        Each timeout starts at the first call that finds the connection in the corresponding state, so requests need
-        not read the clock.
+        Each timeout starts at the first call that finds the connection in that state, so requests need no clock.
         """
         settings = self.worker.settings
-        version = self._version
-        if self.output.is_full or self.is_closing:
+        handler = self._protocol_handler
+        is_waiting_for_client_to_read = self.output.is_full or self.is_closing
+        if is_waiting_for_client_to_read:
             self.full_at = now
             if self.output.stalled_s(now) >= settings.write_timeout_s:
                 self.drop(f"it read nothing for {settings.write_timeout_s:g} s")
-        elif version is not None and not version.is_idle:
-            version.expire(now)
+        elif handler is not None and not handler.is_idle:
+            handler.expire(now)
         else:
             self.idle_since = self.idle_since or now
-            idle_s_max = settings.request_timeout_s if version is None else settings.keepalive_s
+            has_sent_no_request = handler is None
+            idle_s_max = settings.request_timeout_s if has_sent_no_request else settings.keepalive_s
             if now - self.idle_since >= idle_s_max:
                 self.shut_down()
 
     def shut_down(self) -> None:
-        if self._version is None:
+        if self._protocol_handler is None:
             self.close()
         elif not self.is_closing:
-            self._version.shut_down()
+            self._protocol_handler.shut_down()
 
     @property
     def activity(self) -> Activity:
@@ -248,23 +249,23 @@ class ClientSocket(asyncio.Protocol):
 
     # ---------------------------------------------------------------- steps
 
-    def _choose_version(self, data: bytes) -> None:
+    def _detect_protocol(self, data: bytes) -> None:
         """Buffer a connection's first bytes until they show whether it speaks HTTP/2 or HTTP/1.1."""
-        data = self._first = self._first + data
+        data = self._first_bytes = self._first_bytes + data
         if len(data) < len(PREFACE) and PREFACE.startswith(data):
             return
 
-        self._first = b""
+        self._first_bytes = b""
         if self._is_stale:
             self.worker.loop.call_later(DISTRUST_S, self._clear_stale)
 
         if data.startswith(PREFACE):
-            self._version = self._http2(self)
+            self._protocol_handler = self._http2(self)
         else:
-            self._version = self._http1(self)
+            self._protocol_handler = self._http1(self)
             self.write = self.output.write
 
-        self._feed = self._version.feed
+        self._feed = self._protocol_handler.feed
         self._feed(data.removeprefix(PREFACE))
 
     def _clear_stale(self) -> None:
@@ -275,11 +276,11 @@ class ClientSocket(asyncio.Protocol):
         _logger.warning("closed the connection of %s: %s", self.address, reason)
         self.abort()
 
-    def _end(self) -> None:
+    def _stop_io(self) -> None:
         self.is_closing = True
         self.write = self._feed = _discard
-        if self._version is not None:
-            self._version.lost()
+        if self._protocol_handler is not None:
+            self._protocol_handler.lost()
 
 
 def _discard(_data: bytes) -> None:

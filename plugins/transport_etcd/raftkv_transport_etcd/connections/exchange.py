@@ -58,7 +58,12 @@ class Route(Protocol):
 
 
 class Exchange(ABC):
-    """One HTTP request and its response. Sending is a no-op after the response ends or the client disconnects."""
+    """One HTTP request and its response. Sending is a no-op after the response ends or the client disconnects.
+
+    The request and the response advance independently. The request becomes `is_complete` with its last byte. A
+    streamed response first `has_begun`, and every response becomes `is_answered`, which can happen before the request
+    is complete. `is_closed` follows once the response is sent or the client is gone.
+    """
 
     # Rarely changed defaults are class attributes: setting them would cost a microsecond per request.
     body: bytes | bytearray = b""
@@ -79,7 +84,7 @@ class Exchange(ABC):
     _buffered_bytes = 0
     _is_running = False
     _waiting_since: float | None = None
-    _arrival: asyncio.Future[None] | None = None
+    _body_waiter: asyncio.Future[None] | None = None
     _drained: asyncio.Event | None = None
     deferred: deque[Iterator[None]] | None = None
     """The unfinished response work queued by `defer`."""
@@ -126,7 +131,7 @@ class Exchange(ABC):
             self.deferred.append(steps)
         else:
             self.deferred = deque([steps])
-            self._step(self.deferred)
+            self._run_deferred_step(self.deferred)
 
     async def drained(self) -> None:
         """Wait until the client has read enough for sending to continue."""
@@ -136,9 +141,9 @@ class Exchange(ABC):
 
     async def arrival(self) -> None:
         """Wait until more of the body, or its end, has arrived."""
-        self._arrival = self.worker.loop.create_future()
+        self._body_waiter = self.worker.loop.create_future()
         self.ask_for_more()
-        await self._arrival
+        await self._body_waiter
 
     def take(self, length: int) -> None:
         """Drop the first `length` bytes of the body, which a streaming route has consumed."""
@@ -158,12 +163,12 @@ class Exchange(ABC):
         """Finish the response with an error, and cancel the handler unless it is a write."""
         if not self.is_answered:
             self.route.refuse(self, error)
-        self._interrupt()
+        self._cancel_handler()
 
     # ---------------------------------------------------------------- for connections
 
     def open(self) -> None:
-        """Count the request and check the worker's stream limits. A streaming route starts at once."""
+        """Count a new request, and fail it if the worker is stopping or overloaded. A stream's handler starts now."""
         worker = self.worker
         worker.requests_total[0] += 1
         counters = self.route.counters
@@ -176,27 +181,36 @@ class Exchange(ABC):
         try:
             if worker.is_stopping:
                 raise node_stopping()
+            # A write keeps running after its client has disconnected, so running handlers are limited too.
             if worker.open_count > streams_max or len(worker.running) >= streams_max:
                 raise Overloaded(f"this worker already has {streams_max} open requests and streams; retry later")
-
             if worker.open_count > CROWDED * streams_max:
-                if self.head.token or self.connection.subject:  # a new connection has no user yet
-                    with suppress(RequestError):  # the route rejects it later if it needs credentials
-                        self.route.admit(self)
-                held_by = attrgetter("open_count")
-                worker.shares.require_room(self.connection, "streams_max", worker.open_count, streams_max, held_by)
-
+                self._require_fair_share_of_streams()
             if self.route.is_stream:
-                self._admit()
-                self._start()
+                self._authenticate()
+                self._start_handler()
         except RequestError as error:
             self.fail(error)
 
+    def _require_fair_share_of_streams(self) -> None:
+        """Raise RequestError if this request's user holds too many of a nearly full worker's streams."""
+        has_credential = self.head.token or self.connection.subject
+        if has_credential:
+            # A new connection has no user yet. If the credential is wrong, the route rejects it later.
+            with suppress(RequestError):
+                self.route.admit(self)
+        worker = self.worker
+        held_by = attrgetter("open_count")
+        worker.shares.require_room(
+            self.connection, "streams_max", worker.open_count, worker.settings.streams_max, held_by
+        )
+
     def feed(self, data: bytes) -> None:
-        """Add received bytes to the body. A small first chunk is kept as it is, without checking any limit."""
+        """Add received bytes to the request's body, and wake a streaming handler that waits for them."""
         if self.is_answered:
             return
         if not self.body and len(data) <= SMALL_BYTES:
+            # Most requests arrive in one small chunk, which needs no copy and cannot exceed a limit.
             self.body = data
         else:
             try:
@@ -204,15 +218,15 @@ class Exchange(ABC):
             except RequestError as error:
                 self.fail(error)
 
-        if self._arrival is not None:
-            self._wake()
+        if self._body_waiter is not None:
+            self._wake_reader()
 
     def complete(self) -> None:
         self.is_complete = True
         if self.route.is_stream:
-            self._wake()
+            self._wake_reader()
         elif not self.is_answered:
-            self._start()
+            self._start_handler()
 
     def close(self) -> None:
         """Release the exchange's resources after the response is sent or the client disconnects."""
@@ -222,15 +236,18 @@ class Exchange(ABC):
         self.worker.open_count -= 1
         self.connection.open_count -= 1
         if not self.is_complete and self not in self.worker.running:
-            self.body = b""  # a closed connection may stay in memory until the next garbage collection
+            # No handler will read the partial body, and this object may linger until a garbage collection.
+            self.body = b""
 
         if not self.is_answered:
+            # The client has gone before its response was finished.
             self.is_answered = True
             counters = self.route.counters
             if counters is not None:
                 self.worker.grpc_counts[counters.cancelled] += 1
-            self._interrupt()
+            self._cancel_handler()
 
+        # A handler that is still running frees its share of the worker's memory when it ends.
         if self._buffered_bytes and self not in self.worker.running:
             self._set_buffered_bytes(0)
 
@@ -239,7 +256,7 @@ class Exchange(ABC):
 
         The timer starts at the first call, and runs only while the server waits for the client.
         """
-        awaits_rest_of_message = self.body and self._arrival
+        awaits_rest_of_message = self.body and self._body_waiter
         if self.is_complete or (self.route.is_stream and not awaits_rest_of_message):
             return
 
@@ -262,65 +279,70 @@ class Exchange(ABC):
 
     # ---------------------------------------------------------------- steps
 
-    def _admit(self) -> None:
+    def _authenticate(self) -> None:
         try:
             self.route.admit(self)
         except SignInPending as pending:
-            pending.answered.add_done_callback(self._admit_again)
+            pending.answered.add_done_callback(self._authenticate_again)
 
-    def _admit_again(self, _answered: object) -> None:
+    def _authenticate_again(self, _answered: object) -> None:
         """Reject a request that is still uploading if the authentication plugin has refused its token."""
         if not (self.is_answered or self.is_complete or self.route.is_stream):
             try:
-                self._admit()
+                self._authenticate()
             except RequestError as error:
                 self.fail(error)
 
     def _append(self, data: bytes) -> None:
-        """Add received bytes to the body, within the limits of the request and of the worker."""
+        """Add received bytes to the body. Raises RequestError beyond the limits of the request or of the worker."""
         length = len(self.body) + len(data)
         if length > BODY_BYTES_MAX:
             raise InvalidRequest(f"the request has more than {BODY_BYTES_MAX} bytes", code="command_too_large")
-
         if length > self.route.small_bytes:
-            if not self._buffered_bytes:
-                self._admit()
-            used = self.worker.bodies_bytes + len(data)
-            limit = self.worker.settings.bodies_bytes_max
-            self.worker.shares.require_room(
-                self.connection, "bodies_bytes_max", used, limit, attrgetter("bodies_bytes")
-            )
-            if used > limit:
-                raise Overloaded("this worker is receiving too many large requests; retry later")
-            self._set_buffered_bytes(length)
+            self._reserve_memory(length, added_bytes=len(data))
 
         if not isinstance(self.body, bytearray):
             self.body = bytearray(self.body)
         self.body += data
         if not self.route.is_stream:
+            # The handler starts only with the whole body, so flow control must not hold back the rest.
             self.ask_for_more()
+
+    def _reserve_memory(self, length: int, *, added_bytes: int) -> None:
+        """Count a large body of `length` bytes against the worker's memory for bodies. Raises RequestError."""
+        has_just_become_large = not self._buffered_bytes
+        if has_just_become_large:
+            # Only an authenticated client may take this memory.
+            self._authenticate()
+        used = self.worker.bodies_bytes + added_bytes
+        limit = self.worker.settings.bodies_bytes_max
+        self.worker.shares.require_room(self.connection, "bodies_bytes_max", used, limit, attrgetter("bodies_bytes"))
+        if used > limit:
+            raise Overloaded("this worker is receiving too many large requests; retry later")
+        self._set_buffered_bytes(length)
 
     def _set_buffered_bytes(self, length: int) -> None:
         self.worker.bodies_bytes += length - self._buffered_bytes
         self.connection.bodies_bytes += length - self._buffered_bytes
         self._buffered_bytes = length
 
-    def _wake(self) -> None:
-        arrival = self._arrival
-        self._arrival = None
+    def _wake_reader(self) -> None:
+        arrival = self._body_waiter
+        self._body_waiter = None
         if arrival is not None and not arrival.done():
             arrival.set_result(None)
 
-    def _start(self) -> None:
+    def _start_handler(self) -> None:
         self.worker.running[self] = self.worker.loop.create_task(self._run())
 
     async def _run(self) -> None:
-        """Run the request's handler, and run it again after each pause that it asks for."""
+        """Run the request's handler. If it sets `pause`, as for a rate limit, await that and run it again."""
         self._is_running = True
         try:
             while True:
                 if self.route.is_write and self.worker.loop.time() > self.connection.checked_until:
-                    self._check_fresh()
+                    # A write must not be applied long after its client has given up on it.
+                    self._fail_if_abandoned()
                 if not self.is_answered:
                     await self.route.run(self)
                 pause = self.pause
@@ -334,23 +356,23 @@ class Exchange(ABC):
             if self._buffered_bytes:
                 self.free_body()
 
-    def _check_fresh(self) -> None:
+    def _fail_if_abandoned(self) -> None:
         try:
             self.connection.check_fresh()
         except RequestError as error:
             self.fail(error)
 
-    def _step(self, deferred: deque[Iterator[None]]) -> None:
+    def _run_deferred_step(self, deferred: deque[Iterator[None]]) -> None:
         """Run the deferred work up to its next `yield`, and schedule the rest for the next loop iteration."""
         while deferred and not self.is_answered:
             for _ in deferred[0]:
-                self.worker.loop.call_soon(self._step, deferred)
+                self.worker.loop.call_soon(self._run_deferred_step, deferred)
                 return
             deferred.popleft()
         deferred.clear()
         self.notify_drained()
 
-    def _interrupt(self) -> None:
+    def _cancel_handler(self) -> None:
         """Cancel the handler task, unless it is a write or has not started (it would skip its `finally`)."""
         if self._is_running and not self.route.is_write:
             self._is_running = False

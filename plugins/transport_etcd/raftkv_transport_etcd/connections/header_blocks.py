@@ -30,45 +30,50 @@ _TIMEOUT: Final = re.compile(
 class HeaderBlocks:
     """A caching HPACK decoder. Try `cache.get(block)` first, and fall back to `decode`."""
 
-    __slots__ = ("_cache_timed", "_decoder", "cache")
+    __slots__ = ("_cache_around_timeout", "_decoder", "cache")
 
     def __init__(self) -> None:
         self._decoder = Decoder(HEAD_BYTES_MAX)
         self.cache: dict[bytes, Head] = {}
-        self._cache_timed: dict[tuple[bytes, bytes], Head] = {}
+        self._cache_around_timeout: dict[tuple[bytes, bytes], Head] = {}
         """The cache for blocks with `grpc-timeout`, keyed by the bytes before and after its value."""
 
     def decode(self, block: bytes) -> Head | None:
-        """Decode request headers; None if method or path is missing, as in trailers. Raises ProtocolViolation."""
+        """Decode and cache an HPACK block of request headers. Raises ProtocolViolation.
+
+        Returns None if the method or the path is missing, as in trailers.
+        """
+        # The header `grpc-timeout` differs in each call, so the bytes around its value serve as the cache key.
         around_timeout = None
         timeout = _TIMEOUT.search(block)
         if timeout is not None:
-            # The low 7 bits of the matched byte are the length of the value, which is left out of the cache key.
+            # The low 7 bits of the matched byte are the length of the value.
             around_timeout = block[: timeout.start(1)], block[timeout.end() + (timeout[1][0] & 127) :]
-            head = self._cache_timed.get(around_timeout)
+            head = self._cache_around_timeout.get(around_timeout)
             if head is not None:
                 return head
 
-        had_table = self._decoder.header_table_size
-        headers = self._headers(block)
-        if self._decoder.header_table_size:  # cached blocks may mean something else now
+        had_dynamic_table = self._decoder.header_table_size
+        headers = self._decode_hpack(block)
+        has_dynamic_table = self._decoder.header_table_size
+        # The same bytes mean the same headers only as long as HPACK has no dynamic table.
+        if has_dynamic_table:
             self._clear_cache()
         if not headers.get(b":method") or not headers.get(b":path"):
             return None
 
         head = head_of(headers[b":method"], headers[b":path"], headers.items())
-        # Without a dynamic table, the same bytes always mean the same headers, so they can be cached.
-        if not had_table and not self._decoder.header_table_size and len(block) <= CACHED_BYTES_MAX:
-            if len(self.cache) + len(self._cache_timed) >= CACHED_MAX:
+        if not had_dynamic_table and not has_dynamic_table and len(block) <= CACHED_BYTES_MAX:
+            if len(self.cache) + len(self._cache_around_timeout) >= CACHED_MAX:
                 self._clear_cache()
             if around_timeout is not None and b"grpc-timeout" in headers:
-                self._cache_timed[around_timeout] = head
+                self._cache_around_timeout[around_timeout] = head
             else:
                 self.cache[block] = head
 
         return head
 
-    def _headers(self, block: bytes) -> dict[bytes, bytes]:
+    def _decode_hpack(self, block: bytes) -> dict[bytes, bytes]:
         try:
             return dict(self._decoder.decode(block, raw=True))
         except OversizedHeaderListError:
@@ -80,4 +85,4 @@ class HeaderBlocks:
 
     def _clear_cache(self) -> None:
         self.cache.clear()
-        self._cache_timed.clear()
+        self._cache_around_timeout.clear()

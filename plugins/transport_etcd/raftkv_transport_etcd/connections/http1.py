@@ -62,7 +62,8 @@ class Request(Exchange):
         self.pause_if_ahead()
 
     def complete(self) -> None:
-        if self.route.is_stream:  # a disconnect is only detected by reading
+        # Reading must continue, because only reading detects a disconnect.
+        if self.route.is_stream:
             self.ask_for_more()
         super().complete()
 
@@ -95,12 +96,12 @@ class Http1:
         self.connection = connection
         self._parser = httptools.HttpRequestParser(self)
         self._request: Request | None = None
-        self._pipelined: deque[Callable[[], None]] = deque()
+        self._queued_events: deque[Callable[[], None]] = deque()
         """Parser events of pipelined requests, queued until the previous response is sent."""
         self._target = b""
         self._headers: list[tuple[bytes, bytes]] = []
-        self._pipelined_bytes = self._discarded_bytes = self._unparsed_bytes = 0
-        self._is_receiving = self._is_ending = self._is_advancing = False
+        self._pipelined_bytes = self._discarded_bytes = self._header_bytes = 0
+        self._is_receiving = self._closes_after_response = self._is_advancing = False
         self._receiving_since: float | None = None
 
     @property
@@ -108,13 +109,21 @@ class Http1:
         return self._request is None and not self._is_receiving
 
     def feed(self, data: bytes) -> None:
-        """Parse received bytes in small steps, and close the connection as soon as it exceeds a size limit."""
-        for at in range(0, len(data), STEP_BYTES):
-            step = data[at : at + STEP_BYTES]
-            self._unparsed_bytes += len(step)
-            self._parse(step)
-            self._pipelined_bytes = self._pipelined_bytes + len(step) if self._pipelined else 0
-            if self._unparsed_bytes > HEAD_BYTES_MAX + STEP_BYTES:
+        """Parse received bytes, and close the connection as soon as the client exceeds a size limit.
+
+        The parser has no limits of its own, so it gets the bytes in small chunks, with a check after each.
+        """
+        for offset in range(0, len(data), STEP_BYTES):
+            chunk = data[offset : offset + STEP_BYTES]
+            self._header_bytes += len(chunk)
+            self._parse(chunk)
+            if self._queued_events:
+                self._pipelined_bytes += len(chunk)
+            else:
+                self._pipelined_bytes = 0
+
+            # The count may include the end of the previous request, which is less than one chunk.
+            if self._header_bytes > HEAD_BYTES_MAX + STEP_BYTES:
                 self._reject(431, f"headers have more than {HEAD_BYTES_MAX} bytes")
             elif self._pipelined_bytes > PIPELINED_BYTES_MAX or self._discarded_bytes > UNUSED_BYTES_MAX:
                 self._reject(413, "the client sent too much without reading the response")
@@ -129,7 +138,7 @@ class Http1:
         request = self._request
         if request is None or not request.is_complete or request.route.waits:
             return False
-        self._is_ending = True
+        self._closes_after_response = True
         return True
 
     def resume(self) -> None:
@@ -139,28 +148,34 @@ class Http1:
         self.advance()
 
     def advance(self) -> None:
-        """Start the next pipelined request once the current one is fully received and answered."""
-        if self._is_advancing:  # a step in the loop below has called this method again
+        """Retire the current request if it is done, and replay the queued parser events of pipelined requests."""
+        if self._is_advancing:
+            # An event in the loop below has called this method again. That loop continues the work.
             return
 
         self._is_advancing = True
         while not self.connection.is_closing:
             request = self._request
-            if request is not None and request.is_closed and (request.is_complete or self._is_ending):
+            if request is not None and self._is_done(request):
                 self._request = None
-                if self._is_ending or not request.keeps_alive:
+                if self._closes_after_response or not request.keeps_alive:
                     self.connection.close()
-            elif self._pipelined and not self._must_wait():
-                self._pipelined.popleft()()
+            elif self._queued_events and not self._must_wait():
+                parser_event = self._queued_events.popleft()
+                parser_event()
             else:
                 break
 
         self._is_advancing = False
 
+    def _is_done(self, request: Request) -> bool:
+        """Return whether the response is sent, and the rest of the request has been read or no longer matters."""
+        return request.is_closed and (request.is_complete or self._closes_after_response)
+
     def expire(self, now: float) -> None:
         """Reject a request that is still arriving after `request_timeout_s`. An open stream has its own timer."""
         request = self._request
-        if not self._is_receiving or self._pipelined:
+        if not self._is_receiving or self._queued_events:
             return
         if request and request.route.is_stream and not request.is_closed:
             request.expire(now)
@@ -171,7 +186,7 @@ class Http1:
             self._reject(408, f"the request was not complete after {timeout_s:g} s")
 
     def shut_down(self) -> None:
-        self._is_ending = True
+        self._closes_after_response = True
         if self._request is None:
             self.connection.close()
         else:
@@ -179,7 +194,7 @@ class Http1:
             self.advance()
 
     def lost(self) -> None:
-        self._pipelined.clear()
+        self._queued_events.clear()
         if self._request is not None:
             self._request.close()
 
@@ -200,44 +215,48 @@ class Http1:
 
     def on_headers_complete(self) -> None:
         """Create the request from its headers, and open it once the earlier requests are done."""
-        self._unparsed_bytes = 0
+        self._header_bytes = 0
         parser = self._parser
-        if parser.should_upgrade():  # `_parse` feeds the request again, without the offer to upgrade
+        # `_parse` feeds the request again, without the offer to upgrade.
+        if parser.should_upgrade():
             return
 
         head = head_of(parser.get_method(), self._target, self._headers)._replace(is_grpc=False)
         has_chunks = parser.get_http_version() == "1.1"
         request = Request(self, head, keeps_alive=parser.should_keep_alive(), has_chunks=has_chunks)
         expects_continue = has_chunks and (b"expect", b"100-continue") in self._headers
-        self._step(partial(self._open, request, expects=expects_continue))
+        self._run_or_queue(partial(self._open, request, expects=expects_continue))
 
     def on_body(self, part: bytes) -> None:
-        self._unparsed_bytes = 0
-        self._step(partial(self._feed_body, part))
+        self._header_bytes = 0
+        self._run_or_queue(partial(self._feed_body, part))
 
     def on_message_complete(self) -> None:
         self._is_receiving = False
-        self._unparsed_bytes = 0
+        self._header_bytes = 0
         if not self._parser.should_upgrade():
-            self._step(self._complete)
+            self._run_or_queue(self._complete)
 
     # ---------------------------------------------------------------- steps
 
     def _parse(self, data: bytes) -> None:
-        """Feed received bytes to the parser. An offer to upgrade the protocol is ignored."""
+        """Feed received bytes to the HTTP parser. An offer to upgrade the protocol is ignored."""
         while data:
             parser = self._parser
             try:
                 parser.feed_data(data)
             except httptools.HttpParserUpgrade as offer:
                 method = parser.get_method()
-                version = parser.get_http_version()
                 if method != b"CONNECT":
+                    # The parser stops at such an offer, so a new parser gets the request again without it.
+                    unparsed_offset = offer.args[0]
+                    head = head_without_upgrade(method, self._target, parser.get_http_version(), self._headers)
+                    data = head + data[unparsed_offset:]
                     self._parser = httptools.HttpRequestParser(self)
-                    data = head_without_upgrade(method, self._target, version, self._headers) + data[offer.args[0] :]
                     continue
                 self._reject(400, "CONNECT is not supported: this server is not a proxy")
             except httptools.HttpParserCallbackError:
+                # This is a bug in one of our callbacks, which must not be blamed on the client.
                 raise
             except httptools.HttpParserError:
                 self._reject(400, "malformed request; this port serves gRPC, and JSON over HTTP")
@@ -245,11 +264,12 @@ class Http1:
             return
 
     def _must_wait(self) -> bool:
+        """Return whether the next request must wait, for the current response or for the client to read."""
         return self.connection.output.is_full if self._request is None else self._request.is_complete
 
-    def _step(self, step: Callable[[], None]) -> None:
-        if self._pipelined or self._must_wait():
-            self._pipelined.append(step)
+    def _run_or_queue(self, step: Callable[[], None]) -> None:
+        if self._queued_events or self._must_wait():
+            self._queued_events.append(step)
         elif not self.connection.is_closing:
             step()
 
@@ -277,7 +297,7 @@ class Http1:
             return
         request = self._request
         has_own_response = request and (request.is_complete or request.has_begun or request.is_answered)
-        if not self._pipelined and not has_own_response:
+        if not self._queued_events and not has_own_response:
             fields = Fields(status, (b"content-type", b"text/plain"), (b"connection", b"close"))
             self.connection.write(
                 b"%bcontent-length: %d\r\n\r\n%b\n" % (fields.lines, len(reason) + 1, reason.encode())

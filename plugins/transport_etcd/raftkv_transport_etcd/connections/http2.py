@@ -44,6 +44,7 @@ __all__ = ["CREDIT_MAX", "STREAMS_MAX", "Http2"]
 STREAMS_MAX: Final = 1_000
 """The maximum number of concurrent streams per connection."""
 CONNECTION_WINDOW: Final = 16 << 20
+_WINDOW_UPDATE_BYTES: Final = CONNECTION_WINDOW // 4
 CREDIT_MAX: Final = 4 * STREAMS_MAX
 """The cap on flood-control credit: enough to cancel all streams at once, several times."""
 CREDIT_PER_S: Final = 500
@@ -67,6 +68,10 @@ _SERVER_PREFACE: Final = frame(
 ) + frame(frames.WINDOW_UPDATE, 0, 0, NUMBER.pack(CONNECTION_WINDOW - frames.FIRST_WINDOW))
 _LENGTHS: Final = {frames.PRIORITY: 5, frames.RST_STREAM: 4, frames.PING: 8, frames.WINDOW_UPDATE: 4}
 _unpack: Final = FRAME_HEAD.unpack_from
+_FRAME_HEAD_BYTES: Final = FRAME_HEAD.size
+_PRIORITY_FIELDS_BYTES: Final = 5
+_FRAME_BYTES_LIMIT: Final = 1 << 24
+"""A frame's length has 24 bits, so it stays below this."""
 
 
 class Http2(Sender):
@@ -79,7 +84,7 @@ class Http2(Sender):
         self._partial_frame = b""
         self._partial_headers: tuple[int, int, bytes] | None = None
         """Stream id, flags and start of a header block that CONTINUATION frames complete."""
-        self._last_id = 0
+        self._highest_stream_id = 0
         self._received_bytes = 0
         self._credited_at = connection.worker.loop.time()
         self._ping_timer: asyncio.TimerHandle | None = None
@@ -92,43 +97,47 @@ class Http2(Sender):
         return not self._streams
 
     def feed(self, data: bytes) -> None:
-        """Parse and handle each complete frame in the received bytes, and keep the rest for the next call.
+        """Handle each complete HTTP/2 frame in the received bytes, and keep the rest for the next call.
 
-        A frame begins with the 9 bytes of `FRAME_HEAD`. A protocol violation closes the connection.
+        A protocol violation closes the connection.
         """
         if self._partial_frame:
             data = self._partial_frame + data
-        at = 0
+        offset = 0
         end = len(data)
+        # Responses earn flood-control credit. The cap keeps a client from saving it up for a later flood.
         self.credit = min(self.credit, CREDIT_MAX + 4 * len(self._streams))
         try:
-            while end - at >= 9 and not self.connection.is_closing:
-                length_and_type, flags, stream_id = _unpack(data, at)
-                kind = length_and_type & 255
-                frame_end = at + 9 + (length_and_type >> 8)
-                if length_and_type >> 8 > FRAME_BYTES_MAX:
+            while end - offset >= _FRAME_HEAD_BYTES and not self.connection.is_closing:
+                length_and_type, flags, stream_id = _unpack(data, offset)
+                frame_type = length_and_type & 255
+                length = length_and_type >> 8
+                if length > FRAME_BYTES_MAX:
                     raise ProtocolViolation(
                         Code.FRAME_SIZE_ERROR, f"an HTTP/2 frame has more than {FRAME_BYTES_MAX} bytes"
                     )
+                frame_end = offset + _FRAME_HEAD_BYTES + length
                 if frame_end > end:
                     break
 
-                payload = data[at + 9 : frame_end]
-                at = frame_end
+                payload = data[offset + _FRAME_HEAD_BYTES : frame_end]
+                offset = frame_end
+                # The highest bit of a stream id is reserved, and must be ignored.
+                stream_id &= NUMBER_MAX
                 if self._partial_headers is not None:
-                    self._continue(kind, flags, stream_id & NUMBER_MAX, payload)
-                elif kind == DATA:
-                    self._data(flags, stream_id & NUMBER_MAX, payload)
-                elif kind == HEADERS:
-                    self._headers(flags, stream_id & NUMBER_MAX, payload)
+                    self._on_continuation_frame(frame_type, flags, stream_id, payload)
+                elif frame_type == DATA:
+                    self._on_data_frame(flags, stream_id, payload)
+                elif frame_type == HEADERS:
+                    self._on_headers_frame(flags, stream_id, payload)
                 else:
-                    self._control(kind, flags, stream_id & NUMBER_MAX, payload)
+                    self._on_control_frame(frame_type, flags, stream_id, payload)
         except ProtocolViolation as violation:
             self._go_away(violation.code, str(violation))
             self.connection.count_dropped(str(violation))
             self.connection.close()
 
-        self._partial_frame = data[at:]
+        self._partial_frame = data[offset:]
 
     def on_half_close(self) -> bool:
         return False
@@ -139,8 +148,8 @@ class Http2(Sender):
         self.has_moved = False
 
     def shut_down(self) -> None:
-        if not self._is_ending:
-            self._is_ending = True
+        if not self._is_shutting_down:
+            self._is_shutting_down = True
             self._go_away(Code.NO_ERROR, "")
         for stream in [*self._streams.values()]:
             stream.shut_down()
@@ -155,27 +164,26 @@ class Http2(Sender):
 
     # ---------------------------------------------------------------- requests
 
-    def _headers(self, flags: int, stream_id: int, block: bytes) -> None:
-        """Handle a HEADERS frame, which opens a stream or carries its trailers."""
+    def _on_headers_frame(self, flags: int, stream_id: int, block: bytes) -> None:
+        """Handle a HEADERS frame, which opens a stream or carries the trailers of an earlier one."""
         if flags & (PADDED | PRIORITIZED):
-            block = unpadded(flags, block, 5 if flags & PRIORITIZED else 0)  # skips the priority fields
+            block = unpadded(flags, block, _PRIORITY_FIELDS_BYTES if flags & PRIORITIZED else 0)
         if not flags & END_HEADERS:
+            # CONTINUATION frames bring the rest of the block.
             self._partial_headers = stream_id, flags & END_STREAM, block
             return
 
+        # Every block is decoded, even for a refused stream, because it may change the state of the decoder.
         head = self._blocks.cache.get(block) or self._blocks.decode(block)
         if not stream_id & 1:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "client stream ids must be odd")
-
-        if stream_id <= self._last_id:  # not a new stream
-            self._trailers(flags, stream_id)
+        if stream_id <= self._highest_stream_id:
+            self._on_trailers(flags, stream_id)
             return
 
-        self._last_id = stream_id
-        if head is None or len(self._streams) >= STREAMS_MAX or self._is_ending:
-            self._spend_credit(1)
-            code = Code.PROTOCOL_ERROR if head is None else Code.REFUSED_STREAM
-            self.connection.write(frame(frames.RST_STREAM, 0, stream_id, NUMBER.pack(code)))
+        self._highest_stream_id = stream_id
+        if head is None or len(self._streams) >= STREAMS_MAX or self._is_shutting_down:
+            self._refuse_stream(stream_id, is_malformed=head is None)
             return
 
         self.connection.idle_since = None
@@ -184,7 +192,12 @@ class Http2(Sender):
         if flags & END_STREAM:
             stream.complete()
 
-    def _continue(self, kind: int, flags: int, stream_id: int, more: bytes) -> None:
+    def _refuse_stream(self, stream_id: int, *, is_malformed: bool) -> None:
+        self._charge_flood_credit(1)
+        code = Code.PROTOCOL_ERROR if is_malformed else Code.REFUSED_STREAM
+        self.connection.write(frame(frames.RST_STREAM, 0, stream_id, NUMBER.pack(code)))
+
+    def _on_continuation_frame(self, kind: int, flags: int, stream_id: int, more: bytes) -> None:
         """Append a CONTINUATION frame to the unfinished header block. No other frame is allowed at this point."""
         assert self._partial_headers is not None
         expected_id, first_flags, block = self._partial_headers
@@ -193,12 +206,12 @@ class Http2(Sender):
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "another frame interrupts an HTTP/2 header block")
         if len(block) + len(more) > HEAD_BYTES_MAX:
             raise ProtocolViolation(Code.ENHANCE_YOUR_CALM, f"headers have more than {HEAD_BYTES_MAX} bytes")
-        self._spend_credit(1)
-        self._headers(first_flags | flags & END_HEADERS, stream_id, block + more)
+        self._charge_flood_credit(1)
+        self._on_headers_frame(first_flags | flags & END_HEADERS, stream_id, block + more)
 
-    def _trailers(self, flags: int, stream_id: int) -> None:
+    def _on_trailers(self, flags: int, stream_id: int) -> None:
         """Handle HEADERS on an earlier stream. They are valid only as trailers that end its request."""
-        self._spend_credit(1)
+        self._charge_flood_credit(1)
         stream = self._streams.get(stream_id)
         if stream is None:
             return
@@ -209,59 +222,63 @@ class Http2(Sender):
         else:
             stream.reset(Code.PROTOCOL_ERROR)
 
-    def _data(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Handle a DATA frame."""
+    def _on_data_frame(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Pass a DATA frame's payload to its stream. Useless frames cost the client flood-control credit."""
         length = len(payload)
         self._received_bytes += length
-        if self._received_bytes > CONNECTION_WINDOW >> 2:  # the limits on bodies protect memory, not this window
+        if self._received_bytes > _WINDOW_UPDATE_BYTES:
+            # The connection's window is always reopened, because the limits on bodies already protect memory.
             self.connection.write(frame(frames.WINDOW_UPDATE, 0, 0, NUMBER.pack(self._received_bytes)))
             self._received_bytes = 0
 
         stream = self._streams.get(stream_id)
         if stream is None or stream.is_complete:
-            # The rest of a large request that was refused early is no flood.
-            self._spend_credit(1 if length < REWARDED_BYTES else 0)
-            stream = self._stream(stream_id)
-            if stream is not None:
-                stream.reset(Code.STREAM_CLOSED)
+            self._reject_data(stream_id, length)
             return
 
         if flags & PADDED:
             payload = unpadded(flags, payload)
+            # The handler never consumes the padding, so its share of the stream's window is returned now.
             stream.reopen(length - len(payload))
 
         if payload and not stream.is_answered:
             stream.feed(payload)
         else:
-            self._spend_credit(0 if flags & END_STREAM else 1)
+            self._charge_flood_credit(0 if flags & END_STREAM else 1)
 
         if flags & END_STREAM:
             stream.complete()
 
+    def _reject_data(self, stream_id: int, length: int) -> None:
+        """Handle DATA for a stream that is closed, or whose request has already ended."""
+        # Large frames are free, because they may be the rest of a request that was refused early.
+        self._charge_flood_credit(1 if length < REWARDED_BYTES else 0)
+        stream = self._find_stream(stream_id)
+        if stream is not None:
+            stream.reset(Code.STREAM_CLOSED)
+
     # ---------------------------------------------------------------- other frames
 
-    def _control(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
-        """Handle any frame that is neither HEADERS nor DATA."""
-        self._spend_credit(1)
-        if len(payload) != _LENGTHS.get(kind, len(payload)):
-            raise ProtocolViolation(Code.FRAME_SIZE_ERROR, f"an HTTP/2 frame of type {kind} has the wrong length")
+    def _on_control_frame(self, frame_type: int, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handle an HTTP/2 frame that is neither HEADERS nor DATA. Types that this server never needs are ignored."""
+        self._charge_flood_credit(1)
+        _check_control_frame(frame_type, stream_id, len(payload))
 
-        is_misplaced = stream_id and kind in (frames.PING, frames.SETTINGS, frames.GOAWAY)
-        if is_misplaced or kind in (frames.PUSH_PROMISE, CONTINUATION):
-            raise ProtocolViolation(Code.PROTOCOL_ERROR, f"an HTTP/2 frame of type {kind} is not allowed here")
-
-        if kind == frames.WINDOW_UPDATE:
-            self._update_window(stream_id, NUMBER.unpack(payload)[0] & NUMBER_MAX)
-        elif kind == frames.PING and not flags & ACK:
+        is_acknowledgement = flags & ACK
+        if frame_type == frames.WINDOW_UPDATE:
+            increment = NUMBER.unpack(payload)[0] & NUMBER_MAX
+            self._update_window(stream_id, increment)
+        elif frame_type == frames.PING and not is_acknowledgement:
             self._ping_acks += frame(frames.PING, ACK, 0, payload)
+            # While the timer runs, replies are held back and then sent together.
             if self._ping_timer is None:
                 self._send_ping_acks()
-        elif kind == frames.RST_STREAM:
-            stream = self._stream(stream_id)
+        elif frame_type == frames.RST_STREAM:
+            stream = self._find_stream(stream_id)
             if stream is not None:
                 stream.close()
-        elif kind == frames.SETTINGS and not flags & ACK:
-            self._settings(payload)
+        elif frame_type == frames.SETTINGS and not is_acknowledgement:
+            self._on_settings_frame(payload)
 
     def _send_ping_acks(self) -> None:
         self._ping_timer = None
@@ -276,43 +293,49 @@ class Http2(Sender):
         if not more:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "a WINDOW_UPDATE increment must not be 0")
         if not stream_id:
-            self.window = _checked(self.window + more)
+            self.window = _check_window(self.window + more)
             self.has_moved = True
             self.resume()
             return
 
-        stream = self._stream(stream_id)
+        stream = self._find_stream(stream_id)
         if stream is not None:
-            stream.window = _checked(stream.window + more)
+            stream.window = _check_window(stream.window + more)
             stream.flush()
 
-    def _settings(self, payload: bytes) -> None:
-        """Apply and acknowledge the client's SETTINGS frame."""
-        self._spend_credit(SETTINGS_COST)
+    def _on_settings_frame(self, payload: bytes) -> None:
+        """Validate, apply and acknowledge the client's SETTINGS frame. Only the initial window size has an effect."""
+        self._charge_flood_credit(SETTINGS_COST)
         if len(payload) % SETTING.size:
             raise ProtocolViolation(Code.FRAME_SIZE_ERROR, "SETTINGS has the wrong length")
 
         settings = dict(SETTING.iter_unpack(payload))
-        frame_bytes = settings.get(frames.MAX_FRAME_SIZE, FRAME_BYTES_MAX)
-        if settings.get(frames.ENABLE_PUSH, 0) > 1 or not FRAME_BYTES_MAX <= frame_bytes < 1 << 24:
+        is_push_flag_valid = settings.get(frames.ENABLE_PUSH, 0) in (0, 1)
+        is_frame_size_valid = (
+            FRAME_BYTES_MAX <= settings.get(frames.MAX_FRAME_SIZE, FRAME_BYTES_MAX) < _FRAME_BYTES_LIMIT
+        )
+        if not (is_push_flag_valid and is_frame_size_valid):
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "an HTTP/2 SETTINGS value is out of range")
 
-        window_change = _checked(settings.get(frames.INITIAL_WINDOW, self.first_window)) - self.first_window
-        self.first_window += window_change
-        self.connection.flush()  # the buffered data was framed under the old settings
+        initial_window = _check_window(settings.get(frames.INITIAL_WINDOW, self.first_window))
+        window_change = initial_window - self.first_window
+        self.first_window = initial_window
+        # Data that was framed under the old settings must go out before the acknowledgement.
+        self.connection.flush()
         self.connection.write(frame(frames.SETTINGS, ACK, 0))
         if window_change:
+            # HTTP/2 applies the change to the streams that are already open, too.
             for stream in [*self._streams.values()]:
-                stream.window = _checked(stream.window + window_change)
+                stream.window = _check_window(stream.window + window_change)
                 stream.flush()
 
-    def _stream(self, stream_id: int) -> Stream | None:
+    def _find_stream(self, stream_id: int) -> Stream | None:
         """Return an open stream, or None for one that is closed."""
-        if not stream_id & 1 or stream_id > self._last_id:
+        if not stream_id & 1 or stream_id > self._highest_stream_id:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, f"stream {stream_id} was never opened")
         return self._streams.get(stream_id)
 
-    def _spend_credit(self, cost: int) -> None:
+    def _charge_flood_credit(self, cost: int) -> None:
         """Charge flood-control credit. Raises ProtocolViolation if none is left even after a refill."""
         self.credit -= cost
         if self.credit >= 0:
@@ -324,11 +347,21 @@ class Http2(Sender):
             raise ProtocolViolation(Code.ENHANCE_YOUR_CALM, "too many HTTP/2 frames without a request")
 
     def _go_away(self, code: Code, reason: str) -> None:
-        payload = NUMBER.pack(self._last_id) + NUMBER.pack(code) + reason.encode()
+        payload = NUMBER.pack(self._highest_stream_id) + NUMBER.pack(code) + reason.encode()
         self.connection.write(frame(frames.GOAWAY, 0, 0, payload))
 
 
-def _checked(window: int) -> int:
+def _check_control_frame(frame_type: int, stream_id: int, length: int) -> None:
+    """Raise ProtocolViolation if a frame has the wrong length for its type, or must not appear here."""
+    if length != _LENGTHS.get(frame_type, length):
+        raise ProtocolViolation(Code.FRAME_SIZE_ERROR, f"an HTTP/2 frame of type {frame_type} has the wrong length")
+
+    is_misplaced = stream_id and frame_type in (frames.PING, frames.SETTINGS, frames.GOAWAY)
+    if is_misplaced or frame_type in (frames.PUSH_PROMISE, CONTINUATION):
+        raise ProtocolViolation(Code.PROTOCOL_ERROR, f"an HTTP/2 frame of type {frame_type} is not allowed here")
+
+
+def _check_window(window: int) -> int:
     if window > NUMBER_MAX:
         raise ProtocolViolation(Code.FLOW_CONTROL_ERROR, "an HTTP/2 flow-control window is too large")
     return window

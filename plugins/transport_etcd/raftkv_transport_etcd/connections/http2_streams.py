@@ -58,7 +58,7 @@ class Sender:
         self.has_moved = False
         """Whether the client has enlarged the connection's window since the last timeout check."""
         self._streams: dict[int, Stream] = {}
-        self._will_flush = self._is_ending = False
+        self._will_flush = self._is_shutting_down = False
 
     def resume(self) -> None:
         """Flush queued streams until the connection's window or write buffer is exhausted."""
@@ -84,14 +84,14 @@ class Sender:
 
     def forget(self, stream: Stream) -> None:
         del self._streams[stream.id]
-        if self._is_ending and not self._streams:
+        if self._is_shutting_down and not self._streams:
             self.connection.close()
 
 
 class Stream(Exchange):
     """One request and its response on an HTTP/2 stream."""
 
-    _pending: Backlog | None = None
+    _backlog: Backlog | None = None
     _trailers: Fields | None = None
     _stalled_since: float | None = None
     _taken_bytes = 0
@@ -146,11 +146,11 @@ class Stream(Exchange):
         if self.is_answered:
             return
         self._sender.credit += REWARD
-        if self._pending is None:
-            self._pending = Backlog(self.connection.output)
-        if not self._pending.size:
+        if self._backlog is None:
+            self._backlog = Backlog(self.connection.output)
+        if not self._backlog.size:
             self._sender.flush_soon(self)
-        self._pending.add(data)
+        self._backlog.add(data)
 
     def end(self, trailers: Fields | None = None) -> None:
         if not self.is_answered:
@@ -160,7 +160,7 @@ class Stream(Exchange):
 
     @property
     def unread_bytes(self) -> int:
-        return 0 if self._pending is None else self._pending.size
+        return 0 if self._backlog is None else self._backlog.size
 
     def take(self, length: int) -> None:
         super().take(length)
@@ -181,19 +181,23 @@ class Stream(Exchange):
             self._taken_bytes = 0
 
     def flush(self) -> None:
-        """Send as much as flow control allows. If only the connection blocks, join its send queue."""
+        """Send as much of the backlog as HTTP/2's flow control allows, and end the stream once all is sent."""
         sender = self._sender
         connection = self.connection
-        pending = self._pending
-        while pending is not None and pending.size and self.window > 0:
-            if connection.output.is_full or sender.window <= 0:
+        backlog = self._backlog
+        while backlog is not None and backlog.size and self.window > 0:
+            is_connection_blocked = connection.output.is_full or sender.window <= 0
+            if is_connection_blocked:
+                # The queue is an ordered set. The sender flushes its streams when the connection has room again.
                 sender.queue[self] = None
                 break
-            data = pending.take(min(self.window, sender.window, WRITE_BYTES_MAX))
+            data = backlog.take(min(self.window, sender.window, WRITE_BYTES_MAX))
             length = len(data)
             self.window -= length
             sender.window -= length
-            sender.credit += REWARD * ((length + FRAME_BYTES_MAX - REWARDED_BYTES) // FRAME_BYTES_MAX)
+            # Clients reply to large frames with pings and window updates, which must not count as a flood.
+            large_frame_count = (length + FRAME_BYTES_MAX - REWARDED_BYTES) // FRAME_BYTES_MAX
+            sender.credit += REWARD * large_frame_count
             self._stalled_since = None
             connection.write(data_frames(self.id, data))
 
@@ -207,7 +211,8 @@ class Stream(Exchange):
     def expire(self, now: float) -> None:
         """Fail a request that arrives too slowly, and reset a stream that is not read for `write_timeout_s`."""
         super().expire(now)
-        if not self.unread_bytes or (self.window > 0 and self._sender.has_moved):  # it may wait behind other streams
+        # A stream is not stalled if it only waits behind other streams, which the client is reading.
+        if not self.unread_bytes or (self.window > 0 and self._sender.has_moved):
             self._stalled_since = None
             return
 
@@ -216,8 +221,9 @@ class Stream(Exchange):
         if now - self._stalled_since < timeout_s:
             return
 
-        self._discard()
-        if not self.is_answered:  # trailers need no window
+        self._discard_backlog()
+        # The error can still be sent, because flow control does not apply to trailers.
+        if not self.is_answered:
             self.fail(Unavailable(f"the client read nothing for {timeout_s:g} s; read faster", code="slow_client"))
         self.reset(Code.ENHANCE_YOUR_CALM)
 
@@ -229,8 +235,8 @@ class Stream(Exchange):
     def close(self) -> None:
         if not self.is_closed:
             Exchange.close(self)
-            if self._pending is not None:
-                self._discard()
+            if self._backlog is not None:
+                self._discard_backlog()
             self._sender.forget(self)
 
     def _finish(self, last: bytes) -> None:
@@ -239,7 +245,7 @@ class Stream(Exchange):
         self._sender.write_last(last)
         self.close()
 
-    def _discard(self) -> None:
-        if self._pending is not None:
-            self._pending.clear()
+    def _discard_backlog(self) -> None:
+        if self._backlog is not None:
+            self._backlog.clear()
         self._sender.queue.pop(self, None)

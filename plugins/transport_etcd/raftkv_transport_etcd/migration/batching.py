@@ -17,40 +17,45 @@ from raftkv_core.limits import (
 
 __all__ = ["copy_commands", "lease_commands"]
 
-_PART_BYTES: Final = 512 << 10
-_REPLACED_MAX: Final = COMMAND_REPLACED_BYTES_MAX // LARGE_ROW_BYTES_MAX
+_BATCH_BYTES_MAX: Final = 512 << 10
+_OVERWRITES_MAX: Final = COMMAND_REPLACED_BYTES_MAX // LARGE_ROW_BYTES_MAX
 """The most overwritten keys per batch. Their sizes are unknown, so each is assumed to be the maximum."""
 
 
 def copy_commands(
     source: str, revision: int, changes: Iterable[tuple[MovedKey, bool]], newest: list[MovedKey]
 ) -> Iterator[bytes]:
-    """Yield the commands that copy etcd's keys at `revision` into RaftKV, in batches.
+    """Yield the commands that copy etcd's keys at `revision` into RaftKV, in batches that fit a log entry.
 
-    Keys modified at `revision` itself are appended to `newest` instead, for the caller's final command.
-
-    Each change is a key and whether it overwrites an existing one.
+    Each change is a key and whether it overwrites an existing one. Keys modified at `revision` itself are appended
+    to `newest` instead, for the caller's final command.
     """
-    part: list[MovedKey] = []
-    size_bytes = replaced = 0
-    for key, replaces in changes:
+    batch: list[MovedKey] = []
+    batch_bytes = 0
+    overwrite_count = 0
+    for key, overwrites in changes:
         if key.mod_revision == revision:
             newest.append(key)
             continue
 
-        own_bytes = len(key.key) + len(key.value or b"")
-        if len(part) == COMMAND_KEYS_MAX or replaced == _REPLACED_MAX or size_bytes + own_bytes > _PART_BYTES:
-            yield commands.move_copy(source, revision, part, is_last=False)
-            part = []
-            size_bytes = 0
-            replaced = 0
+        key_bytes = len(key.key) + len(key.value or b"")
+        is_batch_full = (
+            len(batch) == COMMAND_KEYS_MAX
+            or overwrite_count == _OVERWRITES_MAX
+            or batch_bytes + key_bytes > _BATCH_BYTES_MAX
+        )
+        if is_batch_full:
+            yield commands.move_copy(source, revision, batch, is_last=False)
+            batch = []
+            batch_bytes = 0
+            overwrite_count = 0
 
-        part.append(key)
-        size_bytes += own_bytes
-        if replaces:
-            replaced += 1
+        batch.append(key)
+        batch_bytes += key_bytes
+        if overwrites:
+            overwrite_count += 1
 
-    yield commands.move_copy(source, revision, part, is_last=False)
+    yield commands.move_copy(source, revision, batch, is_last=False)
 
 
 def lease_commands(source: str, ttls_s: Iterable[tuple[int, int]]) -> Iterator[bytes]:

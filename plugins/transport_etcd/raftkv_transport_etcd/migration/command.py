@@ -110,32 +110,47 @@ def move_command(
     RaftKV but not write. The command can be interrupted and repeated. If RaftKV asks for a client certificate, set
     RAFTKV_CERT_FILE to a file with a certificate and its key.
     """
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC logs a refused certificate as "Corruption detected"
+    # Otherwise gRPC would log a refused certificate as "Corruption detected".
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     from raftkv_transport_etcd.migration.credentials import Credentials
     from raftkv_transport_etcd.migration.etcd_client import Server
     from raftkv_transport_etcd.migration.move import Move
 
-    own_cert = os.environ.get("RAFTKV_CERT_FILE")
+    raftkv_cert = os.environ.get("RAFTKV_CERT_FILE")
     token = read_tokens(token_file)[0].decode() if token_file else ""
-    if user and user.startswith("admin:") and token in user.removeprefix("admin:").split():
-        user = None  # admin.env has put the whole token file there, and etcd would write it to its log
+    if user and _is_raftkv_login(user, token):
+        # Sending RaftKV's tokens to etcd would put them into etcd's log.
+        user = None
     if key and not cert:
         raise ConfigError("--key needs its certificate; pass --cert too")
 
-    theirs = Credentials(cacert, cert, key, _login(user))
-    ours = Credentials(ca_file, Path(own_cert) if own_cert else None, token=token)
-    with closing(Server("etcd", endpoints, theirs)) as etcd, closing(Server("RaftKV", to, ours)) as raftkv:
+    etcd_credentials = Credentials(cacert, cert, key, _login(user))
+    raftkv_credentials = Credentials(ca_file, Path(raftkv_cert) if raftkv_cert else None, token=token)
+    with (
+        closing(Server("etcd", endpoints, etcd_credentials)) as etcd,
+        closing(Server("RaftKV", to, raftkv_credentials)) as raftkv,
+    ):
         Move(etcd, raftkv, check, accept, certificates, history, cut, switch, quiet, linger, ignore_streams).run()
 
 
+def _is_raftkv_login(user: str, token: str) -> bool:
+    """Return whether `user` is the ETCDCTL_USER that `admin.env` sets for RaftKV: `admin:` and the token file."""
+    return user.startswith("admin:") and token in user.removeprefix("admin:").split()
+
+
 def _login(user: str | None) -> tuple[str, str] | None:
-    """Return the etcd user and password, prompting if needed. Accepts `user:password` like etcdctl."""
+    """Return the etcd user and password, or None without a user.
+
+    As for etcdctl, the password comes from ETCDCTL_PASSWORD, from the form `user:password`, or from a prompt.
+    """
     if not user:
         return None
     password = os.environ.get("ETCDCTL_PASSWORD")
     if password:
         return user, password
     name, colon, password = user.partition(":")
-    if not (colon or sys.stdin.isatty()):
+    if colon:
+        return name, password
+    if not sys.stdin.isatty():
         raise ConfigError(f"the user {name} needs a password; set ETCDCTL_PASSWORD")
-    return name, password if colon else typer.prompt(f"Password of {name} in etcd", hide_input=True, err=True)
+    return name, typer.prompt(f"Password of {name} in etcd", hide_input=True, err=True)

@@ -15,7 +15,7 @@ from raftkv_transport_etcd.migration.connected_clients import Streams
 from raftkv_transport_etcd.migration.cutover_decision import Activity, Verdict, decide_cut
 from raftkv_transport_etcd.migration.etcd_client import ALL_KEYS, PATIENCE_S, CallFailed, Server
 from raftkv_transport_etcd.migration.event_stream import Revisions
-from raftkv_transport_etcd.migration.mirror import Follower
+from raftkv_transport_etcd.migration.mirror import EtcdMirror
 from raftkv_transport_etcd.migration.preflight import say
 from raftkv_transport_etcd.migration.snapshot import moved_key
 from raftkv_transport_etcd.migration.users import quoted
@@ -25,6 +25,7 @@ __all__ = ["compare", "cut_over", "find_renewals", "report_later_writes"]
 SETTLE_S: Final = 3.0
 """How long in-flight writes and open streams may take to finish after etcd's clients are disconnected."""
 _PAGE_BYTES: Final = 4 << 20
+_FIRST_PAGE_KEYS: Final = 16
 _PAGE_KEYS_MAX: Final = 2_000
 _WRITES_SHOWN: Final = 20
 _REMEDY: Final = (
@@ -32,42 +33,54 @@ _REMEDY: Final = (
 )
 
 
-def compare(etcd: Server, raftkv: Server, follower: Follower) -> None:
-    """Compare all keys while replication continues, each page at RaftKV's current revision. Raises RaftkvError."""
-    start = b"\0"
-    limit = 16
-    count = 0
+def compare(etcd: Server, raftkv: Server, mirror: EtcdMirror) -> None:
+    """Compare all keys of etcd and RaftKV page by page, and raise RaftkvError at the first difference.
+
+    `mirror` keeps copying etcd's changes meanwhile, so each page is read at the revision that it has reached.
+    """
+    start = ALL_KEYS["key"]
+    limit = _FIRST_PAGE_KEYS
+    key_count = 0
     while True:
-        follower.step(0)
-        page = {"key": start, "range_end": b"\0", "limit": limit, "revision": follower.revision}
+        mirror.step(0)
+        revision = mirror.revision
+        request = {**ALL_KEYS, "key": start, "limit": limit, "revision": revision}
         try:
-            etcd_page = etcd.range(**page)
-            raftkv_page = raftkv.range(**page)
+            etcd_page = etcd.range(**request)
+            raftkv_page = raftkv.range(**request)
         except CallFailed as error:
             if not error.is_compacted:
                 raise
-            follower.step(0.1)
+            # The revision is gone, so advance to a newer one and read the same page again.
+            mirror.step(0.1)
             continue
 
-        for ours, theirs in zip_longest(map(moved_key, raftkv_page.kvs), map(moved_key, etcd_page.kvs)):
-            if ours != theirs:
-                key = min(each.key for each in (ours, theirs) if each)
-                raise RaftkvError(f"etcd and RaftKV differ at {quoted(key)}, revision {page['revision']}. {_REMEDY}")
-
-        count += len(etcd_page.kvs)
+        _require_same_keys(etcd_page, raftkv_page, revision)
+        key_count += len(etcd_page.kvs)
         if not etcd_page.more:
-            say(f"compared {count:,} keys: both stores agree")
+            say(f"compared {key_count:,} keys: both stores agree")
             return
 
         start = etcd_page.kvs[-1].key + b"\0"
-        # Double the page size, but aim for at most `_PAGE_BYTES` at the row size of this page.
-        limit = max(1, min(2 * limit, _PAGE_KEYS_MAX, limit * _PAGE_BYTES // etcd_page.ByteSize()))
+        limit = _next_page_limit(limit, etcd_page.ByteSize())
+
+
+def _require_same_keys(etcd_page: pb.RangeResponse, raftkv_page: pb.RangeResponse, revision: int) -> None:
+    for ours, theirs in zip_longest(map(moved_key, raftkv_page.kvs), map(moved_key, etcd_page.kvs)):
+        if ours != theirs:
+            key = min(each.key for each in (ours, theirs) if each)
+            raise RaftkvError(f"etcd and RaftKV differ at {quoted(key)}, revision {revision}. {_REMEDY}")
+
+
+def _next_page_limit(limit: int, page_bytes: int) -> int:
+    """Double the keys per page, but aim for at most `_PAGE_BYTES` at the row size of the last page."""
+    return max(1, min(2 * limit, _PAGE_KEYS_MAX, limit * _PAGE_BYTES // page_bytes))
 
 
 def cut_over(
     etcd: Server,
     raftkv: Server,
-    follower: Follower,
+    mirror: EtcdMirror,
     sync_users: Callable[[], None],
     quiet_s: float,
     *,
@@ -77,17 +90,17 @@ def cut_over(
 
     Raises RaftkvError, and RaftKV then stays read-only.
     """
-    _drain(etcd, follower, quiet_s, ignores_streams=ignores_streams)
-    follower.sync_leases(only_adds=True)
+    _drain(etcd, mirror, quiet_s, ignores_streams=ignores_streams)
+    mirror.sync_leases(only_adds=True)
     sync_users()
-    count_request = {**ALL_KEYS, "count_only": True, "revision": follower.revision}
+    count_request = {**ALL_KEYS, "count_only": True, "revision": mirror.revision}
     etcd_count = etcd.range(**count_request).count
     raftkv_count = raftkv.range(**count_request).count
     if etcd_count != raftkv_count:
         raise RaftkvError(
-            f"etcd has {etcd_count:,} keys at revision {follower.revision}, and RaftKV {raftkv_count:,}. {_REMEDY}"
+            f"etcd has {etcd_count:,} keys at revision {mirror.revision}, and RaftKV {raftkv_count:,}. {_REMEDY}"
         )
-    follower.propose([commands.move_end(follower.source, follower.revision)])
+    mirror.propose([commands.move_end(mirror.source, mirror.revision)])
 
 
 def find_renewals(etcd: Server, wait_s: float) -> str:
@@ -108,7 +121,8 @@ def find_renewals(etcd: Server, wait_s: float) -> str:
         for lease, now in etcd.read_leases(etcd.lease_ids()).items()
         if lease not in before or max(1, before[lease].TTL + 1 - wait_s) <= now.TTL
     ]
-    is_same_leader = etcd.header().raft_term == term  # a new leader renews all leases
+    # A new leader renews all leases, which is no sign of a client.
+    is_same_leader = etcd.header().raft_term == term
     return ", ".join(renewed[:_WRITES_SHOWN]) if is_same_leader else ""
 
 
@@ -144,20 +158,22 @@ def _later_writes(etcd: Server, revision: int) -> Iterator[tuple[int, bytes]]:
         yield from ((each.mod_revision, each.key) for each in changed)
 
 
-def _drain(etcd: Server, follower: Follower, quiet_s: float, *, ignores_streams: bool) -> None:
-    """Replay etcd's revisions until etcd has no active client, or raise RaftkvError.
+def _drain(etcd: Server, mirror: EtcdMirror, quiet_s: float, *, ignores_streams: bool) -> None:
+    """Copy etcd's last changes until no client has used etcd for `quiet_s`. Raises RaftkvError if clients remain.
 
-    Later revisions are skipped: they only expire leases that disconnected clients could not renew.
+    Revisions after the last client write are skipped: they only expire leases that cut-off clients could not renew.
     """
     copy_until = etcd.header().revision
-    deadline = time.monotonic() + SETTLE_S
+    settle_deadline = time.monotonic() + SETTLE_S
     streams = None if ignores_streams else Streams(etcd.members(), etcd.urls, etcd.credentials)
     while True:
-        has_settled = time.monotonic() > deadline
-        follower.catch_up(copy_until)
-        follower.close()  # its watch would count as a client's
-        follower.sync_leases(only_adds=not copy_until)
-        activity = _observe(etcd, follower.revision, streams, quiet_s)
+        has_settled = time.monotonic() > settle_deadline
+        mirror.catch_up(copy_until)
+        # Our own watch would count as a client's stream.
+        mirror.close()
+        # Without a new write to copy, a lease that is gone has expired only because its client was cut off.
+        mirror.sync_leases(only_adds=not copy_until)
+        activity = _observe_clients(etcd, mirror.revision, streams, quiet_s)
         verdict = decide_cut(activity, has_settled=has_settled)
         if verdict is Verdict.QUIET:
             break
@@ -165,13 +181,15 @@ def _drain(etcd: Server, follower: Follower, quiet_s: float, *, ignores_streams:
             raise _refuse_cut(verdict, activity)
         copy_until = activity.last_write
 
-    for line in streams.warnings() if streams else ():
-        say(line)
+    if streams:
+        for warning in streams.warnings():
+            say(warning)
 
 
-def _observe(etcd: Server, copied_revision: int, streams: Streams | None, quiet_s: float) -> Activity:
+def _observe_clients(etcd: Server, copied_revision: int, streams: Streams | None, quiet_s: float) -> Activity:
     renewed_leases = find_renewals(etcd, quiet_s)
-    open_streams = streams.find_open() if streams else ""  # before the writes, as a client may write and leave
+    # Streams are checked before writes, because a client may write and then leave.
+    open_streams = streams.find_open() if streams else ""
     writes = _client_writes(etcd, copied_revision, etcd.header().revision)
     last_write = max((revision for revision, _key in writes), default=0)
     return Activity(last_write, renewed_leases, open_streams)
@@ -196,20 +214,28 @@ def _refuse_cut(verdict: Verdict, activity: Activity) -> RaftkvError:
 
 
 def _client_writes(etcd: Server, after: int, until: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the number and first key of each revision that was not caused by a lease's expiry or revocation."""
+    """Yield the number and first key of each of etcd's revisions after `after`, at least up to `until`.
+
+    Revisions that only expire or revoke a lease are left out.
+    """
+    last_seen = after
     deadline = time.monotonic() + PATIENCE_S
-    while after < until:
-        with closing(Revisions(etcd, after, with_previous=True)) as watch:
-            while watch.is_open and after < until:
+    while last_seen < until:
+        # If the watch breaks, a new one resumes after the last revision seen.
+        with closing(Revisions(etcd, last_seen, with_previous=True)) as watch:
+            while watch.is_open and last_seen < until:
                 if time.monotonic() > deadline:
-                    raise RaftkvError(f"timed out waiting for revision {after + 1} from etcd; check etcd's health")
-                for after, events in watch.take(0.1):  # noqa: PLR1704 - a new watch resumes there
+                    raise RaftkvError(
+                        f"timed out waiting for revision {last_seen + 1} from etcd; check etcd's health"
+                    )
+                for revision, events in watch.take(0.1):
+                    last_seen = revision
                     deadline = time.monotonic() + PATIENCE_S
-                    if not _ends_lease(etcd, events):
-                        yield after, events[0].kv.key
+                    if not _is_end_of_lease(etcd, events):
+                        yield revision, events[0].kv.key
 
 
-def _ends_lease(etcd: Server, events: list[pb.Event]) -> bool:
+def _is_end_of_lease(etcd: Server, events: list[pb.Event]) -> bool:
     """Return whether a revision's events only delete the keys of one lease that no longer exists."""
     lease, *others = {each.prev_kv.lease if each.type == pb.Event.DELETE else 0 for each in events}
     return bool(lease) and not others and etcd.read_leases([lease])[lease].TTL <= 0

@@ -32,8 +32,11 @@ class Verdict(Enum):
 
 
 def decide_cut(activity: Activity, *, has_settled: bool) -> Verdict:
-    """Decide from one poll whether to cut over. `has_settled`: in-flight requests had time to finish before it."""
-    if not any(activity):
+    """Decide from one poll of etcd whether its clients have left, so that RaftKV may take over.
+
+    `has_settled` says that requests from before the clients were cut off have had time to finish.
+    """
+    if not (activity.last_write or activity.renewed_leases or activity.open_streams):
         return Verdict.QUIET
     if not has_settled:
         return Verdict.SETTLING

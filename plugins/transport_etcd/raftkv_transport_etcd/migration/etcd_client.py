@@ -34,9 +34,9 @@ _TRANSIENT_CODES: Final = (
     grpc.StatusCode.DEADLINE_EXCEEDED,
     grpc.StatusCode.CANCELLED,
 )
-_OLD_TOKEN: Final = ("invalid auth token", "revision of auth store is old")
-_NEEDS_ROOT: Final = ("user name is empty", "permission denied")
-_LEARNER: Final = "not supported for learner"
+_OUTDATED_TOKEN_MESSAGES: Final = ("invalid auth token", "revision of auth store is old")
+_NEEDS_ROOT_MESSAGES: Final = ("user name is empty", "permission denied")
+_LEARNER_MESSAGE: Final = "not supported for learner"
 _CERTIFICATE_REMEDIES: Final = {
     "etcd": "pass --cert and --key with a certificate of its --trusted-ca-file",
     "RaftKV": "set RAFTKV_CERT_FILE to a file with a certificate of its tls_client_ca_file, and the key",
@@ -71,10 +71,10 @@ class Server:
         self._name = name
         self.credentials = credentials
         self._token = credentials.token
-        self.urls = [self._parse(url.strip()) for url in urls.split(",")]
-        self._channels = [self._open(url) for url in self.urls]
-        self._current = 0
-        self._has_answered = False
+        self.urls = [self._parse_url(url.strip()) for url in urls.split(",")]
+        self._channels = [self._open_channel(url) for url in self.urls]
+        self._member_index = 0
+        self._has_ever_responded = False
 
     def close(self) -> None:
         for channel in self._channels:
@@ -98,7 +98,9 @@ class Server:
 
         Use it within `repeat`, which retries failures on the next member.
         """
-        method = self._channels[self._current].stream_stream(_full_method_path(path), _serialize, kind.FromString)
+        method = self._channels[self._member_index].stream_stream(
+            _full_method_path(path), _serialize, kind.FromString
+        )
         return method(requests, metadata=self._metadata())
 
     def range(self, **fields: Any) -> pb.RangeResponse:
@@ -112,7 +114,8 @@ class Server:
         return self.call("Cluster/MemberList", pb.MemberListRequest(), pb.MemberListResponse).members
 
     def lease_ids(self) -> set[int]:
-        self.header()  # etcd lists leases locally, so make the member catch up first
+        # etcd lists leases from the member's local state, so a linearizable read first makes the member catch up.
+        self.header()
         listed = self.call("Lease/LeaseLeases", pb.LeaseLeasesRequest(), pb.LeaseLeasesResponse)
         return {each.ID for each in listed.leases}
 
@@ -127,13 +130,17 @@ class Server:
 
     def metric(self, name: str) -> float | None:
         """Return an unlabelled Prometheus metric of the current member; None if it cannot be read."""
-        member = self.header().member_id  # makes it catch up; the URL may also reach a lagging member
-        page = read_page(self.urls[self._current], "/metrics", self.credentials, _METRICS_S).text
+        # This read makes the member catch up. Its id is checked below, as the URL may also reach a lagging member.
+        member = self.header().member_id
+        page = read_page(self.urls[self._member_index], "/metrics", self.credentials, _METRICS_S).text
         found = re.search(rf"\n{name} (\S+)\n", page)
         return float(found[1]) if found and f'etcd_server_id{{server_id="{member:x}"}}' in page else None
 
     def repeat(self, attempt: Callable[[], T]) -> T:
-        """Call `attempt`, and retry transient failures on the next member."""
+        """Call `attempt`, which makes gRPC calls, and return its result. Raises CallFailed.
+
+        It is repeated after a new login if the token is outdated, and on the next member after a transient failure.
+        """
         began = time.monotonic()
         failures = 0
         logins = 0
@@ -141,34 +148,39 @@ class Server:
             try:
                 result = attempt()
             except grpc.RpcError as error:
-                if self.credentials.login and "authentication is not enabled" in str(error.details()):
-                    self.credentials = replace(self.credentials, login=None)  # as etcdctl does
+                details = str(error.details())
+                if self.credentials.login and "authentication is not enabled" in details:
+                    # Like etcdctl, continue without the needless login.
+                    self.credentials = replace(self.credentials, login=None)
                     continue
 
-                is_token_outdated = any(each in str(error.details()) for each in _OLD_TOKEN)
+                is_token_outdated = any(message in details for message in _OUTDATED_TOKEN_MESSAGES)
                 if self.credentials.login and is_token_outdated and logins < _LOGINS_MAX:
+                    # Without a token, the next call logs in first.
                     self._token = ""
                     logins += 1
                     continue
 
                 failures += 1
-                is_exhausted = (
-                    time.monotonic() - began > PATIENCE_S if self._has_answered else failures >= len(self.urls)
-                )
-                if is_exhausted or not _is_transient(error):
-                    raise self._failure(error) from None
-
-                self.turn()
+                if not _is_transient(error) or self._should_give_up(began, failures):
+                    raise self._to_call_failed(error) from None
+                self.fail_over()
                 time.sleep(_RETRY_INTERVAL_S)
             else:
-                self._has_answered = True
+                self._has_ever_responded = True
                 return result
 
-    def turn(self) -> None:
-        """Fail over to the next member."""
-        self._current = (self._current + 1) % len(self._channels)
+    def _should_give_up(self, began: float, failures: int) -> bool:
+        """Return whether to stop retrying. If no member has ever responded, the addresses are probably wrong."""
+        if self._has_ever_responded:
+            return time.monotonic() - began > PATIENCE_S
+        return failures >= len(self.urls)
 
-    def _parse(self, url: str) -> SplitResult:
+    def fail_over(self) -> None:
+        """Fail over to the next member."""
+        self._member_index = (self._member_index + 1) % len(self._channels)
+
+    def _parse_url(self, url: str) -> SplitResult:
         """Parse an address, whose scheme defaults to https if there is a CA file. Raises ConfigError."""
         default_scheme = "https" if self.credentials.ca_file else "http"
         parts = urlsplit(url if "://" in url else f"{default_scheme}://{url}")
@@ -179,13 +191,13 @@ class Server:
             raise ConfigError(f"an address of {self._name} must read like https://HOST:2379, without a user")
         return parts
 
-    def _open(self, url: SplitResult) -> grpc.Channel:
+    def _open_channel(self, url: SplitResult) -> grpc.Channel:
         if url.scheme == "http":
             return grpc.insecure_channel(url.netloc, _OPTIONS)
         return grpc.secure_channel(url.netloc, grpc.ssl_channel_credentials(*self.credentials.for_grpc()), _OPTIONS)
 
     def _unary(self, path: str, kind: type[MessageT]) -> Any:
-        return self._channels[self._current].unary_unary(_full_method_path(path), _serialize, kind.FromString)
+        return self._channels[self._member_index].unary_unary(_full_method_path(path), _serialize, kind.FromString)
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         """Return the gRPC metadata for a call, logging in first if there is a login but no token yet."""
@@ -199,30 +211,36 @@ class Server:
             metadata.append(("token", self._token))
         return tuple(metadata)
 
-    def _failure(self, error: Any) -> CallFailed:
+    def _to_call_failed(self, error: Any) -> CallFailed:
         """Convert a gRPC error to a CallFailed that names the remedy."""
         trailers = dict(error.trailing_metadata() or ())
-        why = unquote(trailers.get("raftkv-detail", "")) or str(error.details())
-        if why == error.details() and why.endswith(_NEEDS_ROOT):
-            why += "; pass --user with a user that has the role root"
-
-        url = self.urls[self._current]
-        if why.endswith(_LEARNER):
-            why += "; add a running voter to --from"
-        elif error.code() == grpc.StatusCode.UNAVAILABLE and refuses_certificate(url, self.credentials):
-            cause = "refuses the" if self.credentials.cert_file else "asks for a"
-            why = f"it {cause} client certificate; {_CERTIFICATE_REMEDIES[self._name]}"
-
-        failure = CallFailed(f"{self._name} at {url.geturl()}: {why}")
+        url = self.urls[self._member_index]
+        failure = CallFailed(f"{self._name} at {url.geturl()}: {self._explain(error, trailers)}")
         failure.is_compacted = "has been compacted" in str(error.details())
         failure.is_unknown_method = error.code() == grpc.StatusCode.UNIMPLEMENTED
         failure.raftkv_code = trailers.get("raftkv-code", "")
         return failure
 
+    def _explain(self, error: Any, trailers: dict[str, str]) -> str:
+        """Return the cause of a gRPC error, with a remedy for the mistakes that are common in a migration."""
+        # RaftKV sends etcd's message as the details, and its own, more helpful one in a trailer.
+        message = unquote(trailers.get("raftkv-detail", "")) or str(error.details())
+        is_etcds_message = message == error.details()
+        if is_etcds_message and message.endswith(_NEEDS_ROOT_MESSAGES):
+            message += "; pass --user with a user that has the role root"
+
+        if message.endswith(_LEARNER_MESSAGE):
+            return f"{message}; add a running voter to --from"
+        url = self.urls[self._member_index]
+        if error.code() == grpc.StatusCode.UNAVAILABLE and refuses_certificate(url, self.credentials):
+            cause = "refuses the" if self.credentials.cert_file else "asks for a"
+            return f"it {cause} client certificate; {_CERTIFICATE_REMEDIES[self._name]}"
+        return message
+
 
 def _is_transient(error: Any) -> bool:
     return error.code() in _TRANSIENT_CODES or any(
-        each in str(error.details()) for each in ("too many requests", _LEARNER)
+        each in str(error.details()) for each in ("too many requests", _LEARNER_MESSAGE)
     )
 
 

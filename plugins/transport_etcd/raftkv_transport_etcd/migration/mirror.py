@@ -24,7 +24,7 @@ from raftkv_transport_etcd.migration.preflight import find_obstacle, say
 from raftkv_transport_etcd.migration.snapshot import Snapshot, moved_key, open_snapshot
 from raftkv_transport_etcd.migration.users import quoted
 
-__all__ = ["Follower", "download"]
+__all__ = ["EtcdMirror", "download"]
 
 REPORT_INTERVAL_S: Final = 5.0
 SILENCE_S: Final = 3.0
@@ -56,7 +56,12 @@ def _changed_key(event: pb.Event) -> MovedKey:
     return MovedKey(event.kv.key) if event.type == pb.Event.DELETE else moved_key(event.kv)
 
 
-class Follower:
+def _metadata_of(key: MovedKey) -> tuple[int, ...]:
+    """Return a key's lease, revisions and version. They identify its value, which therefore need not be read."""
+    return key[2:]
+
+
+class EtcdMirror:
     """Replicates etcd's keys and leases into RaftKV. All steps are safe to rerun, and raise RaftkvError."""
 
     def __init__(self, etcd: Server, raftkv: Server, source: str, revision: int, history: int) -> None:
@@ -70,9 +75,9 @@ class Follower:
         self.source = source
         self.revision = revision
         self._watch: Revisions | None = None
-        self._silence_s = SILENCE_S
+        self._silence_timeout_s = SILENCE_S
         self._known_leases: set[int] = set()
-        self._heard_at = self._reported_at = time.monotonic()
+        self._last_event_at = self._reported_at = time.monotonic()
 
     def close(self) -> None:
         if self._watch is not None:
@@ -94,53 +99,64 @@ class Follower:
             self._send(batch)
 
     def copy(self, snapshot: Snapshot) -> None:
-        """Copy a snapshot with its history: load the keys at an earlier revision, then replay the later ones."""
+        """Copy an etcd snapshot into RaftKV: with its recent history if possible, or else only its newest keys."""
         newest = snapshot.revision
-        start = self._find_history_start(snapshot)
-        if start < newest:
+        history_start = self._find_history_start(snapshot)
+        if history_start < newest:
             try:
-                snapshot.show_revision(start)
-                self._copy_keys(snapshot)
-                self.propose(self._replay_command(number, [*keys]) for number, keys in snapshot.changes(start))
-            except RaftkvError as error:  # the check has only seen the newest keys
+                self._copy_with_history(snapshot, history_start)
+            except RaftkvError as error:
+                # The check before the migration saw only the newest keys, so older versions may still be refused.
                 self._raise_if_ended()
                 why = f" ({error})" if isinstance(error, CallFailed) else ""
-                say(f"the history since revision {start} cannot be migrated{why}; copying the newest keys")
-                start = newest
-                snapshot.show_revision(start)
+                say(f"the history since revision {history_start} cannot be migrated{why}; copying the newest keys")
+                history_start = newest
+                snapshot.show_revision(newest)
                 self._delete_outdated_keys(snapshot)
-        if start == newest:
+        if history_start == newest:
             self._copy_keys(snapshot)
 
         self.revision = newest
-        self._known_leases.clear()  # an id may have been granted again
-        say(f"copied revision {newest}; revisions before {start} count as compacted here")
+        # A lease's id may have been granted again, with another TTL.
+        self._known_leases.clear()
+        say(f"copied revision {newest}; revisions before {history_start} count as compacted here")
+
+    def _copy_with_history(self, snapshot: Snapshot, start: int) -> None:
+        """Copy the keys as of the revision `start`, and then replay the snapshot's later revisions."""
+        snapshot.show_revision(start)
+        self._copy_keys(snapshot)
+        self.propose(self._replay_command(number, [*keys]) for number, keys in snapshot.changes(start))
 
     def step(self, wait_s: float, until: int | None = None) -> None:
-        """Apply to RaftKV the next revisions from the watch on etcd, up to `until`; wait `wait_s` for some."""
-        revisions = self._take(wait_s)
-        if revisions and until is not None and revisions[-1][0] > until:
-            revisions = [each for each in revisions if each[0] <= until]
-            self.close()
-
+        """Replay etcd's next revisions into RaftKV, none beyond `until`. Waits up to `wait_s` for them."""
+        revisions = self._receive_revisions(wait_s)
+        if revisions and until is not None:
+            last_number, _events = revisions[-1]
+            if last_number > until:
+                revisions = [(number, events) for number, events in revisions if number <= until]
+                # The watch has passed the dropped revisions. A new one will deliver them again.
+                self.close()
         if revisions:
-            try:
-                self.propose(
-                    self._replay_command(number, [*map(_changed_key, events)]) for number, events in revisions
-                )
-            except InvalidRequest:
-                self._copy_again("a revision is too large to be replayed")
-            except CallFailed as error:
-                self._copy_again(f"a revision cannot be replayed ({error})")
-            else:
-                self.revision = revisions[-1][0]
-                # A client may have granted the same id again, with another time to live.
-                self._known_leases -= {each.kv.lease for _number, events in revisions for each in events}
+            self._replay(revisions)
 
-        if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
+        is_report_due = time.monotonic() - self._reported_at >= REPORT_INTERVAL_S
+        if is_report_due:
             self._raise_if_ended()
             self.sync_leases()
             self._report_lag(self.revision)
+
+    def _replay(self, revisions: list[Revision]) -> None:
+        """Apply etcd's revisions to RaftKV. If one cannot be applied, copy a new snapshot instead."""
+        try:
+            self.propose(self._replay_command(number, [*map(_changed_key, events)]) for number, events in revisions)
+        except InvalidRequest:
+            self._copy_new_snapshot("a revision is too large to be replayed")
+        except CallFailed as error:
+            self._copy_new_snapshot(f"a revision cannot be replayed ({error})")
+        else:
+            self.revision = revisions[-1][0]
+            # A client may have granted the same id again, with another time to live.
+            self._known_leases -= {each.kv.lease for _number, events in revisions for each in events}
 
     def catch_up(self, revision: int) -> None:
         """Replay etcd's changes into RaftKV up to `revision`, or beyond if a new snapshot has to be copied."""
@@ -151,7 +167,8 @@ class Follower:
         """Copy etcd's current leases to RaftKV. They must be polled, because they produce no watch events."""
         etcd_ids = self._etcd.lease_ids()
         raftkv_ids = self._raftkv.lease_ids()
-        ttls_s = dict.fromkeys(() if only_adds else raftkv_ids - etcd_ids, 0)  # a TTL of 0 removes the lease
+        # A TTL of 0 removes a lease from RaftKV.
+        ttls_s = dict.fromkeys(() if only_adds else raftkv_ids - etcd_ids, 0)
         new = self._etcd.read_leases(etcd_ids - (raftkv_ids & self._known_leases))
         ttls_s |= {lease: answer.grantedTTL for lease, answer in new.items()}
         self.propose(lease_commands(self.source, ttls_s.items()))
@@ -176,7 +193,8 @@ class Follower:
 
         History cannot have gaps, so it starts no earlier than the last revision that is too large to replay.
         """
-        begun = self._raftkv.call(MOVE, pb.MoveRequest(), pb.MoveResponse).revision  # a copy cannot go back
+        # A copy cannot start below the revision of an earlier attempt.
+        begun = self._raftkv.call(MOVE, pb.MoveRequest(), pb.MoveResponse).revision
         start = max(snapshot.compacted, snapshot.revision - self._history, self.revision, begun)
         for number, keys in snapshot.changes(start) if self._history else ():
             try:
@@ -187,7 +205,7 @@ class Follower:
 
     def _delete_outdated_keys(self, snapshot: Snapshot) -> None:
         """Delete RaftKV's keys that differ from the snapshot, to free quota that the copy may need."""
-        outdated = ((MovedKey(key.key), True) for key, is_here in self._differences(snapshot) if is_here)
+        outdated = ((MovedKey(key.key), True) for key, is_in_raftkv in self._differences(snapshot) if is_in_raftkv)
         self.propose(copy_commands(self.source, snapshot.revision, outdated, []))
 
     def _copy_keys(self, snapshot: Snapshot) -> None:
@@ -207,26 +225,34 @@ class Follower:
         self.propose([last])
 
     def _differences(self, snapshot: Snapshot) -> Iterator[tuple[MovedKey, bool]]:
-        """Yield each key that differs between the snapshot and RaftKV, and whether it exists in RaftKV."""
-        stored = self._stored_keys() if snapshot.revision > 1 else ()  # a read would have to write revision 1
-        both = heapq.merge(
-            ((key, False) for key in snapshot.keys()),  # noqa: SIM118 - not a dict
-            ((key, True) for key in stored),
-            key=lambda each: each[0].key,
-        )
-        for count, (name, found) in enumerate(groupby(both, lambda each: each[0].key)):
-            sides = {is_here: key for key, is_here in found}
-            wanted = sides.get(False, MovedKey(name))
-            current = sides.get(True)
+        """Yield each key that differs between etcd's snapshot and RaftKV, and whether it exists in RaftKV.
+
+        A key that only RaftKV has is yielded without a value, which deletes it.
+        """
+        for count, (name, in_etcd, in_raftkv) in enumerate(self._pair_keys(snapshot)):
+            wanted = in_etcd or MovedKey(name)
             obstacle = find_obstacle(wanted)
             if obstacle:
                 raise RaftkvError(
                     f"the key {quoted(name)} cannot be migrated: {obstacle}. Delete it in etcd, and repeat this"
                 )
-            if current is None or current[2:] != wanted[2:]:  # lease, revisions and version; values were not read
-                yield wanted, current is not None
+            if in_raftkv is None or _metadata_of(in_raftkv) != _metadata_of(wanted):
+                yield wanted, in_raftkv is not None
             if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
                 self._report(f"copying: {count:,} keys so far")
+
+    def _pair_keys(self, snapshot: Snapshot) -> Iterator[tuple[bytes, MovedKey | None, MovedKey | None]]:
+        """Yield each key in order, with its version in the snapshot and in RaftKV, or None where it is missing."""
+        # At revision 1, etcd has never had a key, and a read would make an empty RaftKV write that revision.
+        stored = self._stored_keys() if snapshot.revision > 1 else ()
+        tagged = heapq.merge(
+            ((key, "etcd") for key in snapshot.keys()),  # noqa: SIM118 - not a dict
+            ((key, "RaftKV") for key in stored),
+            key=lambda each: each[0].key,
+        )
+        for name, versions in groupby(tagged, lambda each: each[0].key):
+            by_store = {store: key for key, store in versions}
+            yield name, by_store.get("etcd"), by_store.get("RaftKV")
 
     def _stored_keys(self) -> Iterator[MovedKey]:
         start = b"\0"
@@ -234,35 +260,42 @@ class Follower:
             yield from map(moved_key, page)
             start = page[-1].key + b"\0"
 
-    def _take(self, wait_s: float) -> list[Revision]:
-        """Return etcd's next revisions, waiting up to `wait_s`. A closed or silent watch is opened again."""
+    def _receive_revisions(self, wait_s: float) -> list[Revision]:
+        """Return the next revisions from the watch on etcd, waiting up to `wait_s`. Reopens a closed watch."""
         if self._watch is None or not self._watch.is_open:
             self.close()
             try:
                 self._watch = Revisions(self._etcd, self.revision)
-                self._heard_at = time.monotonic()
+                self._last_event_at = time.monotonic()
             except CallFailed as error:
                 if not error.is_compacted:
                     raise
-                self._copy_again(f"etcd has compacted revision {self.revision}")
+                self._copy_new_snapshot(f"etcd has compacted revision {self.revision}")
                 return []
 
         revisions = self._watch.take(wait_s)
         if revisions:
-            self._heard_at = time.monotonic()
-            self._silence_s = SILENCE_S
+            self._last_event_at = time.monotonic()
+            self._silence_timeout_s = SILENCE_S
         elif not self._watch.is_open:
-            self._etcd.turn()
+            # The watch has broken. The next call opens one on another member.
+            self._etcd.fail_over()
             time.sleep(wait_s)
-        elif time.monotonic() - self._heard_at > self._silence_s:
-            self._heard_at = time.monotonic()
-            if self._etcd.header().revision > self.revision:  # the watch should have delivered something
-                revisions = self._watch.take(SILENCE_S)
-                if not revisions:
-                    self._silence_s *= 2
-                    self._etcd.turn()
-                    self.close()
+        elif time.monotonic() - self._last_event_at > self._silence_timeout_s:
+            revisions = self._check_silent_watch(self._watch)
+        return revisions
 
+    def _check_silent_watch(self, watch: Revisions) -> list[Revision]:
+        """Return revisions that arrive late, or close the watch if it delivers nothing although etcd is ahead."""
+        self._last_event_at = time.monotonic()
+        is_etcd_ahead = self._etcd.header().revision > self.revision
+        if not is_etcd_ahead:
+            return []
+        revisions = watch.take(SILENCE_S)
+        if not revisions:
+            self._silence_timeout_s *= 2
+            self._etcd.fail_over()
+            self.close()
         return revisions
 
     def _replay_command(self, number: int, keys: list[MovedKey]) -> bytes:
@@ -270,7 +303,7 @@ class Follower:
             self._report_lag(number)
         return commands.move_replay(self.source, number, keys)
 
-    def _copy_again(self, why: str) -> None:
+    def _copy_new_snapshot(self, why: str) -> None:
         self._raise_if_ended()
         say(f"{why}; copying a new snapshot")
         with download(self._etcd) as snapshot:

@@ -6,7 +6,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import product
 from typing import Final
 
 import typer
@@ -18,6 +18,7 @@ from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.migration import MOVE
 from raftkv_transport_etcd.migration.batching import copy_commands
+from raftkv_transport_etcd.migration.credentials import Credentials
 from raftkv_transport_etcd.migration.etcd_client import CallFailed, Server
 from raftkv_transport_etcd.migration.snapshot import Snapshot
 from raftkv_transport_etcd.migration.tls_checks import (
@@ -49,13 +50,17 @@ def say(line: str) -> None:
 
 
 def find_obstacle(key: MovedKey, value_bytes_max: int = LARGE_VALUE_BYTES_MAX) -> str:
-    """Return why a key cannot be stored in RaftKV; "" if it can."""
+    """Return why one of etcd's keys cannot be stored in RaftKV; "" if it can."""
     if len(key.key) > LONG_KEY_BYTES_MAX:
         return f"it has {len(key.key):,} bytes, and the limit is {LONG_KEY_BYTES_MAX:,}"
-    if len(key.value or b"") > value_bytes_max:
-        option = " (limits.value_bytes)" if value_bytes_max < LARGE_VALUE_BYTES_MAX else ""
-        return f"its value has {len(key.value or b''):,} bytes, and the limit is {value_bytes_max:,}{option}"
-    return "its lease has a negative id" if key.lease < 0 else ""
+    value_bytes = len(key.value or b"")
+    if value_bytes > value_bytes_max:
+        can_limit_be_raised = value_bytes_max < LARGE_VALUE_BYTES_MAX
+        option = " (limits.value_bytes)" if can_limit_be_raised else ""
+        return f"its value has {value_bytes:,} bytes, and the limit is {value_bytes_max:,}{option}"
+    if key.lease < 0:
+        return "its lease has a negative id"
+    return ""
 
 
 @dataclass
@@ -86,56 +91,71 @@ class Findings:
 def check_snapshot(
     snapshot: Snapshot, *, with_subjects: bool, with_roles: bool = True, value_bytes_max: int = LARGE_VALUE_BYTES_MAX
 ) -> Findings:
-    """Scan the snapshot, print a summary, and return its users and migration problems."""
+    """Scan etcd's snapshot, print a summary, and return its users and the problems for a migration."""
     findings = Findings()
-    count = 0
-    size_bytes = 0
+    key_count, size_bytes, findings.obstacles = _scan_keys(snapshot, value_bytes_max)
 
-    def note(difference: str) -> bool:
+    def record_difference(difference: str) -> bool:
+        """Plan as if the difference were accepted. The operator is asked about all of them afterwards."""
         if difference not in findings.differences:
             findings.differences.append(difference)
         return True
 
-    def obstacles() -> Iterator[str]:
-        nonlocal count, size_bytes
-        for key in snapshot.keys():  # noqa: SIM118 - not a dict
-            count += 1
-            size_bytes += len(key.key) + len(key.value or b"")
-            why = find_obstacle(key, value_bytes_max)
-            if why:
-                yield f"the key {quoted(key.key)}: {why}"
+    findings.users = plan_users(snapshot, record_difference, with_subjects=with_subjects, with_roles=with_roles)
+    lease_ids = [lease.ID for lease in snapshot.leases()]
+    unusable_lease_count = sum(lease_id <= 0 for lease_id in lease_ids)
+    if unusable_lease_count:
+        record_difference(f"{unusable_lease_count:,} leases have negative ids, and are left out")
 
-    found = obstacles()
-    findings.obstacles = [*islice(found, _KEYS_SHOWN)]
-    more = sum(1 for _ in found)
-    if more:
-        findings.obstacles.append(f"{more:,} more keys")
-
-    findings.users = plan_users(snapshot, note, with_subjects=with_subjects, with_roles=with_roles)
-    leases = [each.ID for each in snapshot.leases()]
-    negative = sum(each <= 0 for each in leases)
-    if negative:
-        note(f"{negative:,} leases have negative ids, and are left out")
-
-    about = f"{count:,} keys, {size_bytes / 1e6:,.1f} MB, {len(leases):,} leases, {len(findings.users.names):,} users"
-    say(f"etcd at revision {snapshot.revision}: {about}")
+    say(
+        f"etcd at revision {snapshot.revision}: {key_count:,} keys, {size_bytes / 1e6:,.1f} MB, "
+        f"{len(lease_ids):,} leases, {len(findings.users.names):,} users"
+    )
     return findings
 
 
-def check_quotas(snapshot: Snapshot, quotas: Sequence[pb.MoveResponse.Quota]) -> Iterator[str]:
-    """Yield a message for each RaftKV quota that the snapshot's keys would exceed."""
-    lengths = {len(each.prefix) for each in quotas}
-    used = {each.prefix: Counter[str]() for each in quotas}
-    for key in snapshot.keys() if quotas else ():
-        for prefix in {key.key[:length] for length in lengths} & used.keys():
-            used[prefix].update(keys=1, bytes=len(key.key) + len(key.value or b""))
+def _scan_keys(snapshot: Snapshot, value_bytes_max: int) -> tuple[int, int, list[str]]:
+    """Return the number of keys, their size with values, and messages about the keys that cannot be migrated."""
+    key_count = 0
+    size_bytes = 0
+    obstacle_count = 0
+    messages = []
+    for key in snapshot.keys():  # noqa: SIM118 - not a dict
+        key_count += 1
+        size_bytes += len(key.key) + len(key.value or b"")
+        obstacle = find_obstacle(key, value_bytes_max)
+        if obstacle:
+            obstacle_count += 1
+            if obstacle_count <= _KEYS_SHOWN:
+                messages.append(f"the key {quoted(key.key)}: {obstacle}")
 
+    if obstacle_count > _KEYS_SHOWN:
+        messages.append(f"{obstacle_count - _KEYS_SHOWN:,} more keys")
+    return key_count, size_bytes, messages
+
+
+def check_quotas(snapshot: Snapshot, quotas: Sequence[pb.MoveResponse.Quota]) -> Iterator[str]:
+    """Yield a message for each of RaftKV's quotas on key prefixes that the keys of etcd's snapshot would exceed."""
+    if not quotas:
+        return
+    usage_by_prefix = _measure_usage(snapshot, {quota.prefix for quota in quotas})
     for quota in quotas:
-        for unit, amount in used[quota.prefix].items():
-            field = f"{unit}_max"
-            limit = getattr(quota, field)
-            if quota.HasField(field) and amount > limit:
+        for unit, amount in usage_by_prefix[quota.prefix].items():
+            limit_field = f"{unit}_max"
+            limit = getattr(quota, limit_field)
+            if quota.HasField(limit_field) and amount > limit:
                 yield f"{amount:,} {unit} below {quoted(quota.prefix)}: their quota is {limit:,} (raftkv quota set)"
+
+
+def _measure_usage(snapshot: Snapshot, prefixes: set[bytes]) -> dict[bytes, Counter[str]]:
+    """Return the "keys" and the "bytes" that the snapshot has under each prefix."""
+    prefix_lengths = {len(prefix) for prefix in prefixes}
+    usage_by_prefix = {prefix: Counter[str]() for prefix in prefixes}
+    for key in snapshot.keys():  # noqa: SIM118 - not a dict
+        matching_prefixes = {key.key[:length] for length in prefix_lengths} & prefixes
+        for prefix in matching_prefixes:
+            usage_by_prefix[prefix].update(keys=1, bytes=len(key.key) + len(key.value or b""))
+    return usage_by_prefix
 
 
 def ask_write_checks(snapshot: Snapshot, raftkv: Server) -> Iterator[str]:
@@ -168,8 +188,7 @@ def _warn_of_silent_members(raftkv: Server) -> None:
 def _check_other_ports(raftkv: Server) -> Iterator[str]:
     """Yield a message if any RaftKV port accepts unauthenticated clients.
 
-    This calls AuthEnable, which changes nothing in RaftKV. That RPC checks the ports of the reachable members first,
-    and then the user `root`.
+    This calls AuthEnable as a probe. In RaftKV it changes nothing, but fails if a reachable member has an open port.
     """
     try:
         raftkv.call("Auth/AuthEnable", pb.AuthEmptyRequest(), pb.AuthChangeResponse)
@@ -178,33 +197,38 @@ def _check_other_ports(raftkv: Server) -> Iterator[str]:
             yield f"etcd requires a login, unlike {error}"
         elif error.is_unknown_method:
             say("warning: RaftKV 0.1.6 cannot tell whether all its ports require a login; check each node's `access`")
-        elif error.raftkv_code != "root_no_admin":
+        elif error.raftkv_code == "root_no_admin":
+            # The user `root` is checked only after the ports, so this error shows that no port is open.
+            return
+        else:
             raise
 
 
 def check_tls(etcd: Server, raftkv: Server, *, has_auth: bool, with_subjects: bool) -> list[str]:
-    """Return the TLS differences between etcd and RaftKV. An unreachable member only causes a warning."""
+    """Return a message for each difference in TLS that etcd's clients would meet in RaftKV.
 
-    def read_ports(server: Server) -> Iterator[Port]:
-        for url in server.urls:
-            try:
-                yield read_port(url, server.credentials, etcd.credentials)
-            except OSError as error:
-                say(f"warning: cannot check the certificate of {url.geturl()}: {error}")
-
-    etcd_ports = [*read_ports(etcd)]
-    raftkv_ports = [*read_ports(raftkv)]
+    `with_subjects` says that RaftKV will take a client certificate's common name as the user.
+    """
+    etcd_ports = list(_read_ports(etcd, etcd.credentials))
+    raftkv_ports = list(_read_ports(raftkv, etcd.credentials))
     if not (etcd_ports and raftkv_ports):
         return ["the certificates cannot be compared; try one of etcd's clients on RaftKV before the cutover"]
 
-    hosts = own_hosts(etcd.members(), etcd.urls)
-    lines = [
-        line
-        for etcd_port in etcd_ports
-        for raftkv_port in raftkv_ports
-        for line in compare_ports(etcd_port, raftkv_port, hosts)
-    ]
+    etcd_hosts = own_hosts(etcd.members(), etcd.urls)
+    messages: list[str] = []
+    for etcd_port, raftkv_port in product(etcd_ports, raftkv_ports):
+        messages += compare_ports(etcd_port, raftkv_port, etcd_hosts)
     if has_auth:
-        are_users = takes_subjects(etcd) if any(etcd_port.needs_certificate for etcd_port in etcd_ports) else False
-        lines += check_subjects(are_users=are_users, with_subjects=with_subjects)
-    return [*dict.fromkeys(lines)]
+        needs_certificate = any(port.needs_certificate for port in etcd_ports)
+        certificates_are_users = takes_subjects(etcd) if needs_certificate else False
+        messages += check_subjects(are_users=certificates_are_users, with_subjects=with_subjects)
+    return list(dict.fromkeys(messages))
+
+
+def _read_ports(server: Server, client: Credentials) -> Iterator[Port]:
+    """Probe each member's TLS, as a client with these credentials sees it. An unreachable one causes a warning."""
+    for url in server.urls:
+        try:
+            yield read_port(url, server.credentials, client)
+        except OSError as error:
+            say(f"warning: cannot check the certificate of {url.geturl()}: {error}")

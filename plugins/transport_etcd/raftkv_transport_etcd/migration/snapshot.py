@@ -84,33 +84,37 @@ class Snapshot:
         return moved_key(record) if len(row.key) == _REVISION_KEY_BYTES else MovedKey(record.key)
 
     def _index_keys(self, until: float) -> int:
-        """Index each key's newest version up to revision `until`, and return the last revision seen."""
-        revision = self.compacted
+        """Index where each key's newest version up to revision `until` is. Return the last revision seen."""
+        last_revision = self.compacted
 
-        def places() -> Iterator[tuple[bytes, int, int]]:
-            """Yield each version's key, file offset and length. A length of 0 marks a deletion."""
-            nonlocal revision
+        def locate_versions() -> Iterator[tuple[bytes, int, int]]:
+            """Yield each version's key, file offset and length, oldest first. A length of 0 marks a deletion."""
+            nonlocal last_revision
             for row in self._bolt.rows(b"key"):
                 record = self._parse(pb.KeyValue, row.value)
-                changed_at = int.from_bytes(row.key[:8], "big")
-                if changed_at > until:
+                revision = int.from_bytes(row.key[:8], "big")
+                if revision > until:
                     return
-
-                is_put = len(row.key) == _REVISION_KEY_BYTES
-                revision = max(revision, changed_at)
-                if not row.value:  # from `etcdutl snapshot restore --bump-revision`; no compaction removes it
-                    continue
-                if not record.key or (is_put and not 0 < record.create_revision <= record.mod_revision == changed_at):
-                    raise self._bolt.damaged(f"the key at byte {row.offset} is empty or has inconsistent revisions")
-                yield record.key, row.offset, len(row.value) if is_put else 0
+                last_revision = max(last_revision, revision)
+                # `etcdutl snapshot restore --bump-revision` writes an empty row, which only raises the revision.
+                if row.value:
+                    yield record.key, row.offset, self._validated_length(row, record, revision)
 
         self._index.executescript(
             "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32000;"
             "CREATE TABLE IF NOT EXISTS places (key BLOB PRIMARY KEY, at INTEGER, length INTEGER) WITHOUT ROWID;"
             "DELETE FROM places"
         )
-        self._index.executemany("REPLACE INTO places VALUES (?, ?, ?)", places())
-        return revision
+        self._index.executemany("REPLACE INTO places VALUES (?, ?, ?)", locate_versions())
+        return last_revision
+
+    def _validated_length(self, row: Row, record: pb.KeyValue, revision: int) -> int:
+        """Validate one version of a key, and return the length of its record, or 0 if it is a deletion."""
+        is_put = len(row.key) == _REVISION_KEY_BYTES
+        has_consistent_revisions = 0 < record.create_revision <= record.mod_revision == revision
+        if not record.key or (is_put and not has_consistent_revisions):
+            raise self._bolt.damaged(f"the key at byte {row.offset} is empty or has inconsistent revisions")
+        return len(row.value) if is_put else 0
 
     def keys(self) -> Iterator[MovedKey]:
         """Yield the keys that exist at `revision`, in order."""

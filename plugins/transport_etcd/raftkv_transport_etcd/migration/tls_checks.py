@@ -52,25 +52,35 @@ def own_hosts(members: Sequence[pb.Member], given: Sequence[SplitResult]) -> set
     return {url.hostname or "" for url in (*given, *peers)} | {each.name.lower() for each in members}
 
 
-def compare_ports(etcd: Port, raftkv: Port, etcds_hosts: set[str]) -> Iterator[str]:
-    """Yield a message, with a fix, for each TLS difference between etcd's port and RaftKV's."""
+def compare_ports(etcd: Port, raftkv: Port, etcd_hosts: set[str]) -> Iterator[str]:
+    """Yield a message, with a fix, for each TLS difference between etcd's port and RaftKV's.
+
+    `etcd_hosts` are the names of etcd's own members, which RaftKV's certificate need not have.
+    """
     if etcd.has_tls and not raftkv.has_tls:
         yield "etcd has TLS, and RaftKV has none; set tls_cert_file and tls_key_file in [transport.etcd]"
     elif raftkv.has_tls and not etcd.has_tls:
         yield "RaftKV has TLS, and etcd has none; the proxy or the clients must use TLS after the cutover"
     else:
-        missing = sorted(name for name in etcd.names - etcds_hosts if not _is_covered(name, raftkv.names))
-        if missing:
-            yield (
-                f"RaftKV's certificate lacks {', '.join(missing)}, which etcd's has. Add those that clients use with "
-                "`raftkv init FOLDER --renew --extra-hosts HOST,…` or the chart's tls.extraHosts, and deploy"
-            )
-        if not raftkv.is_trusted:
-            yield (
-                "clients that trust only etcd's CA will refuse RaftKV's certificate; give both CAs to "
-                "them and to --cacert, or sign with etcd's (`raftkv init --ca`)"
-            )
+        yield from _compare_server_certificates(etcd, raftkv, etcd_hosts)
+    yield from _compare_client_certificates(etcd, raftkv)
 
+
+def _compare_server_certificates(etcd: Port, raftkv: Port, etcd_hosts: set[str]) -> Iterator[str]:
+    missing = sorted(name for name in etcd.names - etcd_hosts if not _is_covered(name, raftkv.names))
+    if missing:
+        yield (
+            f"RaftKV's certificate lacks {', '.join(missing)}, which etcd's has. Add those that clients use with "
+            "`raftkv init FOLDER --renew --extra-hosts HOST,…` or the chart's tls.extraHosts, and deploy"
+        )
+    if not raftkv.is_trusted:
+        yield (
+            "clients that trust only etcd's CA will refuse RaftKV's certificate; give both CAs to "
+            "them and to --cacert, or sign with etcd's (`raftkv init --ca`)"
+        )
+
+
+def _compare_client_certificates(etcd: Port, raftkv: Port) -> Iterator[str]:
     remedy = "set tls_client_ca_file in [transport.etcd] to etcd's --trusted-ca-file"
     if etcd.needs_certificate and not raftkv.needs_certificate:
         yield f"etcd asks for a client certificate, and RaftKV ignores it; {remedy}"
@@ -83,8 +93,8 @@ def compare_ports(etcd: Port, raftkv: Port, etcds_hosts: set[str]) -> Iterator[s
 def takes_subjects(etcd: Server) -> bool | None:
     """Return whether etcd authenticates users by the common name of their client certificate.
 
-    Call it only if etcd requires both a login and a certificate. With --trusted-ca-file alone, the result is False.
-    Returns None if our certificate has no common name. Raises CallFailed.
+    This tries a read with only our certificate, so call it only if etcd requires both a login and a certificate.
+    Returns None if that certificate has no common name. Raises CallFailed.
     """
     if not etcd.credentials.has_common_name():
         return None
@@ -95,6 +105,7 @@ def takes_subjects(etcd: Server) -> bool | None:
         except CallFailed as error:
             if "user name is empty" in str(error):
                 return False
+            # A denied permission shows that etcd has found a user name, just like a successful read.
             if "permission denied" not in str(error):
                 raise
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 from http import HTTPStatus
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import SplitResult
 
 from raftkv_core.limits import COMMAND_BYTES_MAX, TXN_OPERATIONS_MAX
@@ -23,7 +23,7 @@ _V2_REMEDY: Final = (
 
 
 def check_v2_keys(urls: Sequence[SplitResult], credentials: Credentials) -> list[str]:
-    """Return a warning if etcd has keys in its v2 store, which snapshots do not include."""
+    """Return a list with one warning if etcd has, or may have, keys of its v2 API, which snapshots lack."""
     for url in urls:
         keys = _list_v2_keys(read_page(url, "/v2/keys/", credentials))
         if keys is None:
@@ -45,25 +45,33 @@ def _list_v2_keys(page: Page) -> list[str] | None:
 
 
 def check_transactions(snapshot: Snapshot, operations_max: int) -> Iterator[str]:
-    """Yield a warning for each RaftKV transaction limit that a revision in etcd's history exceeds.
-
-    Only puts are counted, because one range delete may have caused all the deletes.
-    """
-    most_keys = most_bytes = (0, 0, b"")
+    """Yield a warning for each RaftKV transaction limit that a revision in etcd's history exceeds."""
+    most_keys = most_bytes = _Largest(0, 0, b"")
     for revision, keys in snapshot.changes(0):
-        puts = [each for each in keys if each.value is not None]
+        # Deletes do not count, because a single range delete may have caused them all.
+        puts = [key for key in keys if key.value is not None]
         if puts:
-            size_bytes = sum(len(each.key) + len(each.value or b"") for each in puts)
-            most_keys = max(most_keys, (len(puts), revision, puts[0].key))
-            most_bytes = max(most_bytes, (size_bytes, revision, puts[0].key))
+            size_bytes = sum(len(put.key) + len(put.value or b"") for put in puts)
+            most_keys = max(most_keys, _Largest(len(puts), revision, puts[0].key))
+            most_bytes = max(most_bytes, _Largest(size_bytes, revision, puts[0].key))
 
-    setting = f", or raise transport.etcd.txn_operations_max (up to {TXN_OPERATIONS_MAX:,})"
-    for (amount, revision, key), limit, unit, remedy in (
-        (most_keys, operations_max, "keys", setting),
-        (most_bytes, COMMAND_BYTES_MAX, "bytes", ""),
-    ):
-        if amount > limit:
-            yield (
-                f"the transaction of revision {revision} puts {amount:,} {unit}, beginning with {quoted(key)}, and "
-                f"RaftKV's limit is {limit:,}; let its client send smaller ones{remedy}"
-            )
+    if most_keys.amount > operations_max:
+        raise_limit = f", or raise transport.etcd.txn_operations_max (up to {TXN_OPERATIONS_MAX:,})"
+        yield _describe_excess(most_keys, "keys", operations_max) + raise_limit
+    if most_bytes.amount > COMMAND_BYTES_MAX:
+        yield _describe_excess(most_bytes, "bytes", COMMAND_BYTES_MAX)
+
+
+class _Largest(NamedTuple):
+    """The transaction with the most keys or bytes so far."""
+
+    amount: int
+    revision: int
+    first_key: bytes
+
+
+def _describe_excess(largest: _Largest, unit: str, limit: int) -> str:
+    return (
+        f"the transaction of revision {largest.revision} puts {largest.amount:,} {unit}, beginning with "
+        f"{quoted(largest.first_key)}, and RaftKV's limit is {limit:,}; let its client send smaller ones"
+    )

@@ -47,39 +47,40 @@ def quoted(text: bytes) -> str:
 
 
 def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_roles: bool) -> MovedUsers:
-    """Return the users and roles that can be migrated; none if etcd has authentication disabled.
+    """Convert etcd's users and roles to RaftKV's, and pass each difference that results to `accept`.
 
-    With `with_subjects`, a client certificate authenticates the user named by its common name.
+    With `with_subjects`, a client certificate authenticates the user named by its common name. Without `with_roles`,
+    for a RaftKV that has no roles, each user gets the permissions of its roles directly.
     """
     if not snapshot.has_auth:
         return MovedUsers()
     permissions_by_role = {role.name: role.keyPermission for role in snapshot.roles()}
     roles = _plan_roles(snapshot, accept) if with_roles else {}
-    holders: dict[bytes, list[str]] = {role: [] for role in roles}
-    names = []
-    for user in snapshot.users():
-        moved = _as_moved(user, with_subjects=with_subjects)
-        if not (with_roles or moved.admin):
-            permissions = [each for role in user.roles for each in permissions_by_role.get(role, ())]
-            read, write = _plan_rules(quoted(user.name), permissions, accept)
-            moved = moved._replace(read=read, write=write)
+    user_names_by_role: dict[bytes, list[str]] = {role: [] for role in roles}
+    users = []
+    for etcd_user in snapshot.users():
+        user = _as_moved(etcd_user, with_subjects=with_subjects)
+        if not with_roles and not user.admin:
+            permissions = [each for role in etcd_user.roles for each in permissions_by_role.get(role, ())]
+            read, write = _plan_rules(quoted(etcd_user.name), permissions, accept)
+            user = user._replace(read=read, write=write)
 
-        held = [role for role in user.roles if role in roles]
-        obstacle = _find_obstacle(moved, [roles[role] for role in held])
+        migrated_roles = [role for role in etcd_user.roles if role in roles]
+        obstacle = _find_obstacle(user, [roles[role] for role in migrated_roles])
         if obstacle:
-            accept(f"the user {quoted(user.name)} is left out: {obstacle}")
+            accept(f"the user {quoted(etcd_user.name)} is left out: {obstacle}")
             continue
 
-        if not (moved.password_hash or with_subjects):
-            accept(f"the user {quoted(user.name)} has no password, and cannot log in without --certificates")
-        names.append(moved)
-        for role in held:
-            holders[role].append(moved.name)
+        if not user.password_hash and not with_subjects:
+            accept(f"the user {quoted(etcd_user.name)} has no password, and cannot log in without --certificates")
+        users.append(user)
+        for role in migrated_roles:
+            user_names_by_role[role].append(user.name)
 
-    users = MovedUsers(names, [role._replace(holders=holders[name]) for name, role in roles.items()])
-    if users.estimate_bytes() > VALUE_BYTES_MAX:
+    plan = MovedUsers(users, [role._replace(holders=user_names_by_role[name]) for name, role in roles.items()])
+    if plan.estimate_bytes() > VALUE_BYTES_MAX:
         accept("users, roles and logins need over 1 MiB, so the move or later logins will fail; remove some in etcd")
-    return users
+    return plan
 
 
 def _as_moved(user: pb.StoredUser, *, with_subjects: bool) -> MovedName:
@@ -119,42 +120,62 @@ def _plan_roles(snapshot: Snapshot, accept: Accept) -> dict[bytes, MovedRole]:
 def _plan_permissions(role: pb.StoredRole, accept: Accept) -> list[Permission]:
     """Convert a role's permissions with their exact ranges. Only write-only access must be widened, to read-write."""
     effective = [*filter(_allows_something, role.keyPermission)]
-    readable = Rules([], [_permission(each) for each in effective if each.permType != pb.Permission.WRITE])
+    readable = Rules([], [_to_permission(each) for each in effective if each.permType != pb.Permission.WRITE])
     by_range: dict[tuple[bytes, bytes], Permission] = {}
-    for each in map(_permission, effective):
+    for each in map(_to_permission, effective):
         difference = f"the role {quoted(role.name)} may only write {each.describe()!r}, but could also read it here"
         if not (readable.cover(*each.bounds()) or accept(difference)):
             continue
-        if each.writes or (each.key, each.range_end) not in by_range:  # etcd can list a range twice
+        # etcd can list a range twice. The permission to write then wins.
+        if each.writes or (each.key, each.range_end) not in by_range:
             by_range[each.key, each.range_end] = each
     return [*by_range.values()]
 
 
 def _plan_rules(user: str, permissions: list[pb.Permission], accept: Accept) -> tuple[list[str], list[str]]:
-    """Convert permissions to read and write patterns. Each is a key or a prefix; write access implies read."""
+    """Convert a user's etcd permissions to RaftKV's patterns for reading and for writing, such as `app/*`.
+
+    Patterns cannot express every range, and writing implies reading. If a permission would thereby become wider, it
+    is left out unless `accept` agrees.
+    """
     read: set[str] = set()
     write: set[str] = set()
     # Write-only permissions come last, so that it is known by then which keys the user may read anyway.
-    for each in sorted(filter(_allows_something, permissions), key=lambda each: each.permType == pb.Permission.WRITE):
-        start, end = _permission(each).bounds()
-        rules = _cover(start, end)
-        shown = " and ".join(map(repr, rules))
-        verb = "read" if each.permType == pb.Permission.READ else "write"
-        is_exact = Rules(rules).bounds == ([start] if end is None else [start, end])
-        if not is_exact:
-            keys = f"from {quoted(start)} {'on' if end is None else f'to {quoted(end)}'}"
-            keys = quoted(start) if end == start + b"\0" else f"the keys {keys}"
-            if not accept(f"the user {user} may {verb} {keys}, but in RaftKV all of {shown}"):
+    effective = sorted(filter(_allows_something, permissions), key=lambda each: each.permType == pb.Permission.WRITE)
+    for permission in effective:
+        start, end = _to_permission(permission).bounds()
+        patterns = _covering_patterns(start, end)
+        shown = " and ".join(map(repr, patterns))
+        is_read_only = permission.permType == pb.Permission.READ
+        if not _match_exactly(patterns, start, end):
+            verb = "read" if is_read_only else "write"
+            if not accept(f"the user {user} may {verb} {_describe_range(start, end)}, but in RaftKV all of {shown}"):
                 continue
 
-        is_write_only = each.permType == pb.Permission.WRITE and not Rules(read | write).cover(start, end)
-        if not is_write_only or accept(f"the user {user} may only write {shown}, but could also read it here"):
-            (read if verb == "read" else write).update(rules)
+        gains_read_access = permission.permType == pb.Permission.WRITE and not Rules(read | write).cover(start, end)
+        if gains_read_access and not accept(f"the user {user} may only write {shown}, but could also read it here"):
+            continue
+        if is_read_only:
+            read.update(patterns)
+        else:
+            write.update(patterns)
 
     return sorted(read - write), sorted(write)
 
 
-def _cover(start: bytes, end: bytes | None) -> list[str]:
+def _match_exactly(patterns: list[str], start: bytes, end: bytes | None) -> bool:
+    """Return whether the patterns match the keys with start <= key < end, and no others."""
+    return Rules(patterns).bounds == ([start] if end is None else [start, end])
+
+
+def _describe_range(start: bytes, end: bytes | None) -> str:
+    if end is None:
+        return f"the keys from {quoted(start)} on"
+    is_single_key = end == start + b"\0"
+    return quoted(start) if is_single_key else f"the keys from {quoted(start)} to {quoted(end)}"
+
+
+def _covering_patterns(start: bytes, end: bytes | None) -> list[str]:
     """Return key patterns that cover a range: `a*` and `b*` for `a` to `c`, but usually a wider prefix."""
     # Bounds that differ only in their last byte can be covered exactly, with one prefix for each value of that byte.
     if end is not None and start and start[:-1] == end[:-1] and len(start) == len(end):
@@ -165,11 +186,11 @@ def _cover(start: bytes, end: bytes | None) -> list[str]:
     return [rule_for(start, end) or rule_for(start, start + b"\0\0")]
 
 
-def _permission(stored: pb.Permission) -> Permission:
+def _to_permission(stored: pb.Permission) -> Permission:
     return Permission(stored.key, stored.range_end, writes=stored.permType != pb.Permission.READ)
 
 
 def _allows_something(stored: pb.Permission) -> bool:
     """Return whether a permission has any effect. etcd stores but ignores empty ranges and unknown types."""
     is_known = stored.permType in (pb.Permission.READ, pb.Permission.WRITE, pb.Permission.READWRITE)
-    return is_known and not _permission(stored).is_empty()
+    return is_known and not _to_permission(stored).is_empty()

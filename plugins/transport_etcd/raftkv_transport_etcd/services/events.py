@@ -1,7 +1,7 @@
 """Encodes changes as the events of watch responses, once for all watches of a process.
 
 Serialized fields of a protobuf message may be joined in any order. A response is therefore a header, a watch's id and
-a run (a serialized batch) of events, and only the id differs between watches.
+a serialized batch of events, and only the id differs between watches.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftkv_transport_etcd.services.response_header import FIRST_KEY
 
 __all__ = ["EventOptions", "Events"]
 
-RUN_BYTES: Final = 1 << 20
+BATCH_BYTES: Final = 1 << 20
 """The size at which a batch of events is split, because clients limit the size of a message."""
 CACHE_BYTES_MAX: Final = 2 << 20
 CACHE_OVERHEAD_BYTES: Final = 200
@@ -27,7 +27,7 @@ EVENT_COST: Final = 5
 """The work of encoding a small event, in the units of `Pacer`."""
 
 _EVENT_TAG: Final = bytes([WatchResponse.EVENTS_FIELD_NUMBER << 3 | 2])
-_FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
+_FRAGMENT_FLAG: Final = WatchResponse(fragment=True).SerializeToString()
 
 
 class EventOptions(NamedTuple):
@@ -53,55 +53,63 @@ class Events:
         self._cache: dict[tuple[int, int, bytes, bool], bytes] = {}
         self._cache_bytes = 0
 
-    async def runs(self, changes: Sequence[Change], options: EventOptions, pacer: Pacer) -> list[bytes]:
-        """Encode changes as one event batch per response. A revision is split only if fragments are allowed."""
-        runs: list[bytes] = []
-        run = bytearray()
-        revision = 0
-        for change in _with_etcds_previous(changes) if options.wants_previous else changes:
+    async def encode_batches(self, changes: Sequence[Change], options: EventOptions, pacer: Pacer) -> list[bytes]:
+        """Encode changes as etcd watch events, in batches of about `BATCH_BYTES`, one for each WatchResponse."""
+        batches: list[bytes] = []
+        batch = bytearray()
+        previous_revision = 0
+        for change in _with_etcd_prev_kv(changes) if options.wants_previous else changes:
             if pacer.is_due(EVENT_COST):
                 await asyncio.sleep(0)
-            # Skip the kinds of change that the watch filters out, and the internal key.
-            if (
-                not (options.wants_deletes if change.record is None else options.wants_puts)
-                or change.key == FIRST_KEY
-            ):
+            is_wanted = options.wants_deletes if change.record is None else options.wants_puts
+            # `FIRST_KEY` is internal: RaftKV writes it so that an empty store has revision 1, like etcd.
+            if not is_wanted or change.key == FIRST_KEY:
                 continue
 
-            event = self._event(change, wants_previous=options.wants_previous)
-            is_same_revision = change.revision == revision
-            if run and len(run) + len(event) > RUN_BYTES and (options.takes_fragments or not is_same_revision):
-                runs.append(bytes(run) + (_FRAGMENT if is_same_revision else b""))
-                run.clear()
+            event = self._encode_event(change, wants_previous=options.wants_previous)
+            is_batch_full = batch and len(batch) + len(event) > BATCH_BYTES
+            is_mid_revision = change.revision == previous_revision
+            # An etcd client expects a whole revision in one response, unless the client accepts fragments.
+            if is_batch_full and (options.takes_fragments or not is_mid_revision):
+                if is_mid_revision:
+                    batch += _FRAGMENT_FLAG
+                batches.append(bytes(batch))
+                batch.clear()
 
-            run += event
-            revision = change.revision
+            batch += event
+            previous_revision = change.revision
 
-        return [*runs, bytes(run)] if run else runs
+        if batch:
+            batches.append(bytes(batch))
+        return batches
 
-    def _event(self, change: Change, *, wants_previous: bool) -> bytes:
-        """Return a change as an encoded event. The result is cached, as many watches may need it."""
-        revision, sub, key, record, previous = change
-        cache_key = revision, sub, key, wants_previous and previous is not None
+    def _encode_event(self, change: Change, *, wants_previous: bool) -> bytes:
+        """Return a change as the serialized field `events` of a WatchResponse. It is cached for other watches."""
+        revision, sub_revision, key, record, previous = change
+        if not wants_previous:
+            previous = None
+        cache_key = revision, sub_revision, key, previous is not None
         encoded = self._cache.get(cache_key)
         if encoded is not None:
             return encoded
 
-        serialized = Event(
-            type=Event.DELETE if record is None else Event.PUT,
-            kv=KeyValue(key=key, mod_revision=revision) if record is None else key_value(key, record),
-            prev_kv=key_value(key, previous) if wants_previous and previous is not None else None,
-        ).SerializeToString()
+        previous_kv = None if previous is None else key_value(key, previous)
+        if record is None:
+            event = Event(type=Event.DELETE, kv=KeyValue(key=key, mod_revision=revision), prev_kv=previous_kv)
+        else:
+            event = Event(type=Event.PUT, kv=key_value(key, record), prev_kv=previous_kv)
+        serialized = event.SerializeToString()
+        encoded = _EVENT_TAG + varint(len(serialized)) + serialized
+
         if self._cache_bytes > CACHE_BYTES_MAX:
             self._cache = {}
             self._cache_bytes = 0
-
-        encoded = self._cache[cache_key] = _EVENT_TAG + varint(len(serialized)) + serialized
+        self._cache[cache_key] = encoded
         self._cache_bytes += len(encoded) + CACHE_OVERHEAD_BYTES
         return encoded
 
 
-def _with_etcds_previous(changes: Sequence[Change]) -> Iterator[Change]:
+def _with_etcd_prev_kv(changes: Sequence[Change]) -> Iterator[Change]:
     """Yield the changes with etcd's `prev_kv`: a key put and then deleted in one revision reports its prior state."""
     before: dict[tuple[int, bytes], Record | None] = {}
     for change in changes:

@@ -30,37 +30,43 @@ class Health:
         """
 
     async def failure_of(self, check: str, *, is_liveness: bool = False) -> str:
-        """Run one of `READY_CHECKS`, and return why it failed; "" if it passed.
+        """Run one of etcd's health checks, such as "linearizable_read", and return why it failed; "" if it passed.
 
         With `is_liveness`, the check passes while the node process is down, because the supervisor restarts that
         process. The supervisor's own health is checked instead.
         """
-        failure = liveness_failure() if is_liveness else ""
-        if failure:
-            return failure
+        if is_liveness:
+            supervisor_failure = liveness_failure()
+            if supervisor_failure:
+                return supervisor_failure
 
-        store = self._node.store
         try:
-            match check:
-                case "data_corruption":
-                    if (await store.status())["figures"].get("digests", {}).get("faulty"):
-                        return "this node's data differs from that of a majority; replace the node"
-                case "non_learner":
-                    if (await store.status())["role"] == "learner":
-                        return "this node is a learner"
-                case "linearizable_read":
-                    await store.get(FIRST_KEY)
-                case _ if is_liveness:
-                    await store.get(FIRST_KEY, level="stale", timeout_s=LIVENESS_TIMEOUT_S)
-                case _:  # like a client's serializable read: never older than an earlier response
-                    await store.get(FIRST_KEY, level="stale", min_revision=self._node.newest_sent)
+            return await self._run_check(check, is_liveness=is_liveness)
         except RaftkvError as error:
             code = getattr(error, "code", "")
-            # not yet a member; a restart would not help
-            is_waiting = check == "serializable_read" and code == "no_data"
-            is_restarting = is_liveness and code in ("node_away", "revision_not_reached")
-            return "" if is_waiting or is_restarting else str(error)
+            # Restarting a node that is still waiting to join would not help.
+            is_waiting_to_join = check == "serializable_read" and code == "no_data"
+            is_node_restarting = is_liveness and code in ("node_away", "revision_not_reached")
+            return "" if is_waiting_to_join or is_node_restarting else str(error)
 
+    async def _run_check(self, check: str, *, is_liveness: bool) -> str:
+        """Return why one of etcd's health checks failed, or "". A check that reads a key fails by raising instead."""
+        store = self._node.store
+        if check == "data_corruption":
+            status = await store.status()
+            has_diverged = status["figures"].get("digests", {}).get("faulty")
+            return "this node's data differs from that of a majority; replace the node" if has_diverged else ""
+        if check == "non_learner":
+            status = await store.status()
+            return "this node is a learner" if status["role"] == "learner" else ""
+
+        if check == "linearizable_read":
+            await store.get(FIRST_KEY)
+        elif is_liveness:
+            await store.get(FIRST_KEY, level="stale", timeout_s=LIVENESS_TIMEOUT_S)
+        else:
+            # Like a client's serializable read, this one must not be older than an earlier response.
+            await store.get(FIRST_KEY, level="stale", min_revision=self._node.newest_sent)
         return ""
 
     async def check(self, request: HealthCheckRequest, _address: str) -> HealthCheckResponse:
@@ -77,15 +83,17 @@ class Health:
         """Serve the gRPC health `Watch`: yield the serialized serving status now and whenever it changes."""
         if not self._watches_left:
             raise Overloaded("this worker has too many health watches; use Check, or retry later")
-        sent = None
-        response = HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
+        last_sent = None
         self._watches_left -= 1
         try:
             while True:
-                if not request.service:
+                if request.service:
+                    # Only the server as a whole has a status. gRPC requires the watch to stay open all the same.
+                    response = HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
+                else:
                     response = await self.check(request, "")
-                if response != sent:
-                    sent = response
+                if response != last_sent:
+                    last_sent = response
                     yield response.SerializeToString()
                 await asyncio.sleep(WATCH_INTERVAL_S)
         finally:

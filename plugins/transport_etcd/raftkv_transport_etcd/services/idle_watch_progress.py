@@ -38,68 +38,78 @@ class IdleWatches:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._stores: dict[Watch, LimitedStore] = {}
+        self._store_by_watch: dict[Watch, LimitedStore] = {}
         self._task: asyncio.Task[None]
-        self._oldest = 0
+        self._oldest_resume_revision = 0
         """A lower bound on the resume revisions of all watches."""
-        self._safe_at = 0
+        self._last_safe_revision = 0
         """The store's revision at the last poll that found no watch close to being compacted."""
-        self._compacted_polls = 0
+        self._polls_while_compacted = 0
 
     def add(self, watch: Watch, store: LimitedStore) -> None:
         """Start tracking a watch, unless its client cannot handle notifications. The first one starts polling."""
         if watch.call.user_agent.startswith(_EXEMPT_AGENT) and not watch.wants_progress:
             return
-        if not self._stores:
+        if not self._store_by_watch:
             self._task = asyncio.ensure_future(self._run())
-        if not self._stores or watch.resumes_after < self._oldest:
-            self._oldest = watch.resumes_after
-            self._safe_at = 0
-        self._stores[watch] = store
+        if not self._store_by_watch or watch.resumes_after < self._oldest_resume_revision:
+            self._oldest_resume_revision = watch.resumes_after
+            self._last_safe_revision = 0
+        self._store_by_watch[watch] = store
 
     def remove(self, watch: Watch) -> None:
-        if self._stores.pop(watch, None) is not None and not self._stores:
+        if self._store_by_watch.pop(watch, None) is not None and not self._store_by_watch:
             self._task.cancel()
             del self._task
 
     async def _run(self) -> None:
-        while self._stores:
+        while self._store_by_watch:
             await asyncio.sleep(POLL_INTERVAL_S)
-            with suppress(RequestError, StorageError):  # the watches report a node that is down or corrupt
+            # If the node is down or corrupt, the watches themselves report that.
+            with suppress(RequestError, StorageError):
                 await self._poll()
 
     async def _poll(self) -> None:
-        """Check whether compaction threatens the oldest resume revision, and if so notify the watches at risk."""
+        """Send progress to idle watches if compaction will soon remove the revision from which they would resume."""
         store = self._node.store
         newest = await self._node.local_revision()
-        is_compacted = self._oldest < store.standing().compacted
-        self._compacted_polls = self._compacted_polls + 1 if is_compacted else 0
-        if newest <= self._oldest or (newest == self._safe_at and not is_compacted):
+        is_oldest_compacted = self._oldest_resume_revision < store.standing().compacted
+        if is_oldest_compacted:
+            self._polls_while_compacted += 1
+        else:
+            self._polls_while_compacted = 0
+
+        are_all_up_to_date = newest <= self._oldest_resume_revision
+        is_unchanged_since_safe = newest == self._last_safe_revision and not is_oldest_compacted
+        if are_all_up_to_date or is_unchanged_since_safe:
             return
 
-        limits = await store.history_room(newest)
-        oldest = self._oldest
-        if min(limits) < _UNLIMITED and await self._is_at_risk(oldest, limits):
-            await self._notify_before(await self._first_safe(newest, limits))
-        elif oldest == self._oldest:  # no older watch was added meanwhile
-            self._safe_at = newest
+        retention_limits = await store.history_room(newest)
+        compacts_automatically = min(retention_limits) < _UNLIMITED
+        checked_revision = self._oldest_resume_revision
+        if compacts_automatically and await self._is_at_risk(checked_revision, retention_limits):
+            await self._notify_before(await self._find_oldest_safe_revision(newest, retention_limits))
+        elif checked_revision == self._oldest_resume_revision:
+            # The result counts only if no older watch was added during the check.
+            self._last_safe_revision = newest
 
     async def _is_at_risk(self, revision: int, limits: tuple[int, int]) -> bool:
         """Return whether `revision` has used up half of the history's `limits`, in revisions or in bytes."""
         store = self._node.store
         compacted = store.standing().compacted
-        if revision < compacted and self._compacted_polls >= COMPACTED_POLLS:
+        if revision < compacted and self._polls_while_compacted >= COMPACTED_POLLS:
             return True
         try:
             revisions_left, bytes_left = await store.history_room(max(revision, compacted))
-        except Compacted:  # a compaction has just happened
+        except Compacted:
+            # A compaction has passed the revision since it was read above.
             return True
         revisions_left -= max(0, compacted - revision)
         return 2 * revisions_left <= limits[0] or 2 * bytes_left <= limits[1]
 
-    async def _first_safe(self, newest: int, limits: tuple[int, int]) -> int:
+    async def _find_oldest_safe_revision(self, newest: int, limits: tuple[int, int]) -> int:
         """Bisect for the oldest revision not close to compaction: the first in the newer half of the history."""
-        at_risk = self._oldest
+        at_risk = self._oldest_resume_revision
         safe = newest
         while safe - at_risk > 1:
             middle = (at_risk + safe) // 2
@@ -109,18 +119,22 @@ class IdleWatches:
                 safe = middle
         return safe
 
-    async def _notify_before(self, safe: int) -> None:
-        """Send progress to each watch that would resume before the revision `safe`, and update `_oldest`."""
+    async def _notify_before(self, safe_revision: int) -> None:
+        """Send a progress notification to each watch whose client would resume before `safe_revision`."""
+        # This updates the revision up to which the store knows that a key range has not changed.
         await self._node.store.progress()
         pacer = Pacer()
-        for watch, store in [*self._stores.items()]:
-            is_at_risk = watch.resumes_after < safe
+        for watch, store in [*self._store_by_watch.items()]:
+            is_at_risk = watch.resumes_after < safe_revision
             if is_at_risk:
                 self._notify(watch, store)
-            if pacer.is_due(SEND_COST if is_at_risk else 1):
+            work = SEND_COST if is_at_risk else 1
+            if pacer.is_due(work):
                 await asyncio.sleep(0)
-        self._oldest = min((watch.resumes_after for watch in self._stores), default=safe)
-        self._compacted_polls = 0
+        self._oldest_resume_revision = min(
+            (watch.resumes_after for watch in self._store_by_watch), default=safe_revision
+        )
+        self._polls_while_compacted = 0
 
     def _notify(self, watch: Watch, store: LimitedStore) -> None:
         """Send a progress notification. A watch that is behind is skipped until a later poll."""

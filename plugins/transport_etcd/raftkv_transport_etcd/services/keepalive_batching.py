@@ -10,7 +10,7 @@ from raftkv_core import commands
 from raftkv_core.values import raise_for_status
 from raftkv_server.auth import Forbidden, LimitedStore
 
-__all__ = ["Renewals"]
+__all__ = ["RenewalBatcher"]
 
 LEASES_MAX: Final = 1_000
 
@@ -24,47 +24,53 @@ class _Batch:
         self.waiters: list[asyncio.Future[_Renewed | None]] = []
 
 
-class Renewals:
+class RenewalBatcher:
     def __init__(self) -> None:
         self._open_batches: dict[LimitedStore, _Batch] = {}
 
     async def renew(self, store: LimitedStore, leases: Collection[int]) -> _Renewed:
         """Renew leases in a shared batch. If the batch fails, the other streams retry alone. Raises RequestError."""
-        group = self._open_batches.get(store)
-        if group is None:
+        batch = self._open_batches.get(store)
+        if batch is None:
             renewed = await self._run_batch(store, leases)
-        elif len(group.leases) + len(leases) <= LEASES_MAX:
-            group.leases.update(leases)
+        elif len(batch.leases) + len(leases) <= LEASES_MAX:
+            batch.leases.update(leases)
             waiter = asyncio.get_running_loop().create_future()
-            group.waiters.append(waiter)
+            batch.waiters.append(waiter)
             renewed = await waiter
         else:
             renewed = None
-        return renewed or await _propose(store, leases)
+        return renewed or await _propose_renewal(store, leases)
 
     async def _run_batch(self, store: LimitedStore, leases: Collection[int]) -> _Renewed | None:
-        """Let other streams join for one loop iteration, then renew for all. None tells each to renew alone."""
-        group = self._open_batches[store] = _Batch()
+        """Let a user's other streams add leases for one event loop iteration, then renew all in one command.
+
+        This stream and the others get the same result. None tells each of them to renew its own leases alone.
+        """
+        batch = _Batch()
+        self._open_batches[store] = batch
         renewed = None
         try:
-            group.leases.update(leases)
+            batch.leases.update(leases)
             try:
                 await asyncio.sleep(0)
             finally:
                 del self._open_batches[store]
-            if group.waiters:
-                renewed = await _propose(store, group.leases)
-        except Forbidden:  # perhaps for another stream's lease
+            if batch.waiters:
+                renewed = await _propose_renewal(store, batch.leases)
+        except Forbidden:
+            # The forbidden lease may belong to another stream, which must not fail this one.
             return None
         finally:
-            for waiter in group.waiters:
-                if not waiter.done():
+            for waiter in batch.waiters:
+                is_cancelled = waiter.done()
+                if not is_cancelled:
                     waiter.set_result(renewed)
 
         return renewed
 
 
-async def _propose(store: LimitedStore, leases: Collection[int]) -> _Renewed:
+async def _propose_renewal(store: LimitedStore, leases: Collection[int]) -> _Renewed:
     store.begin_request()
     outcome = raise_for_status(await store.propose(commands.lease_keepalive([*leases])))
     return outcome.revision, dict(zip(leases, outcome.payload, strict=True))

@@ -46,52 +46,66 @@ class Keys:
         return pb.PutResponse(header=header, prev_kv=key_value(request.key, decode_record(previous)))
 
     async def delete_range(self, store: Store, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-        """Serve DeleteRange. Anything but a single key is deleted through a transaction."""
-        if is_long(request):
-            as_txn = pb.TxnRequest(success=[pb.RequestOp(request_delete_range=request)])
-            answer = await self._with_short_bounds(store, as_txn)
-            if answer is not None:
-                response = answer.responses[0].response_delete_range
-                response.header.CopyFrom(answer.header)
+        """Serve etcd's DeleteRange. Anything but a single key is deleted through a transaction."""
+        has_long_bound = is_long(request)
+        if has_long_bound:
+            response = await self._try_delete_with_short_bounds(store, request)
+            if response is not None:
                 return response
 
-        if not is_one_key(request.key, request.range_end):
-            outcome = raise_for_status(await store.propose(commands.txn([], [transactions.delete(request)])))
-            _succeeded, ((deleted, rows),) = outcome.payload
+        if is_one_key(request.key, request.range_end):
+            command = commands.delete(request.key, want_previous=request.prev_kv)
+            outcome = raise_for_status(await store.propose(command))
+            deleted_count, previous_rows = outcome.payload
         else:
-            outcome = raise_for_status(
-                await store.propose(commands.delete(request.key, want_previous=request.prev_kv))
-            )
-            deleted, rows = outcome.payload
+            command = commands.txn([], [transactions.delete(request)])
+            outcome = raise_for_status(await store.propose(command))
+            _succeeded, (delete_result,) = outcome.payload
+            deleted_count, previous_rows = delete_result
 
-        response = pb.DeleteRangeResponse(header=self._node.header(outcome.revision), deleted=deleted)
-        if rows:
-            await build_from(rows, lambda: add_rows(response.prev_kvs, decoded(rows)))
+        response = pb.DeleteRangeResponse(header=self._node.header(outcome.revision), deleted=deleted_count)
+        if previous_rows:
+            await build_from(previous_rows, lambda: add_rows(response.prev_kvs, decoded(previous_rows)))
+        return response
+
+    async def _try_delete_with_short_bounds(
+        self, store: Store, request: pb.DeleteRangeRequest
+    ) -> pb.DeleteRangeResponse | None:
+        """Delete a range after shortening its overlong bounds. Returns None, and changes nothing, if that fails."""
+        as_txn = pb.TxnRequest(success=[pb.RequestOp(request_delete_range=request)])
+        txn_response = await self._try_with_short_bounds(store, as_txn)
+        if txn_response is None:
+            return None
+        response = txn_response.responses[0].response_delete_range
+        response.header.CopyFrom(txn_response.header)
         return response
 
     async def txn(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
-        """Serve Txn. A transaction that only reads needs no log entry."""
+        """Serve etcd's Txn. A transaction that only reads needs no log entry."""
+        # Until a revision has been sent, the store may be empty. It must then first get revision 1, like etcd.
         if self._node.has_sent_revision:
-            gets = transactions.plain_gets(request)
-            if gets:
-                return await self._get_all(store, gets)
+            single_key_gets = transactions.plain_gets(request)
+            if single_key_gets:
+                return await self._get_all(store, single_key_gets)
 
         command = transactions.command_of(request, self._operations_max)
-        if not self._node.has_sent_revision:  # Go's locks wait for ever if their key has revision 1
+        if not self._node.has_sent_revision:
+            # Otherwise a lock's key could get revision 1, for which etcd's Go client would wait for ever.
             await self._node.revision()
 
         if only_reads(command):
             outcome = await transactions.execute(store.query, command)
         else:
-            if len(command) > KEY_BYTES_MAX:
-                response = await self._with_short_bounds(store, request)
+            may_have_long_bound = len(command) > KEY_BYTES_MAX
+            if may_have_long_bound:
+                response = await self._try_with_short_bounds(store, request)
                 if response is not None:
                     return response
             outcome = await transactions.execute(store.propose, command)
 
         return await self._response_to(request, outcome.payload, outcome.revision)
 
-    async def _with_short_bounds(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse | None:
+    async def _try_with_short_bounds(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse | None:
         """Execute a transaction after shortening its overlong range bounds (see `long_range_bounds.py`).
 
         Returns None if that is impossible. Nothing has changed then, and the original request must be proposed.
@@ -123,11 +137,15 @@ class Keys:
     async def compact(self, store: LimitedStore, request: pb.CompactionRequest) -> pb.CompactionResponse:
         """Serve Compact. As in etcd, a revision that is already compacted is an error."""
         store.require("admin")
-        await self._node.store.get(FIRST_KEY)  # a read barrier: the status is local, and may lack a compaction
+        # The status is local, so a linearizable read must come first, or a recent compaction could be missed.
+        await self._node.store.get(FIRST_KEY)
         compacted = (await store.status())["compacted_revision"]
-        if request.revision < 0 or 0 < compacted >= request.revision:  # the store would accept it
+        # The store would accept such a revision, but etcd refuses it.
+        if request.revision < 0 or 0 < compacted >= request.revision:
             raise Compacted(f"history is already compacted up to revision {compacted}")
         outcome = raise_for_status(await store.propose(commands.compact(request.revision)))
-        with suppress(RequestError):  # the compaction is committed even if this read fails
-            await self._node.store.get_many([])  # makes it visible to watches and serializable reads
+        # This read makes the compaction visible to watches and serializable reads. It is committed even if the read
+        # fails.
+        with suppress(RequestError):
+            await self._node.store.get_many([])
         return pb.CompactionResponse(header=self._node.header(outcome.revision))

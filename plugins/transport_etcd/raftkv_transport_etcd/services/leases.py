@@ -15,7 +15,7 @@ from raftkv_core.values import raise_for_status
 from raftkv_server.auth import LimitedStore, RateLimited
 from raftkv_server.frontend.requests import ClientRenewals, RenewalWindow
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.services.keepalive_batching import Renewals
+from raftkv_transport_etcd.services.keepalive_batching import RenewalBatcher
 from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.rpc_types import Call
 
@@ -34,7 +34,7 @@ ID_MAX: Final = (1 << 63) - 1
 class Leases:
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._renewals = Renewals()
+        self._renewals = RenewalBatcher()
         self._renewal_window = RenewalWindow()
 
     async def grant(self, store: Store, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
@@ -52,14 +52,10 @@ class Leases:
         return pb.LeaseRevokeResponse(header=self._node.header(outcome.revision))
 
     async def keep_alive(self, store: LimitedStore, call: Call[pb.LeaseKeepAliveRequest]) -> None:
-        """Serve LeaseKeepAlive, with one command per batch: Go's client renews all its leases on one stream.
-
-        Rate-limited renewals wait and are retried together with later ones, which may be exempt from the limit. An
-        error would close the stream before those are read.
-        """
+        """Serve etcd's LeaseKeepAlive stream. Renewals that arrive together share one command."""
         stream_renewals = ClientRenewals(self._renewal_window)
-        requests: list[pb.LeaseKeepAliveRequest] = []
-        while requests := requests or await call.receive():  # rate-limited requests stay for the next round
+        requests = await call.receive()
+        while requests:
             ttls_ms: dict[int, int] = {}
             leases = [*{request.ID for request in requests if request.ID > 0}]
             if leases:
@@ -69,22 +65,32 @@ class Leases:
                 except RateLimited as refusal:
                     if len(requests) > WAITING_MAX:
                         raise
-                    await asyncio.sleep(refusal.retry_after_s)
-                    with suppress(asyncio.TimeoutError):
-                        requests += await asyncio.wait_for(call.receive(), refusal.retry_after_s)
+                    # An error would close the stream before later renewals, which may be exempt from the limit.
+                    requests += await _wait_and_receive(call, refusal.retry_after_s)
                     continue
                 stream_renewals.record(leases, (ttls_ms[lease] for lease in leases))
             else:
+                # No id is valid, so each response just reports an expired lease.
                 revision = await self._node.local_revision()
 
-            response = pb.LeaseKeepAliveResponse(header=self._node.header(revision))
-            for request in requests:
-                response.ID = request.ID
-                response.TTL = _whole_seconds(ttls_ms.get(request.ID, 0))
-                call.send(response.SerializeToString())
-
-            requests = []
+            self._send_ttls(call, requests, ttls_ms, revision)
+            requests.clear()
             await call.drained()
+            requests = await call.receive()
+
+    def _send_ttls(
+        self,
+        call: Call[pb.LeaseKeepAliveRequest],
+        requests: list[pb.LeaseKeepAliveRequest],
+        ttls_ms: dict[int, int],
+        revision: int,
+    ) -> None:
+        """Respond to each keep-alive with its lease's TTL, or with 0 if there is no such lease."""
+        response = pb.LeaseKeepAliveResponse(header=self._node.header(revision))
+        for request in requests:
+            response.ID = request.ID
+            response.TTL = _whole_seconds(ttls_ms.get(request.ID, 0))
+            call.send(response.SerializeToString())
 
     async def time_to_live(self, store: Store, request: pb.LeaseTimeToLiveRequest) -> pb.LeaseTimeToLiveResponse:
         """Serve LeaseTimeToLive. As in etcd, an unknown lease is no error, but has the TTL -1."""
@@ -102,7 +108,8 @@ class Leases:
         return pb.LeaseTimeToLiveResponse(
             header=header,
             ID=request.ID,
-            TTL=min(lease.left_ms, lease.ttl_ms - 1) // 1_000,  # some time has passed, even before the first tick
+            # Some time has always passed, even before the first tick of the lease clock.
+            TTL=min(lease.left_ms, lease.ttl_ms - 1) // 1_000,
             grantedTTL=_whole_seconds(lease.ttl_ms),
             keys=lease.keys if request.keys else [],
         )
@@ -114,6 +121,14 @@ class Leases:
             found += [pb.LeaseStatus(ID=each.lease) for each in page]
             if len(page) < PAGE_LEASES or found[-1].ID == ID_MAX:
                 return pb.LeaseLeasesResponse(header=self._node.header(info.revision), leases=found)
+
+
+async def _wait_and_receive(call: Call[pb.LeaseKeepAliveRequest], wait_s: float) -> list[pb.LeaseKeepAliveRequest]:
+    """Sleep for `wait_s`, and return the requests that arrive on the stream by the end of another such wait."""
+    await asyncio.sleep(wait_s)
+    with suppress(asyncio.TimeoutError):
+        return await asyncio.wait_for(call.receive(), wait_s)
+    return []
 
 
 def _whole_seconds(ttl_ms: int) -> int:

@@ -8,6 +8,7 @@ alive.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
@@ -18,7 +19,7 @@ from raftkv_core.commands import Operation, Operator, Target, decode_record
 from raftkv_core.errors import Compacted, InvalidRequest, Overloaded, Refused, RequestError
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import WIDE_BYTES_MAX
-from raftkv_core.values import Outcome, Record, raise_for_status
+from raftkv_core.values import Change, Outcome, Record, raise_for_status
 from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.paging import QUICK_ROWS
 from raftkv_server.locks import CLAIMS_MAX, listed_claims, put_and_list
@@ -53,102 +54,130 @@ class Locks:
         return pb.CampaignResponse(header=self._node.header(revision), leader=claim)
 
     async def proclaim(self, store: Store, request: pb.ProclaimRequest) -> pb.ProclaimResponse:
-        claim = _checked(request.leader)
-        outcome = await _if_held(store, claim, commands.op_put(claim.key, request.value, lease=claim.lease))
+        claim = _check_leader_key(request.leader)
+        outcome = await _propose_if_held(store, claim, commands.op_put(claim.key, request.value, lease=claim.lease))
         if not outcome.payload[0]:
             raise Refused("this leader key no longer exists; campaign again", code="not_elected")
         return pb.ProclaimResponse(header=self._node.header(outcome.revision))
 
     async def resign(self, store: Store, request: pb.ResignRequest) -> pb.ResignResponse:
-        claim = _checked(request.leader)
-        outcome = await _if_held(store, claim, commands.op_delete(claim.key))
+        claim = _check_leader_key(request.leader)
+        outcome = await _propose_if_held(store, claim, commands.op_delete(claim.key))
         return pb.ResignResponse(header=self._node.header(outcome.revision))
 
     async def leader(self, store: Store, request: pb.LeaderRequest) -> pb.LeaderResponse:
         claims, revision = await _read_claims(store, request.name)
         if not claims:
             raise Refused("this election has no candidates", code="nobody_elected")
-        return self._leader(claims, revision)
+        return self._leader_response(claims, revision)
 
     async def observe(self, store: LimitedStore, call: Call[pb.LeaderRequest]) -> None:
-        """Serve the election's Observe RPC: send the leader, then each new leader and each proclaimed value."""
+        """Serve the election's Observe RPC: send the leader, then each new leader and each proclaimed value.
+
+        Each candidate has a key, its claim, under `NAME/`. The oldest claim is the leader's.
+        """
         requests = await call.receive()
         if not requests:
             raise InvalidRequest("the Observe stream ended before its request was sent", code="malformed")
 
         name = requests[0].name
         await store.wait_for_rate("reads")
-        claims, after = await _read_claims(store, name)
-        sent = pb.KeyValue()
+        claims, read_revision = await _read_claims(store, name)
+        last_sent = pb.KeyValue()
 
-        def send_leader(revision: int) -> None:
+        def send_leader_if_changed(revision: int) -> None:
             if not claims:
                 return
-            response = self._leader(claims, revision)
-            if response.kv != sent:
-                sent.CopyFrom(response.kv)
+            response = self._leader_response(claims, revision)
+            if response.kv != last_sent:
+                last_sent.CopyFrom(response.kv)
                 call.send(response.SerializeToString())
 
-        send_leader(after)
-        close = await store.open_watch()  # `watch` would queue it like a long poll
+        send_leader_if_changed(read_revision)
+        # This counts towards the user's limit on watches. `store.watch` would instead queue it like a long poll.
+        release_watch = await store.open_watch()
         try:
-            with close.guard():
-                async for page in store.follow(after, start=name + b"/", end=name + b"0", is_patient=False):
+            with release_watch.guard():
+                start, end = _range_of_claims(name)
+                async for page in store.follow(read_revision, start=start, end=end, is_patient=False):
                     for revision, changes in groupby(page.changes, lambda change: change.revision):
-                        for change in changes:
-                            if change.record is None:
-                                del claims[change.key]
-                            else:
-                                claims[change.key] = change.record
-                        send_leader(revision)
+                        _apply_changes(claims, changes)
+                        send_leader_if_changed(revision)
                         await call.drained()
         finally:
-            close()
+            release_watch()
 
-    def _leader(self, claims: dict[bytes, Record], revision: int) -> pb.LeaderResponse:
+    def _leader_response(self, claims: dict[bytes, Record], revision: int) -> pb.LeaderResponse:
         key = min(claims, key=lambda key: claims[key].create_revision)
         return pb.LeaderResponse(header=self._node.header(revision), kv=key_value(key, claims[key]))
 
     async def _acquire(self, store: LimitedStore, name: bytes, lease: int, value: bytes) -> tuple[pb.LeaderKey, int]:
-        """Create a lock key and wait until it is the oldest. Return the key and the revision of acquisition.
+        """Put a claim, a key under `NAME/`, and wait until it is the oldest. Return it and the revision of that.
 
-        On failure or cancellation the key is deleted, unless a later request has put it again or an earlier request
-        may hold the lock through it.
+        On failure or cancellation the claim is withdrawn. A `lease` of 0 gets a new lease.
         """
-        store.require_range("write", name + b"/", name + b"0")
-        lease = lease or (await self._leases.grant(store, pb.LeaseGrantRequest(TTL=SESSION_S))).ID
+        store.require_range("write", *_range_of_claims(name))
+        if not lease:
+            granted = await self._leases.grant(store, pb.LeaseGrantRequest(TTL=SESSION_S))
+            lease = granted.ID
         key = name + b"/%x" % lease
         command = put_and_list(commands.op_put(key, value, lease=lease, want_previous=True), name + b"/")
         put = asyncio.ensure_future(store.propose(command))
 
         has_waited = False
         try:
+            # The put outlives a cancellation, because withdrawing the claim needs its outcome.
             outcome = raise_for_status(await asyncio.shield(put))
-            token = _previous_create_revision(outcome) or outcome.revision
-            rows = listed_claims(outcome)
-            claims, revision = await _read_claims(store, name) if rows is None else (dict(rows), outcome.revision)
-            while True:
-                if key not in claims or claims[key].create_revision != token:
-                    raise Refused("the waiter's key or lease was removed while it waited", code="claim_lost")
-                older_claims = [
-                    (each.create_revision, other) for other, each in claims.items() if each.create_revision < token
-                ]
-                if not older_claims:
-                    await store.raise_floor(revision)
-                    store.require_range("write", name + b"/", name + b"0")
-                    return pb.LeaderKey(name=name, key=key, rev=token, lease=lease), revision
-
+            created_at = _previous_create_revision(outcome) or outcome.revision
+            claims, revision = await _claims_after_put(store, name, outcome)
+            while predecessor := _find_predecessor(claims, key, created_at):
                 has_waited = True
-                _created, predecessor = max(older_claims)
-                await _until_deleted(store, predecessor, revision)
+                await _wait_until_deleted(store, predecessor, revision)
                 claims, revision = await _read_claims(store, name)
+
+            # The new holder's serializable reads on this node must see all that the previous holder wrote.
+            await store.raise_floor(revision)
+            # The permission may have been revoked during the wait.
+            store.require_range("write", *_range_of_claims(name))
+            return pb.LeaderKey(name=name, key=key, rev=created_at, lease=lease), revision
         except (RequestError, asyncio.CancelledError):
-            with suppress(RequestError):  # the key then expires with its lease
-                outcome = raise_for_status(await put)
-                if has_waited or not _previous_create_revision(outcome):
-                    is_ours = commands.compare(key, Target.MOD, Operator.EQUAL, outcome.revision)
-                    await self._node.store.propose(commands.txn([is_ours], [commands.op_delete(key)]))
+            # If the withdrawal fails, the claim expires with its lease.
+            with suppress(RequestError):
+                await self._withdraw(key, raise_for_status(await put), has_waited=has_waited)
             raise
+
+    async def _withdraw(self, key: bytes, put_outcome: Outcome, *, has_waited: bool) -> None:
+        """Delete a claim, unless an earlier request may hold the lock through it, or a later one has put it again."""
+        if has_waited or not _previous_create_revision(put_outcome):
+            is_ours = commands.compare(key, Target.MOD, Operator.EQUAL, put_outcome.revision)
+            await self._node.store.propose(commands.txn([is_ours], [commands.op_delete(key)]))
+
+
+def _range_of_claims(name: bytes) -> tuple[bytes, bytes]:
+    """Return the range of the keys under `NAME/`. The byte after `/` is `0`."""
+    return name + b"/", name + b"0"
+
+
+def _apply_changes(claims: dict[bytes, Record], changes: Iterable[Change]) -> None:
+    for change in changes:
+        if change.record is None:
+            del claims[change.key]
+        else:
+            claims[change.key] = change.record
+
+
+async def _claims_after_put(store: Store, name: bytes, outcome: Outcome) -> tuple[dict[bytes, Record], int]:
+    """Return a lock's claims and their revision: from the put's outcome if it lists them, or else by a read."""
+    rows = listed_claims(outcome)
+    return await _read_claims(store, name) if rows is None else (dict(rows), outcome.revision)
+
+
+def _find_predecessor(claims: dict[bytes, Record], key: bytes, created_at: int) -> bytes | None:
+    """Return the claim just before `key`, or None if `key` is the oldest. Raises Refused if `key` was removed."""
+    if key not in claims or claims[key].create_revision != created_at:
+        raise Refused("the waiter's key or lease was removed while it waited", code="claim_lost")
+    older = [(claim.create_revision, other) for other, claim in claims.items() if claim.create_revision < created_at]
+    return max(older)[1] if older else None
 
 
 def _previous_create_revision(outcome: Outcome) -> int:
@@ -159,7 +188,7 @@ def _previous_create_revision(outcome: Outcome) -> int:
 
 async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], int]:
     """Return the keys of a lock's holder and waiters, and the revision of the read."""
-    read = partial(store.range, name + b"/", name + b"0")
+    read = partial(store.range, *_range_of_claims(name))
     found = await read(limit=QUICK_ROWS, bytes_max=FIRST_PAGE_BYTES)
     if found.more:
         found = await read(limit=CLAIMS_MAX, bytes_max=WIDE_BYTES_MAX)
@@ -170,7 +199,7 @@ async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], 
     return dict(found.rows), found.info.revision
 
 
-async def _until_deleted(store: LimitedStore, key: bytes, after: int) -> None:
+async def _wait_until_deleted(store: LimitedStore, key: bytes, after: int) -> None:
     """Wait until the predecessor's lock key is deleted, so that a release wakes only the next waiter.
 
     Also returns after a few idle seconds, so that the waiter can check that its own key still exists.
@@ -182,12 +211,12 @@ async def _until_deleted(store: LimitedStore, key: bytes, after: int) -> None:
                 return
 
 
-def _checked(claim: pb.LeaderKey) -> pb.LeaderKey:
+def _check_leader_key(claim: pb.LeaderKey) -> pb.LeaderKey:
     if not claim.key or claim.rev <= 0:
         raise InvalidRequest('"leader" must be the leader key returned by Campaign', code="malformed")
     return claim
 
 
-async def _if_held(store: Store, claim: pb.LeaderKey, operation: Operation) -> Outcome:
+async def _propose_if_held(store: Store, claim: pb.LeaderKey, operation: Operation) -> Outcome:
     is_held = commands.compare(claim.key, Target.CREATE, Operator.EQUAL, claim.rev)
     return raise_for_status(await store.propose(commands.txn([is_held], [operation])))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Final
 
 from raftkv_core.commands import ROOT_ROLE, Op
@@ -21,7 +22,10 @@ _ROLES_FORMAT: Final = 9
 
 
 async def move(node: Node, txn_operations_max: int, store: LimitedStore, request: pb.MoveRequest) -> pb.MoveResponse:
-    """Apply migration commands in order, raising the first error. Without commands, return the migration status."""
+    """Serve the RPC through which `raftkv etcd move` copies etcd's data into this cluster.
+
+    It applies the request's encoded commands in order. Without commands, it returns the state of the migration.
+    """
     store.require("admin")
     if request.asks_members:
         return pb.MoveResponse(silent_members=await _find_silent_members(store))
@@ -29,24 +33,37 @@ async def move(node: Node, txn_operations_max: int, store: LimitedStore, request
     commands = request.commands
     if not commands:
         return await _describe(node, txn_operations_max, store)
-    if len(commands) > ENTRY_COMMANDS_MAX or any(each[1:2] not in MOVE_OPERATIONS for each in commands):
+    if len(commands) > ENTRY_COMMANDS_MAX or any(_opcode_byte(each) not in MOVE_OPERATIONS for each in commands):
         raise InvalidRequest(f"this method takes up to {ENTRY_COMMANDS_MAX} migration commands", code="malformed")
 
     if request.is_preview:
         await asyncio.gather(*(store.preview(each, timeout_s=TIMEOUT_S) for each in commands))
         return pb.MoveResponse()
 
-    changes_users = len(commands) == 1 and commands[0][1] in (Op.MOVE_NAMES, Op.MOVE_ROLES)  # byte 1 is the operation
+    changes_users = len(commands) == 1 and ord(_opcode_byte(commands[0])) in (Op.MOVE_NAMES, Op.MOVE_ROLES)
     if changes_users:
         _record, info = await store.get(FIRST_KEY)
-        await Administration(store).change(commands[0])  # clients log in at all members right afterwards
+        # This waits until the members know the users, because clients log in at all of them right afterwards.
+        await Administration(store).change(commands[0])
         return pb.MoveResponse(header=node.header(info.revision))
+    return pb.MoveResponse(header=node.header(await _propose_in_order(store, commands)))
 
+
+def _opcode_byte(command: bytes) -> bytes:
+    """Return the byte that holds an encoded command's opcode, or b"" if the command is too short."""
+    return command[1:2]
+
+
+async def _propose_in_order(store: LimitedStore, commands: Sequence[bytes]) -> int:
+    """Propose the commands together, and return the revision after the last one. Raises the first error."""
     outcomes = await asyncio.gather(*(store.propose(each, timeout_s=TIMEOUT_S) for each in commands))
-    for command, outcome in zip(commands, outcomes, strict=True):
-        has_overtaken = outcome.status == Status.FUTURE_REVISION  # a write check has delayed the one before it
-        last = raise_for_status(await store.propose(command, timeout_s=TIMEOUT_S) if has_overtaken else outcome)
-    return pb.MoveResponse(header=node.header(last.revision))
+    for command, first_outcome in zip(commands, outcomes, strict=True):
+        outcome = first_outcome
+        if outcome.status == Status.FUTURE_REVISION:
+            # The command has overtaken an earlier one, which a write check delayed. Now it is its turn.
+            outcome = await store.propose(command, timeout_s=TIMEOUT_S)
+        raise_for_status(outcome)
+    return outcome.revision
 
 
 async def _find_silent_members(store: LimitedStore) -> list[str]:

@@ -41,19 +41,25 @@ ORDERS: Final[dict[int, Callable[[Row], Any]]] = {
 
 
 def span_of(key: bytes, range_end: bytes) -> KeyRange:
-    """Convert etcd's `key` and `range_end` to a half-open range.
+    """Convert etcd's `key` and `range_end` to (start, exclusive end), where an end of None means no bound.
 
-    An empty `range_end` means one key, and a NUL means no end. If no key can be in the range, start and end are
-    equal.
+    In etcd, an empty `range_end` means one key, and a zero byte leaves that side of a range open. If no key can be in
+    the range, start and end are equal.
     """
-    start = b"" if key == b"\0" and range_end else _storable(key)
-    end = None if range_end == b"\0" else _storable(range_end or key + b"\0")
+    has_open_start = key == b"\0" and range_end
+    start = b"" if has_open_start else _within_key_limit(key)
     if start is None:
+        # The key is above all keys that can be stored.
         return key[:LONG_KEY_BYTES_MAX], key[:LONG_KEY_BYTES_MAX]
-    return (start, start) if end is not None and end <= start else (start, end)
+    if range_end == b"\0":
+        return start, None
+
+    end = _within_key_limit(range_end or key + b"\0")
+    is_empty = end is not None and end <= start
+    return (start, start) if is_empty else (start, end)
 
 
-def _storable(bound: bytes) -> bytes | None:
+def _within_key_limit(bound: bytes) -> bytes | None:
     """Shorten a range bound to an equivalent one within the maximum key length; None if it is above all keys."""
     return bound if len(bound) <= LONG_KEY_BYTES_MAX else above_prefix(bound[:LONG_KEY_BYTES_MAX])
 
@@ -85,11 +91,12 @@ def _has_filters(request: RangeRequest) -> bool:
 
 
 def fill(response: RangeResponse, request: RangeRequest, rows: list[Row], count: int) -> None:
-    """Filter, sort and limit `rows` into the response.
+    """Filter, sort and limit `rows` as an etcd RangeRequest asks, and put them into the response.
 
-    `count` is the number of keys in the whole range. `rows` are all rows in ascending order, or, if
-    `is_in_key_order`, at least the chosen ones.
+    `count` is the number of keys in the whole range. `rows` are in key order. They may omit keys beyond the limit
+    only if the request neither filters nor sorts by anything else.
     """
+    # etcd's `count` ignores the filters, but its `more` does not.
     response.count = count
     if request.count_only:
         return
@@ -98,6 +105,7 @@ def fill(response: RangeResponse, request: RangeRequest, rows: list[Row], count:
         rows = filtered(request, rows)
         count = len(rows)
 
+    # A `sort_target` of 0 is the key, by which the rows already ascend.
     if request.sort_target or request.sort_order == RangeRequest.DESCEND:
         rows = sorted(rows, key=ORDERS[request.sort_target], reverse=request.sort_order == RangeRequest.DESCEND)
     if 0 < request.limit < count:
@@ -107,10 +115,10 @@ def fill(response: RangeResponse, request: RangeRequest, rows: list[Row], count:
 
 
 def filtered(request: RangeRequest, rows: list[Row]) -> list[Row]:
-    return [row for row in rows if _passes(request, row[1])] if _has_filters(request) else rows
+    return [row for row in rows if _passes_filters(request, row[1])] if _has_filters(request) else rows
 
 
-def _passes(request: RangeRequest, record: Record) -> bool:
+def _passes_filters(request: RangeRequest, record: Record) -> bool:
     modified = record.mod_revision
     created = record.create_revision
     is_modified_then = request.min_mod_revision <= modified <= (request.max_mod_revision or modified)
@@ -122,7 +130,8 @@ def add_rows(
 ) -> None:
     add = field.add
     for key, (created, modified, version, lease, value, _attributes) in rows:
-        row = add()  # keyword arguments take twice as long as assignments
+        # Keyword arguments would take twice as long as these assignments.
+        row = add()
         row.key = key
         row.create_revision = created
         row.mod_revision = modified

@@ -44,20 +44,22 @@ class Ranges:
         """The worker's remaining memory budget for buffered range responses."""
 
     async def range(self, store: Store, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
-        """Serve Range. A result of several pages may be returned as a `LongRange`, which is sent in parts."""
+        """Serve etcd's Range. A result of several pages may be returned as a `LongRange`, which is sent in parts."""
         check_range(request)
         if not self._node.has_sent_revision:
+            # The store may be empty, at revision 0, which etcd's clients would take for "none".
             await self._make_first_revision(request)
 
         if not is_one_key(request.key, request.range_end):
             selection = self._select(store, request)
-            short = await selection.read_if_short()
-            if short is None:
+            short_result = await selection.read_if_short()
+            if short_result is None:
                 return await self._read_all(selection, request)
-            response = self._summary(selection)
-            add_rows(response.kvs, short, keys_only=request.keys_only)
+            response = self._response_without_rows(selection)
+            add_rows(response.kvs, short_result, keys_only=request.keys_only)
             return response
 
+        # A serializable read is local, but never older than a response that this node has already sent.
         record, info = await store.get(
             request.key,
             level="stale" if request.serializable else "linearizable",
@@ -83,7 +85,7 @@ class Ranges:
             if part:
                 yield _as_stream_response(part)
             part = encode_rows(rows, keys_only=request.keys_only)
-        yield _as_stream_response(part + self._summary(selection).SerializeToString())
+        yield _as_stream_response(part + self._response_without_rows(selection).SerializeToString())
 
     async def _make_first_revision(self, request: pb.RangeRequest) -> None:
         """Advance an empty store to revision 1, like etcd. Without a quorum, a serializable read uses revision 0."""
@@ -96,56 +98,61 @@ class Ranges:
     def _select(self, store: Store, request: pb.RangeRequest) -> Selection:
         return Selection(store, request, self._node.newest_sent, self._sort_memory)
 
-    def _summary(self, selection: Selection) -> pb.RangeResponse:
+    def _response_without_rows(self, selection: Selection) -> pb.RangeResponse:
         header = self._node.header(selection.revision)
         return pb.RangeResponse(header=header, more=selection.more, count=selection.count)
 
     async def _read_all(self, selection: Selection, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
-        """Read a range that needs several pages. If it does not fit the buffer, it is read again while it is sent."""
-        buffered: deque[bytes] = deque()
+        """Read all pages of a range, because a gRPC response must begin with its size.
+
+        The pages are kept while the worker's memory budget allows. Otherwise they are read again while they are sent.
+        """
+        kept_pages: deque[bytes] = deque()
         size = 0
-        is_buffered = True
+        are_all_kept = True
         try:
             async for rows in selection:
-                part = encode_rows(rows, keys_only=request.keys_only)
-                size += len(part)
+                page = encode_rows(rows, keys_only=request.keys_only)
+                size += len(page)
                 if size > RANGE_BYTES_MAX:
                     raise InvalidRequest(
                         "the range has more than 2 GiB; read it in parts with a limit, or with RangeStream",
                         code="too_large",
                     )
 
-                is_buffered = is_buffered and (size <= SHORT_BYTES or len(part) <= self._free_buffer_bytes)
-                if is_buffered:
-                    self._free_buffer_bytes -= len(part)
-                    buffered.append(part)
+                fits_in_memory = size <= SHORT_BYTES or len(page) <= self._free_buffer_bytes
+                if are_all_kept and fits_in_memory:
+                    self._free_buffer_bytes -= len(page)
+                    kept_pages.append(page)
                 else:
-                    self._release(buffered)
+                    are_all_kept = False
+                    self._release_pages(kept_pages)
         except BaseException:
-            self._release(buffered)
+            self._release_pages(kept_pages)
             raise
 
-        summary = self._summary(selection)
-        if size <= MERGED_BYTES and is_buffered:
-            while buffered:
-                summary.MergeFromString(self._take(buffered))
-            return summary
+        response = self._response_without_rows(selection)
+        if are_all_kept and size <= MERGED_BYTES:
+            # A small result is cheaper to send as one message.
+            while kept_pages:
+                response.MergeFromString(self._pop_page(kept_pages))
+            return response
 
-        parts = self._replay(buffered) if is_buffered else _read_again(selection, request, size)
-        return LongRange(summary, size, parts, partial(self._release, buffered))
+        pages = self._yield_kept_pages(kept_pages) if are_all_kept else _read_again(selection, request, size)
+        return LongRange(response, size, pages, partial(self._release_pages, kept_pages))
 
-    async def _replay(self, kept: deque[bytes]) -> AsyncIterator[bytes]:
+    async def _yield_kept_pages(self, kept: deque[bytes]) -> AsyncIterator[bytes]:
         while kept:
-            yield self._take(kept)
+            yield self._pop_page(kept)
             await asyncio.sleep(0)
 
-    def _take(self, kept: deque[bytes]) -> bytes:
+    def _pop_page(self, kept: deque[bytes]) -> bytes:
         self._free_buffer_bytes += len(kept[0])
         return kept.popleft()
 
-    def _release(self, kept: deque[bytes]) -> None:
+    def _release_pages(self, kept: deque[bytes]) -> None:
         while kept:
-            self._take(kept)
+            self._pop_page(kept)
 
 
 async def _read_again(selection: Selection, request: pb.RangeRequest, size: int) -> AsyncIterator[bytes]:

@@ -58,7 +58,7 @@ class Selection:
         self._is_descending = request.sort_order == RangeRequest.DESCEND
         self._needs_values = request.sort_target == RangeRequest.VALUE or not request.keys_only
         self._is_in_key_order = is_in_key_order(request)
-        self._begun: tuple[paging.Pages, list[Row]] | None = None
+        self._started_scan: tuple[paging.Pages, list[Row]] | None = None
         """A scan that `read_if_short` has begun, and its first page."""
         self._defers_values = False
         """Whether scans omit values to save memory. The values are then fetched one by one."""
@@ -70,18 +70,18 @@ class Selection:
         """Whether the limit left rows out. Known after the last page."""
 
     async def __aiter__(self) -> AsyncIterator[list[Row]]:
-        """Yield the selected rows page by page, up to the request's limit, and set `more`."""
+        """Yield the rows of an etcd range request page by page, and set `more` if its limit left rows out."""
         request = self._request
-        left = request.limit if request.limit > 0 else sys.maxsize
-        is_sorted = request.sort_target != RangeRequest.KEY and not request.count_only
+        remaining = request.limit if request.limit > 0 else sys.maxsize
+        needs_sorting = request.sort_target != RangeRequest.KEY and not request.count_only
         try:
-            async for rows in self._sorted(left) if is_sorted else self._scan():
-                if len(rows) > left:
+            async for rows in self._sorted(remaining) if needs_sorting else self._scan():
+                if len(rows) > remaining:
                     self.more = True
-                chosen = rows[:left]
-                if chosen:
-                    left -= len(chosen)
-                    yield chosen
+                within_limit = rows[:remaining]
+                if within_limit:
+                    remaining -= len(within_limit)
+                    yield within_limit
         except Compacted:
             self._raise_if_compacted_mid_read()
             raise
@@ -89,6 +89,7 @@ class Selection:
             self._memory.large_sorts.discard(self)
 
         if self._is_in_key_order and not request.count_only:
+            # Such a scan stops at the limit, so only the range's count shows whether there are more rows.
             self.more = 0 < request.limit < self.count
 
     async def read_if_short(self) -> list[Row] | None:
@@ -102,34 +103,42 @@ class Selection:
         pages = self._begin_scan()
         rows = await self._read(pages)
         if not pages.is_over or len(rows) > paging.QUICK_ROWS:
-            self._begun = pages, rows
+            self._started_scan = pages, rows
             return None
         self.more = 0 < request.limit < self.count and not request.count_only
         return rows
 
     async def _scan(self) -> AsyncIterator[list[Row]]:
         """Yield the rows that pass the range request's filters, in key order."""
-        pages, rows = self._begun or (self._begin_scan(), [])
-        self._begun = None
+        pages, rows = self._started_scan or (self._begin_scan(), [])
+        self._started_scan = None
         while rows or not pages.is_over:
             yield filtered(self._request, rows or await self._read(pages))
             rows = []
 
     def _begin_scan(self) -> paging.Pages:
-        """Return a pager over the request's key range. Scans after the first use the first one's revision."""
+        """Return a pager over the request's key range. A sort may scan several times, always at one revision."""
         request = self._request
-        limit = request.limit if request.limit > 0 and self._is_in_key_order else None
+        requested_revision = max(0, request.revision)
+        is_repeated_scan = bool(self.revision)
         return paging.Pages(
             self._store,
             span_of(request.key, request.range_end),
-            revision=max(0, request.revision) or self.revision or None,
-            level="stale" if request.serializable or self.revision else "linearizable",
+            revision=requested_revision or self.revision or None,
+            level="stale" if request.serializable or is_repeated_scan else "linearizable",
             min_revision=self._newest_sent if request.serializable else None,
-            limit=0 if request.count_only else limit,
+            limit=self._scan_limit(),
             keys_only=self._defers_values or not self._needs_values,
             reverse=self._is_descending and request.sort_target == RangeRequest.KEY,
             columns=self._is_in_key_order,
         )
+
+    def _scan_limit(self) -> int | None:
+        """Return how many rows a scan must read, or None for all, which filtering and sorting need."""
+        request = self._request
+        if request.count_only:
+            return 0
+        return request.limit if request.limit > 0 and self._is_in_key_order else None
 
     async def _read(self, pages: paging.Pages) -> list[Row]:
         """Read the next page, and record the revision and the count of the scan."""
@@ -154,7 +163,7 @@ class Selection:
         last = None
         total = 0
         while total <= limit:
-            rows, is_final = await self._next_run(last)
+            rows, is_final = await self._next_sorted_batch(last)
             async for page in self._pages_of(rows[: limit + 1 - total]):
                 yield page
             if is_final:
@@ -183,34 +192,44 @@ class Selection:
 
         yield page
 
-    async def _next_run(self, last: Row | None) -> tuple[list[Row], bool]:
-        """Scan for the next sorted batch after `last`. Return it, and whether it is the final batch."""
-        run: list[Row] = []
+    async def _next_sorted_batch(self, after: Row | None) -> tuple[list[Row], bool]:
+        """Scan the range for the rows that follow `after` in sort order, as many as fit in memory.
+
+        Returns them sorted, and whether they are the last ones.
+        """
+        batch: list[Row] = []
         size = 0
-        last_kept = None
+        cutoff = None
         async for rows in self._scan():
-            if last or last_kept:
-                rows = [row for row in rows if self._is_between(last, row, last_kept)]  # noqa: PLW2901
-            run += rows
+            if after or cutoff:
+                rows = [row for row in rows if self._is_between(after, row, cutoff)]  # noqa: PLW2901
+            batch += rows
             size += sum(map(_size_of, rows))
             sort_bytes = self._memory.bytes_for(self, size)
-            if size > 2 * sort_bytes:
-                # Too much for memory. Start over without values if possible; otherwise keep only the first rows.
-                if self._needs_values and not self._defers_values and self._request.sort_target != RangeRequest.VALUE:
-                    self._defers_values = True
-                    run.clear()
-                    return await self._next_run(last)
-                size = await build_from(run, partial(self._shorten, run, sort_bytes))
-                last_kept = run[-1]
+            if size <= 2 * sort_bytes:
+                continue
 
-        await build_from(run, partial(self._sort, run))
-        return run, last_kept is None
+            if self._can_defer_values():
+                # Without values, more rows fit, and fewer scans are needed.
+                self._defers_values = True
+                batch.clear()
+                return await self._next_sorted_batch(after)
+            # Keep only the first rows in sort order. A later scan finds those beyond the cutoff.
+            size = await build_from(batch, partial(self._sort_and_truncate, batch, sort_bytes))
+            cutoff = batch[-1]
+
+        await build_from(batch, partial(self._sort, batch))
+        return batch, cutoff is None
+
+    def _can_defer_values(self) -> bool:
+        """Return whether the scan still reads values that the sort itself does not need."""
+        return self._needs_values and not self._defers_values and self._request.sort_target != RangeRequest.VALUE
 
     def _sort(self, rows: list[Row]) -> None:
         """Sort by the request's target. Ties stay in ascending key order, even in a descending sort."""
         rows.sort(key=ORDERS[self._request.sort_target], reverse=self._is_descending)
 
-    def _shorten(self, rows: list[Row], sort_bytes: int) -> int:
+    def _sort_and_truncate(self, rows: list[Row], sort_bytes: int) -> int:
         """Sort `rows` and truncate them to about `sort_bytes`, keeping at least one. Return their size."""
         self._sort(rows)
         sizes = [*accumulate(map(_size_of, rows))]

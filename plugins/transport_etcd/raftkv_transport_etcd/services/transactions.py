@@ -52,7 +52,8 @@ def plain_gets(request: pb.TxnRequest) -> list[pb.RangeRequest]:
     if request.compare or request.failure or len(request.success) > PLAIN_GETS_MAX:
         return []
     gets = [each.request_range for each in request.success]
-    if not all(each.key and _is_one_key(each) for each in gets):  # for other operations, `request_range` is empty
+    # For any other kind of operation, `request_range` is empty and has no key.
+    if not all(each.key and _is_one_key(each) for each in gets):
         return []
     for each in gets:
         check_range(each)
@@ -64,7 +65,7 @@ def command_of(request: pb.TxnRequest, operations_max: int) -> bytes:
 
     Nested transactions share `operations_max` with the enclosing ones.
     """
-    _count(request, operations_max)
+    _count_parts(request, operations_max)
     parts = parts_of(request)
     _check_writes(request.success)
     _check_writes(request.failure)
@@ -83,7 +84,7 @@ async def execute(send: Callable[[bytes], Awaitable[Outcome]], command: bytes) -
     return raise_for_status(outcome)
 
 
-def _count(request: pb.TxnRequest, operations_max: int) -> int:
+def _count_parts(request: pb.TxnRequest, operations_max: int) -> int:
     """Count a transaction's compares and operations, including nested ones. Raises InvalidRequest if too many."""
     lengths = len(request.compare), len(request.success), len(request.failure)
     if max(lengths) > operations_max:
@@ -91,10 +92,12 @@ def _count(request: pb.TxnRequest, operations_max: int) -> int:
             "a txn branch has more operations than transport.etcd.txn_operations_max", code="txn_too_large"
         )
 
+    # As in etcd, a nested transaction gets what the longest list of this one leaves of the limit.
+    nested_operations_max = operations_max - max(lengths)
     total = sum(lengths)
-    for each in (*request.success, *request.failure):
-        if each.HasField("request_txn"):
-            total += _count(each.request_txn, operations_max - max(lengths))
+    for operation in (*request.success, *request.failure):
+        if operation.HasField("request_txn"):
+            total += _count_parts(operation.request_txn, nested_operations_max)
         if total > WIDE_PARTS_MAX:
             raise InvalidRequest(
                 f"a transaction may have at most {WIDE_PARTS_MAX} compares and operations", code="txn_too_large"
@@ -104,36 +107,40 @@ def _count(request: pb.TxnRequest, operations_max: int) -> int:
 
 
 def parts_of(request: pb.TxnRequest) -> tuple[list[Compare], list[Operation], list[Operation]]:
-    compares = [made for each in request.compare for made in _compares(each)]
-    return compares, [*map(_operation, request.success)], [*map(_operation, request.failure)]
+    compares = [made for each in request.compare for made in _translate_compare(each)]
+    return compares, [*map(_translate_operation, request.success)], [*map(_translate_operation, request.failure)]
 
 
-def _compares(compare: pb.Compare) -> list[Compare]:
-    """Translate one of etcd's compares to RaftKV's: none if it is always true, and two if it needs them."""
+def _translate_compare(compare: pb.Compare) -> list[Compare]:
+    """Translate one of etcd's compares to a list of RaftKV's, all of which must hold."""
     if compare.target not in _TARGETS or compare.result not in _OPERATORS:
         raise InvalidRequest("a compare has an unknown target or result", code="bad_compare")
     key, end = _bounds(compare.key, compare.range_end)
-    target, field = _TARGETS[compare.target]
+    target, operand_field = _TARGETS[compare.target]
     operator = _OPERATORS[compare.result]
-    operand = getattr(compare, field)
-    if target != Target.VALUE and operand < 0:  # every key's number is greater
-        if operator in (Operator.GREATER, Operator.NOT_EQUAL):
+    operand = getattr(compare, operand_field)
+    if target != Target.VALUE and operand < 0:
+        # RaftKV refuses negative operands. No revision, version or lease is negative, so the result is known.
+        is_always_true = operator in (Operator.GREATER, Operator.NOT_EQUAL)
+        if is_always_true:
             return []
-        operator = Operator.LESS
-        operand = 0
+        always_false = commands.compare(key, target, Operator.LESS, 0, end=end)
+        return [always_false]
 
-    made = [commands.compare(key, target, operator, operand, end=end)]
-    if (target, operator, end) == (Target.VALUE, Operator.NOT_EQUAL, None):  # for etcd, a missing key fails it too
-        made.append(commands.compare(key, Target.VERSION, Operator.GREATER, 0))
-    return made
+    translated = commands.compare(key, target, operator, operand, end=end)
+    if target == Target.VALUE and operator == Operator.NOT_EQUAL and end is None:
+        # In etcd, this compare is false for a missing key.
+        key_exists = commands.compare(key, Target.VERSION, Operator.GREATER, 0)
+        return [translated, key_exists]
+    return [translated]
 
 
-def _operation(each: pb.RequestOp) -> Operation:
+def _translate_operation(each: pb.RequestOp) -> Operation:
     match each.WhichOneof("request"):
         case "request_put":
             return put(each.request_put)
         case "request_range":
-            return _range(each.request_range)
+            return _translate_range(each.request_range)
         case "request_delete_range":
             return delete(each.request_delete_range)
         case "request_txn":
@@ -142,8 +149,11 @@ def _operation(each: pb.RequestOp) -> Operation:
 
 
 def put(request: pb.PutRequest) -> Operation:
-    """Validate a PutRequest as etcd does, and convert it to an operation. Raises RequestError."""
-    key = _key(request.key)
+    """Validate a PutRequest as etcd does, and convert it to an operation. Raises RequestError.
+
+    With `ignore_value` or `ignore_lease`, the key keeps its current value or lease.
+    """
+    key = _require_key(request.key)
     value = request.value
     lease = request.lease
     if request.ignore_value and value:
@@ -170,7 +180,7 @@ def delete(request: pb.DeleteRangeRequest) -> Operation:
     return commands.op_delete_range(key, end, want_previous=request.prev_kv)
 
 
-def _range(request: pb.RangeRequest) -> Operation:
+def _translate_range(request: pb.RangeRequest) -> Operation:
     """Convert a RangeRequest to an operation. The store applies the limit only if it needs no sorting or filters."""
     check_range(request)
     if _is_one_key(request):
@@ -199,51 +209,61 @@ def _is_one_key(request: pb.RangeRequest) -> bool:
 def _bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
     """Convert an etcd key range for a command. The end is None for a single key, and b"" if unbounded."""
     if is_one_key(key, range_end):
-        return _key(key), None
-    start, end = span_of(_key(key), range_end)
+        return _require_key(key), None
+    start, end = span_of(_require_key(key), range_end)
     return start, end or b""
 
 
-def _key(key: bytes) -> bytes:
+def _require_key(key: bytes) -> bytes:
     if not key:
         raise InvalidRequest("the key must not be empty", code="empty_key")
     return key
 
 
 def _check_writes(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], list[tuple[bytes, bytes]]]:
-    """Refuse a branch that may put a key twice, or put and delete it. Return the keys that it may put, and the ranges
-    that it may delete."""
-    puts: list[bytes] = []
-    deletes: list[tuple[bytes, bytes]] = []
-    nested: list[pb.TxnRequest] = []
-    for each in branch:
-        match each.WhichOneof("request"):
-            case "request_put":
-                puts.append(each.request_put.key)
-            case "request_delete_range":
-                deleted = each.request_delete_range
-                deletes.append((deleted.key, deleted.range_end or deleted.key + b"\0"))
-            case "request_txn":
-                nested.append(each.request_txn)
+    """Like etcd, refuse a transaction's branch that may put a key twice, or both put and delete it.
 
-    claimed: set[bytes] = set()
+    Returns the keys that the branch may put, and the ranges that it may delete.
+    """
+    own_puts, deleted_ranges, nested_txns = _sort_by_kind(branch)
+    put_keys: set[bytes] = set()
 
-    def claim(keys: Collection[bytes]) -> None:
-        """Record keys that are put. Raises InvalidRequest if one is put twice, or also deleted."""
-        expected = len(claimed) + len(keys)
-        claimed.update(keys)
-        if len(claimed) < expected or any(start <= key < end for start, end in deletes for key in keys):
+    def add_puts(keys: Collection[bytes]) -> None:
+        count_without_duplicates = len(put_keys) + len(keys)
+        put_keys.update(keys)
+        has_duplicate = len(put_keys) < count_without_duplicates
+        if has_duplicate or any(start <= key < end for start, end in deleted_ranges for key in keys):
             raise InvalidRequest("a transaction must not write a key twice", code="duplicate_key")
 
-    for inner in nested:
-        success_puts, success_deletes = _check_writes(inner.success)
-        failure_puts, failure_deletes = _check_writes(inner.failure)
-        claim(success_puts | failure_puts)  # only one of them runs, so both may put the same key
-        deletes += success_deletes + failure_deletes
+    for nested in nested_txns:
+        success_puts, success_deletes = _check_writes(nested.success)
+        failure_puts, failure_deletes = _check_writes(nested.failure)
+        # Only one of the two branches runs, so both may put the same key.
+        add_puts(success_puts | failure_puts)
+        deleted_ranges += success_deletes + failure_deletes
 
-    if puts:
-        claim(puts)
-    return claimed, deletes
+    if own_puts:
+        add_puts(own_puts)
+    return put_keys, deleted_ranges
+
+
+def _sort_by_kind(
+    branch: Sequence[pb.RequestOp],
+) -> tuple[list[bytes], list[tuple[bytes, bytes]], list[pb.TxnRequest]]:
+    """Return the keys that a branch puts, the ranges that it deletes, and its nested transactions."""
+    put_keys: list[bytes] = []
+    deleted_ranges: list[tuple[bytes, bytes]] = []
+    nested_txns: list[pb.TxnRequest] = []
+    for operation in branch:
+        match operation.WhichOneof("request"):
+            case "request_put":
+                put_keys.append(operation.request_put.key)
+            case "request_delete_range":
+                deleted = operation.request_delete_range
+                deleted_ranges.append((deleted.key, deleted.range_end or deleted.key + b"\0"))
+            case "request_txn":
+                nested_txns.append(operation.request_txn)
+    return put_keys, deleted_ranges, nested_txns
 
 
 # ---------------------------------------------------------------- responses
@@ -252,43 +272,53 @@ def _check_writes(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], list[tupl
 def response_to(request: pb.TxnRequest, payload: Any, header: pb.ResponseHeader) -> pb.TxnResponse:
     """Build the TxnResponse. As in etcd, operations before the first write report the previous revision."""
     succeeded, results = payload
-    if results.count(None) == len(results):  # only puts that return nothing, whose responses are all the same
+    # If there are only puts that return nothing, all responses are the same.
+    if results.count(None) == len(results):
         same = pb.ResponseOp()
         same.response_put.header.revision = header.revision
         return pb.TxnResponse(header=header, succeeded=succeeded, responses=[same] * len(results))
 
     response = pb.TxnResponse(header=header)
-    steps: list[tuple[pb.ResponseHeader, bool]] = []
-    _answer(response, request, payload, steps)
-    first_change = next((number for number, (_header, changes) in enumerate(steps) if changes), 0)
-    for number, (own, _changes) in enumerate(steps):
+    headers: list[tuple[pb.ResponseHeader, bool]] = []
+    _fill_response(response, request, payload, headers)
+    first_change = next((number for number, (_header, changes) in enumerate(headers) if changes), 0)
+    for number, (own, _changes) in enumerate(headers):
         own.revision = header.revision - 1 if number < first_change else header.revision
     return response
 
 
-def _answer(
-    response: pb.TxnResponse, request: pb.TxnRequest, payload: Any, steps: list[tuple[pb.ResponseHeader, bool]]
+def _fill_response(
+    response: pb.TxnResponse, request: pb.TxnRequest, payload: Any, headers: list[tuple[pb.ResponseHeader, bool]]
 ) -> None:
-    """Fill an etcd transaction response from the state machine's result.
+    """Fill an etcd transaction response from the state machine's result, `payload`.
 
-    Append each operation's header to `steps`, with a flag for whether the operation changed the store.
+    The caller sets the revisions afterwards. For that, each operation's header is appended to `headers`, with
+    whether the operation changed the store.
     """
     response.succeeded, results = payload
-    for each, result in zip(request.success if response.succeeded else request.failure, results, strict=True):
-        answer = response.responses.add()
-        match each.WhichOneof("request"):
+    executed_branch = request.success if response.succeeded else request.failure
+    for operation, result in zip(executed_branch, results, strict=True):
+        operation_response = response.responses.add()
+        match operation.WhichOneof("request"):
             case "request_put":
+                put_response = operation_response.response_put
                 if result is not None:
-                    answer.response_put.prev_kv.CopyFrom(key_value(each.request_put.key, decode_record(result)))
-                steps.append((answer.response_put.header, True))
+                    put_response.prev_kv.CopyFrom(key_value(operation.request_put.key, decode_record(result)))
+                headers.append((put_response.header, True))
             case "request_delete_range":
-                answer.response_delete_range.deleted, rows = result
-                add_rows(answer.response_delete_range.prev_kvs, decoded(rows))
-                steps.append((answer.response_delete_range.header, answer.response_delete_range.deleted > 0))
+                delete_response = operation_response.response_delete_range
+                delete_response.deleted, previous_rows = result
+                add_rows(delete_response.prev_kvs, decoded(previous_rows))
+                headers.append((delete_response.header, delete_response.deleted > 0))
             case "request_range":
-                rows, _more, count = (result, False, len(result)) if _is_one_key(each.request_range) else result
-                fill(answer.response_range, each.request_range, decoded(rows), count)
-                steps.append((answer.response_range.header, False))
+                if _is_one_key(operation.request_range):
+                    rows = result
+                    count = len(rows)
+                else:
+                    rows, _more, count = result
+                fill(operation_response.response_range, operation.request_range, decoded(rows), count)
+                headers.append((operation_response.response_range.header, False))
             case _:
-                answer.response_txn.header.SetInParent()  # etcd leaves it empty
-                _answer(answer.response_txn, each.request_txn, result, steps)
+                # etcd gives a nested transaction a header that is present but empty.
+                operation_response.response_txn.header.SetInParent()
+                _fill_response(operation_response.response_txn, operation.request_txn, result, headers)

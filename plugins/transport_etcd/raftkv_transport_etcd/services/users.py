@@ -38,7 +38,8 @@ class Users:
         return self._node.header(await self._node.local_revision())
 
     async def _change(self, store: LimitedStore, command: bytes) -> pb.AuthChangeResponse:
-        header = await self._header()  # first, because nothing may fail after the change
+        # The header is read first, because nothing may fail after the change.
+        header = await self._header()
         await Administration(store).change(command)
         return pb.AuthChangeResponse(header=header)
 
@@ -48,7 +49,8 @@ class Users:
         store.require("admin")
         password_hash = ""
         if not request.options.no_password:
-            if request.hashedPassword and not request.password:  # etcd would store the empty password
+            # etcd would ignore the hash here, and store the empty password.
+            if request.hashedPassword and not request.password:
                 raise InvalidRequest("a new user needs `password`, not `hashedPassword`", code="bad_token")
             password_hash = await self._authenticator.hash_password(request.name, request.password.encode())
         if not request.name:
@@ -111,20 +113,24 @@ class Users:
         return await self._change(store, commands.role_create(request.name))
 
     async def get_role(self, store: LimitedStore, request: pb.AuthRoleRequest) -> pb.AuthRoleGetResponse:
-        """Serve RoleGet, for a stored or a virtual role. Only an admin learns that a role does not exist."""
+        """Serve etcd's RoleGet. A virtual role, `raftkv:USER:KIND`, shows permissions that a user has directly."""
         visible = await store.roles()
         permissions = visible.permissions.get(request.role)
         user = request.role.removeprefix(_VIRTUAL_PREFIX).partition(":")[0]
-        own = _virtual_roles(visible, user).get(request.role)
-        if own is not None:
-            permissions = [*(permissions or ()), *own]  # a real role of this name must not hide them
+        direct_permissions = _virtual_roles(visible, user).get(request.role)
+        if direct_permissions is not None:
+            # A real role of the same name must not hide them.
+            permissions = [*(permissions or ()), *direct_permissions]
 
         if permissions is None:
+            # Only an admin may learn that a role does not exist.
             store.require("admin")
             raise Refused("there is no such role; `etcdctl role list` shows the roles", code="no_such_role")
+        if request.role == ROOT_ROLE:
+            permissions = [_EVERYTHING]
 
         response = pb.AuthRoleGetResponse(header=await self._header())
-        for key, range_end, writes in [_EVERYTHING] if request.role == ROOT_ROLE else permissions:
+        for key, range_end, writes in permissions:
             response.perm.add(permType="READWRITE" if writes else "READ", key=key, range_end=range_end)
         return response
 
@@ -159,17 +165,22 @@ class Users:
 
 
 def _virtual_roles(visible: VisibleRoles, name: str) -> dict[str, list[Permission]]:
-    """Return read-only pseudo-roles that show a user's directly granted permissions to etcd clients."""
-    own = visible.own.get(name)
-    if own is None:
+    """Return made-up roles that show the user's directly granted permissions, as etcd knows only roles."""
+    grants = visible.own.get(name)
+    if grants is None:
         return {}
-    rules = [Permission.of_rule(rule, writes=rule in own.write) for rule in sorted({*own.read, *own.write})]
-    roles = {"rules": rules} if rules else {}
-    if own.backup:
-        roles["backup"] = []
-    if own.metrics:
-        roles["metrics"] = []
-    return {f"{_VIRTUAL_PREFIX}{name}:{kind}": permissions for kind, permissions in roles.items()}
+    permissions_by_kind: dict[str, list[Permission]] = {}
+    key_patterns = sorted({*grants.read, *grants.write})
+    if key_patterns:
+        permissions_by_kind["rules"] = [
+            Permission.of_rule(each, writes=each in grants.write) for each in key_patterns
+        ]
+    # These two permissions cover no keys, so only the role's name shows them.
+    if grants.backup:
+        permissions_by_kind["backup"] = []
+    if grants.metrics:
+        permissions_by_kind["metrics"] = []
+    return {f"{_VIRTUAL_PREFIX}{name}:{kind}": permissions for kind, permissions in permissions_by_kind.items()}
 
 
 def _decode_hash(encoded: str) -> str:
@@ -178,6 +189,7 @@ def _decode_hash(encoded: str) -> str:
         password_hash = base64.b64decode(encoded, validate=True).decode()
     except ValueError:
         raise InvalidRequest("`hashedPassword` must be a bcrypt hash in base64", code="bad_token") from None
-    if password_hash[_SALT_END - 1 : _SALT_END] not in ".Oeu":  # with any other letter, each check would raise
+    # With any other last letter of the salt, bcrypt would raise an error at each login.
+    if password_hash[_SALT_END - 1 : _SALT_END] not in ".Oeu":
         raise InvalidRequest("`hashedPassword` has an invalid salt; hash the password again", code="bad_token")
     return password_hash

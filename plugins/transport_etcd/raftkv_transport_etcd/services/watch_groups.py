@@ -32,7 +32,12 @@ _revision_of: Final = attrgetter("revision")
 
 
 class Watch:
-    """The state of one watch on a client's watch stream."""
+    """The state of one watch on a client's watch stream.
+
+    A watch first catches up from the history. It then `is_in_group`, and gets live events until its client falls
+    behind, when it leaves to catch up again. During a progress request, its events are `held` back. Once it
+    `is_ended`, it gets nothing more.
+    """
 
     __slots__ = (
         "after",
@@ -166,54 +171,58 @@ class WatchGroups:
             if not group.watches:
                 self._unregister(store, watch.span, group)
                 group.task.cancel()
-                del group.task  # a task cancelled before it starts would keep the group alive
+                # A task that is cancelled before it starts would keep the group alive.
+                del group.task
 
     async def deliver(self, page: ChangesPage, watches: Iterable[Watch], pacer: Pacer) -> None:
-        """Send each watch the events of `page` that it has not received yet.
+        """Send each watch the events of `page` that lie after `watch.after`, the revision that it has reached.
 
-        The page must not start after the watch's revision.
+        The page must not start after that revision. `pacer` says when to yield to other clients.
         """
         header = WatchResponse(header=self._node.header(page.revision)).SerializeToString()
         changes = page.changes
         now = monotonic()
-        first, last = (changes[0].revision, changes[-1].revision) if changes else (0, 0)
-        # Watches with the same options, and the same changes already sent, share the encoded events.
+        first_revision = changes[0].revision if changes else 0
+        # Watches with the same options, and the same number of changes already sent, share the encoded events.
         encoded: dict[tuple[EventOptions, int], list[bytes]] = {}
         for watch in watches:
-            while True:  # the watch may advance while its events are encoded
-                sent_changes = 0
-                if watch.after >= first:
-                    sent_changes = bisect_right(changes, watch.after, key=_revision_of)
-                runs = encoded.get((watch.options, sent_changes))
-                if runs is not None:
+            # Encoding yields, and the watch may advance meanwhile, so its position is looked up again afterwards.
+            while True:
+                sent_count = 0
+                if watch.after >= first_revision:
+                    sent_count = bisect_right(changes, watch.after, key=_revision_of)
+                batches = encoded.get((watch.options, sent_count))
+                if batches is not None:
                     break
-                encoded[watch.options, sent_changes] = await self._events.runs(
-                    changes[sent_changes:], watch.options, pacer
+                encoded[watch.options, sent_count] = await self._events.encode_batches(
+                    changes[sent_count:], watch.options, pacer
                 )
 
             if watch.is_ended:
                 continue
-            cost = SEND_COST
-            if runs:
-                watch.sent = last
+            work = SEND_COST
+            if batches:
+                watch.sent = changes[-1].revision
                 watch.quiet_since = now
-                for run in runs:
-                    watch.call.send(header + watch.encoded_id + run)
-                    cost += len(run) >> 10
-            elif (
-                watch.wants_progress
-                and watch.after <= page.revision
-                and now - watch.quiet_since >= self._progress_s / 2
-            ):
+                for batch in batches:
+                    watch.call.send(header + watch.encoded_id + batch)
+                    work += len(batch) // 1024
+            elif watch.wants_progress and self._is_progress_due(watch, page.revision, now):
+                # A response without events is a progress notification.
                 watch.sent = page.revision
                 watch.quiet_since = now
                 watch.call.send(header + watch.encoded_id)
 
             watch.after = max(watch.after, page.revision)
-            if watch.held is not None:
+            is_in_progress_request = watch.held is not None
+            if is_in_progress_request:
                 watch.moved.set()
-            if pacer.is_due(cost):
+            if pacer.is_due(work):
                 await asyncio.sleep(0)
+
+    def _is_progress_due(self, watch: Watch, revision: int, now: float) -> bool:
+        """Return whether the watch has been quiet for long enough, and `revision` would not take it back."""
+        return watch.after <= revision and now - watch.quiet_since >= self._progress_s / 2
 
     async def replay(self, watch: Watch, revision: int, pacer: Pacer) -> None:
         """Deliver the events held back during a progress request, up to `revision`."""
@@ -223,57 +232,68 @@ class WatchGroups:
                 watch.leave()
             elif page.revision <= revision:
                 await self.deliver(page, [watch], pacer)
-                held.popleft()  # not earlier: `skip_quiet_part` of the next page would skip this one's events
+                # The page is removed only now, or `skip_quiet_part` of the next page could skip its events.
+                held.popleft()
             else:
                 part = page.changes[: bisect_right(page.changes, revision, key=_revision_of)]
                 await self.deliver(ChangesPage(part, revision), [watch], pacer)
 
     async def _run_group(self, store: LimitedStore, span: KeyRange, group: _Group, *, is_ahead: bool) -> None:
-        """Follow the changes of one key range, and deliver each page to all watches of the group."""
+        """Follow the changes of one key range, and deliver each page to all watches of the group.
+
+        `is_ahead` says that the group starts at a revision that this node has not reached yet.
+        """
         start, end = span
         pacer = Pacer()
-        unreached_revision = group.revision if is_ahead else -1
+        unreached_revision = group.revision if is_ahead else None
         try:
             pages = store.follow(group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s)
             async for page in pages:
-                if not group.watches:  # before Python 3.12, a store that waits with a timeout may miss a cancellation
+                if not group.watches:
+                    # The task was cancelled. Before Python 3.12, a wait with a timeout can swallow that.
                     return
-                # Skip a heartbeat, as no response may name a revision that the node lacks.
                 if page.revision == unreached_revision:
+                    # This page is only a heartbeat, and no response may name a revision that the node lacks.
                     continue
                 group.revision = page.revision
-                await self.deliver(page, _synced_watches(group, page), pacer)
-        except asyncio.CancelledError:  # re-raising would leave a reference cycle through the task
+                await self.deliver(page, _watches_ready_for(group, page), pacer)
+        except asyncio.CancelledError:
+            # Raising it again would leave a reference cycle through the task.
             return
         except Exception as error:  # noqa: BLE001 - each watch reports it to its client
             self._unregister(store, span, group)
-            for watch in group.watches:  # after a compaction, a watch that is further ahead may continue
-                watch.leave(None if isinstance(error, Compacted) else error)
+            # After a compaction, each watch tries the history itself, because one that is further ahead may continue.
+            watch_error = None if isinstance(error, Compacted) else error
+            for watch in group.watches:
+                watch.leave(watch_error)
 
     def _unregister(self, store: LimitedStore, span: KeyRange, group: _Group) -> None:
         if self._groups.get((store, span)) is group:
             del self._groups[store, span]
 
 
-def _synced_watches(group: _Group, page: ChangesPage) -> Iterator[Watch]:
-    """Yield the watches that can receive `page` now.
-
-    Watches paused by a progress request buffer it. Those with congested clients leave the group.
-    """
+def _watches_ready_for(group: _Group, page: ChangesPage) -> Iterator[Watch]:
+    """Yield the group's watches that can receive `page` now, and deal with those that cannot."""
     for watch in [*group.watches]:
+        # The caller yields to the event loop between watches, so this one may have left meanwhile.
         if not watch.is_in_group or watch not in group.watches:
             continue
-        if watch.held is None and not watch.call.is_congested:
-            yield watch
-            continue
-
-        if not watch.held:
-            watch.skip_quiet_part(page)
-            watch.moved.set()
-
-        if watch.after >= page.revision:
-            continue
-        if watch.held is None:
-            watch.leave()
+        is_paused = watch.held is not None
+        if is_paused or watch.call.is_congested:
+            _defer_page(watch, page)
         else:
-            watch.held.append(page)
+            yield watch
+
+
+def _defer_page(watch: Watch, page: ChangesPage) -> None:
+    """Hold a page back for a watch that a progress request has paused, or let a congested watch leave its group."""
+    if not watch.held:
+        watch.skip_quiet_part(page)
+        watch.moved.set()
+
+    if watch.after >= page.revision:
+        return
+    if watch.held is None:
+        watch.leave()
+    else:
+        watch.held.append(page)

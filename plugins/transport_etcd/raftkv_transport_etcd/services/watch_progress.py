@@ -20,6 +20,10 @@ from raftkv_transport_etcd.services.watch_groups import Watch, WatchGroups
 
 __all__ = ["Progress"]
 
+_ALL_REVISIONS = sys.maxsize
+_ADVANCE_COST = 3
+"""The work of advancing one watch, in the units of `Pacer`."""
+
 
 class Progress:
     """Serves a stream's progress requests. Those that arrive while one is in flight share the next response."""
@@ -60,54 +64,66 @@ class Progress:
         try:
             while self._is_requested:
                 await self._call.drained()
-                await self._catch_up()  # this may take long, so new watches need not wait for it
+                # This may take long, so it runs once without the lock, for which new watches wait.
+                await self._wait_until_watches_are_live()
                 async with self.holding:
-                    await self._catch_up()
-                    await self._try_to_answer()
+                    await self._wait_until_watches_are_live()
+                    await self._try_to_respond()
         except Exception as error:  # noqa: BLE001 - the node is down or access was revoked; the watches fail too
             self._call.fail(error)
         finally:
             self.task = None
 
-    async def _catch_up(self) -> None:
+    async def _wait_until_watches_are_live(self) -> None:
         for watch in [*self._watches]:
             while not watch.is_in_group and not watch.is_ended:
-                await self._wait_for_move()
+                await self._wait_for_watch_change()
 
-    async def _try_to_answer(self) -> None:
-        """Bring all watches to one revision and report it. The request stays pending if a watch falls behind."""
+    async def _try_to_respond(self) -> None:
+        """Respond to a progress request with a revision at which all of the stream's watches are.
+
+        Later events are held back until then. The request stays pending if a watch falls behind.
+        """
         self._is_requested = False
-        held = [watch for watch in self._watches if watch.is_in_group]
-        for watch in held:
+        paused_watches = [watch for watch in self._watches if watch.is_in_group]
+        for watch in paused_watches:
             watch.held = deque()
 
         revision = await self._store.progress()
-        for watch in held:
+        for watch in paused_watches:
             await self._advance(watch, revision)
 
         are_all_at_revision = all(watch.after >= revision >= watch.sent for watch in self._watches)
         if not are_all_at_revision:
             self._is_requested = True
-        elif all(watch.skips <= revision for watch in self._watches):  # like etcd: none for a start in the future
+        elif not self._has_watch_starting_after(revision):
             self._answer(revision)
 
-        for watch in held:
-            await self._groups.replay(watch, sys.maxsize, self._pacer)
+        for watch in paused_watches:
+            await self._groups.replay(watch, _ALL_REVISIONS, self._pacer)
             watch.held = None
 
+    def _has_watch_starting_after(self, revision: int) -> bool:
+        """Return whether a watch starts in the future. Like etcd, we then drop the progress request."""
+        return any(watch.skips > revision for watch in self._watches)
+
     async def _advance(self, watch: Watch, revision: int) -> None:
-        """Send the watch its events up to `revision`, stopping if it falls behind or is cancelled."""
+        """Send a paused watch its events up to `revision`.
+
+        `watch.held` has the pages that were held back. It becomes None if the watch falls behind or is cancelled.
+        """
         start, end = watch.span
         while watch.held is not None and watch.after < revision:
             if watch.held:
                 await self._groups.replay(watch, revision, self._pacer)
                 continue
+            # If the watched range has not changed, no page will come, so skip the revisions known to be quiet.
             watch.after = self._store.quiet_until(watch.after, start=start, end=end)
             if watch.after < revision:
-                await self._wait_for_move()
-        if self._pacer.is_due(3):
+                await self._wait_for_watch_change()
+        if self._pacer.is_due(_ADVANCE_COST):
             await asyncio.sleep(0)
 
-    async def _wait_for_move(self) -> None:
+    async def _wait_for_watch_change(self) -> None:
         self.moved.clear()
         await self.moved.wait()

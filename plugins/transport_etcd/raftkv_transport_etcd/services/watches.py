@@ -43,10 +43,10 @@ class Watches:
         self.watches_max = settings.watches_max
 
     async def serve(self, store: LimitedStore, call: Call[pb.WatchRequest]) -> None:
-        await _Stream(self, store, call).serve()
+        await _WatchStream(self, store, call).serve()
 
 
-class _Stream:
+class _WatchStream:
     def __init__(self, shared: Watches, store: LimitedStore, call: Call[pb.WatchRequest]) -> None:
         self._shared = shared
         self._node = shared.node
@@ -54,7 +54,7 @@ class _Stream:
         self._call = call
         self._watches: dict[int, Watch] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._closers: dict[int, OpenWatch] = {}
+        self._slot_releasers: dict[int, OpenWatch] = {}
         """For each watch id, the callback that releases its slot in the user's watch limit."""
         self._progress = Progress(store, shared.groups, call, self._watches.values(), self._send_progress)
         self._pacer = Pacer()
@@ -68,19 +68,16 @@ class _Stream:
             while requests := await self._call.receive():
                 for request in requests:
                     await self._call.drained()
-                    match request.WhichOneof("request_union"):
-                        case "create_request":
-                            await self._create(request.create_request)
-                        case "cancel_request":
-                            self._cancel(request.cancel_request.watch_id)
-                        case "progress_request":
-                            self._progress.request()
+                    await self._handle(request)
                     if self._pacer.is_due(REQUEST_COST):
                         await asyncio.sleep(0)
 
-            tasks = [*self._tasks.values(), *filter(None, [self._progress.task])]
+            # The client sends no more requests, but still receives events.
+            tasks = list(self._tasks.values())
+            if self._progress.task is not None:
+                tasks.append(self._progress.task)
             if tasks:
-                await asyncio.wait(tasks)  # the client has closed its side and still listens
+                await asyncio.wait(tasks)
         finally:
             if self._progress.task is not None:
                 self._progress.task.cancel()
@@ -90,39 +87,52 @@ class _Stream:
         """Cancel all watches, yielding to other clients in between. If interrupted, cancel the rest at once."""
         try:
             while self._watches:
-                self._forget(next(reversed(self._watches))).cancel()
+                self._remove_watch(next(reversed(self._watches))).cancel()
                 if self._pacer.is_due(REQUEST_COST):
                     await asyncio.sleep(0)
-        finally:  # the worker is stopping
+        finally:
+            # Watches are left here only if the worker is stopping, and has interrupted the loop above.
             for watch_id in [*self._watches]:
-                self._forget(watch_id).cancel()
+                self._remove_watch(watch_id).cancel()
 
     # ---------------------------------------------------------------- requests
 
+    async def _handle(self, request: pb.WatchRequest) -> None:
+        match request.WhichOneof("request_union"):
+            case "create_request":
+                await self._create(request.create_request)
+            case "cancel_request":
+                self._cancel(request.cancel_request.watch_id)
+            case "progress_request":
+                self._progress.request()
+
     async def _create(self, request: pb.WatchCreateRequest) -> None:
-        """Start a watch, or send the reason why it is refused."""
-        start_revision = request.start_revision
+        """Start a watch on this stream, or send the client the reason why it is refused."""
         await self._store.wait_for_rate("reads")
-        revision = await (self._node.local_revision() if start_revision > 0 else self._node.revision())
+        # A watch that starts "now" needs the cluster's newest revision. For any other, a local one is enough.
+        starts_now = request.start_revision <= 0
+        revision = await (self._node.revision() if starts_now else self._node.local_revision())
         span = span_of(request.key or b"\0", request.range_end)
         try:
-            close = await self._store.open_watch()
+            release_slot = await self._store.open_watch()
         except Overloaded:
+            # The user has reached its limit on watches.
             self._refuse(revision, _TOO_MANY)
             return
 
         watch_id = None
         try:
+            # A progress request needs all watches at one revision, so no watch may begin during it.
             async with self._progress.holding:
-                reason = self._refusal(request, *span)
+                reason = self._find_refusal_reason(request, *span)
                 if reason:
                     self._refuse(revision, reason)
                 else:
                     watch_id = self._begin(request, span, revision)
-                    self._closers[watch_id] = close
+                    self._slot_releasers[watch_id] = release_slot
         finally:
             if watch_id is None:
-                close()
+                release_slot()
 
     def _refuse(self, revision: int, reason: str) -> None:
         self._send(revision, pb.WatchResponse(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=reason))
@@ -138,27 +148,33 @@ class _Stream:
         self._shared.metrics["watches"] += 1
         return watch_id
 
-    def _refusal(self, request: pb.WatchCreateRequest, start: bytes, end: bytes | None) -> str:
-        """Return why a watch cannot be created, in etcd's words where it has some; "" if it can."""
-        watch_id = request.watch_id
+    def _find_refusal_reason(self, request: pb.WatchCreateRequest, start: bytes, end: bytes | None) -> str:
+        """Return why a watch on [start, end) cannot be created, in etcd's words where it has some; "" if it can."""
         if request.start_revision < 0:
             return "etcdserver: mvcc: required revision has been compacted"
         if start == end:
             return "mvcc: watcher range is empty"
-        if watch_id and (watch_id in self._watches or watch_id == NO_WATCH):
+        has_chosen_id = request.watch_id != 0
+        if has_chosen_id and (request.watch_id in self._watches or request.watch_id == NO_WATCH):
             return "mvcc: duplicate watch ID provided on the WatchStream"
 
-        used = self._shared.metrics["watches"]
-        limit = self._shared.watches_max
-        is_crowded = self._store.share and used > CROWDED * limit
-        if used >= limit or (is_crowded and self._store.count_watches() > limit - used):
-            return f"raftkv: this worker has {used:.0f} watches; retry later, or raise watches_max"
+        watch_count = self._shared.metrics["watches"]
+        if not self._has_capacity(watch_count):
+            return f"raftkv: this worker has {watch_count:.0f} watches; retry later, or raise watches_max"
 
         try:
             self._store.require_range("read", start, end)
         except Forbidden:
             return _DENIED
         return ""
+
+    def _has_capacity(self, watch_count: float) -> bool:
+        """Return whether the worker can take another watch. Near its limit, no user may hold more than are free."""
+        limit = self._shared.watches_max
+        if watch_count >= limit:
+            return False
+        is_crowded = self._store.share and watch_count > CROWDED * limit
+        return not (is_crowded and self._store.count_watches() > limit - watch_count)
 
     def _free_id(self) -> int:
         while self._next_id in self._watches:
@@ -168,7 +184,7 @@ class _Stream:
 
     def _cancel(self, watch_id: int) -> None:
         if watch_id in self._watches:
-            self._forget(watch_id).cancel()
+            self._remove_watch(watch_id).cancel()
             self._send(self._node.newest_sent, pb.WatchResponse(watch_id=watch_id, canceled=True))
 
     def _send_progress(self, revision: int) -> None:
@@ -177,32 +193,44 @@ class _Stream:
     # ---------------------------------------------------------------- one watch
 
     async def _run(self, watch_id: int, watch: Watch, revision: int) -> None:
-        """Serve one watch, alternating between catching up and live delivery. It was created at `revision`."""
+        """Serve one watch, which was created at `revision`, until it is cancelled or fails.
+
+        It catches up from the history, and then gets live events in a group. It leaves the group if it falls behind.
+        """
         try:
-            with self._closers[watch_id].guard():
+            with self._slot_releasers[watch_id].guard():
                 while True:
-                    while await self._read(watch) and watch.after < revision:  # noqa: ASYNC110 - no polling
-                        await asyncio.sleep(0)  # `_read` may not have yielded
+                    await self._catch_up(watch, revision)
                     await self._shared.groups.join(self._store.common, watch, revision)
                     revision = await self._node.local_revision()
         except Compacted as error:
-            self._forget(watch_id)
-            # Clients resume at this revision, so it must be one that this node can serve.
-            oldest = max(error.compacted, watch.after + 2)
-            ended = pb.WatchResponse(watch_id=watch_id, canceled=True, compact_revision=oldest)
-            self._send(self._node.newest_sent, ended)
+            self._remove_watch(watch_id)
+            # Clients resume at this revision, so it must be later than the one that this watch could not get.
+            next_revision = watch.after + 1
+            resume_revision = max(error.compacted, next_revision + 1)
+            response = pb.WatchResponse(watch_id=watch_id, canceled=True, compact_revision=resume_revision)
+            self._send(self._node.newest_sent, response)
         except Exception as error:  # noqa: BLE001 - clients resume all their watches on a new stream
-            reason = _CANCEL_REASONS.get(getattr(error, "code", ""))
-            if reason is None:
+            cancel_reason = _CANCEL_REASONS.get(getattr(error, "code", ""))
+            affects_whole_stream = cancel_reason is None
+            if affects_whole_stream:
                 self._call.fail(error)
             elif not watch.is_ended:
-                self._forget(watch_id)
-                ended = pb.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=reason)
-                self._send(self._node.newest_sent, ended)
+                self._remove_watch(watch_id)
+                response = pb.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=cancel_reason)
+                self._send(self._node.newest_sent, response)
 
-    async def _read(self, watch: Watch) -> bool:
-        """Deliver the next page of the history. Returns False if there was none. Like etcd, this serves a watch
-        that starts exactly at the compacted revision."""
+    async def _catch_up(self, watch: Watch, revision: int) -> None:
+        """Deliver pages of the history until the watch has reached `revision`, or there are no more."""
+        while await self._deliver_history_page(watch) and watch.after < revision:  # noqa: ASYNC110 - no polling
+            # Reading a page does not always yield to other clients.
+            await asyncio.sleep(0)
+
+    async def _deliver_history_page(self, watch: Watch) -> bool:
+        """Deliver the next page of the history. Returns False if there was none.
+
+        Like etcd, this serves a watch that starts exactly at the compacted revision.
+        """
         async with self._reading:
             await self._call.drained()
             await self._store.wait_for_rate("reads")
@@ -213,10 +241,10 @@ class _Stream:
                 await self._shared.groups.deliver(page, [watch], self._pacer)
             return page.revision > after
 
-    def _forget(self, watch_id: int) -> asyncio.Task[None]:
+    def _remove_watch(self, watch_id: int) -> asyncio.Task[None]:
         """Remove a watch and free its slot in the limits. Returns its task, which the caller may cancel."""
         self._shared.metrics["watches"] -= 1
-        self._closers.pop(watch_id)()
+        self._slot_releasers.pop(watch_id)()
         watch = self._watches.pop(watch_id)
         watch.is_ended = True
         self._shared.idle.remove(watch)

@@ -57,7 +57,8 @@ class EtcdTransport(InProcessTransport):
         router = Router(methods_of(node, authenticator, settings, self.figures), node, authenticator)
         self._worker = Worker(settings, self.figures)
         connect = partial(ClientSocket, self._worker, partial(Http1, router.route), partial(Http2, router.route))
-        self.figures["connections"] = self.figures["watches"] = 0  # reset gauges left by a killed worker
+        # A killed worker may have left these gauges above 0.
+        self.figures["connections"] = self.figures["watches"] = 0
         for counters in CALL_COUNTERS.values():
             counters.cancel_open_calls(self.figures)
 
@@ -70,7 +71,8 @@ class EtcdTransport(InProcessTransport):
             handshake_timeout_s=settings.request_timeout_s,
             make_room=self._worker.shares.make_room,
             count_refused_handshake=self.figures.count_refused_handshake,
-            alpn=["h2", "http/1.1"],  # gRPC's clients refuse a server that does not offer h2
+            # gRPC's clients refuse a server that does not offer h2.
+            alpn=["h2", "http/1.1"],
         )
         self._acceptor.start(self.listener)
         self._tasks = [*map(asyncio.ensure_future, (self._check_deadlines(), self._report_metrics()))]
@@ -79,7 +81,7 @@ class EtcdTransport(InProcessTransport):
         """Stop accepting requests, give the running ones `deadline_s` to finish, and then abort what is left."""
         worker = self._worker
         clock = asyncio.get_running_loop().time
-        until = clock() + deadline_s
+        deadline = clock() + deadline_s
         worker.is_stopping = True
         await _cancel(self._tasks)
         await self._acceptor.stop()
@@ -88,8 +90,9 @@ class EtcdTransport(InProcessTransport):
 
         if worker.running:
             await asyncio.wait(worker.running.values(), timeout=deadline_s)
-        until = min(until, clock() + DRAIN_S)
-        while worker.connections and clock() < until:  # noqa: ASYNC110 - only at shutdown
+        # Clients get a moment to read their last responses and disconnect.
+        drain_deadline = min(deadline, clock() + DRAIN_S)
+        while worker.connections and clock() < drain_deadline:  # noqa: ASYNC110 - only at shutdown
             await asyncio.sleep(DISCONNECT_DELAY_S)
 
         for connection in [*worker.connections]:
@@ -112,10 +115,12 @@ class EtcdTransport(InProcessTransport):
         """Send the workers' metrics and client URL to the node: periodically in one worker, once in the others."""
         urls = [self._settings.client_url]
         while True:
-            with suppress(RequestError):  # the node is down
+            # The node may be down.
+            with suppress(RequestError):
                 await self._store.tell_figures(self._settings.transport, self.figures.totals())
                 await self._store.advertise(self._settings.transport, urls)
-            if not self.figures.is_reporter:  # only one worker keeps reporting; this one may have started first
+            # Only one worker keeps reporting. The others report once, because they may have started first.
+            if not self.figures.is_reporter:
                 return
             await asyncio.sleep(REPORT_INTERVAL_S)
 
