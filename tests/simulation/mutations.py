@@ -223,7 +223,7 @@ def _() -> Patches:
     def taking(replicator: Any, peer: str, append: Any) -> None:
         log, prev = replicator._log, append.prev_index
         known = prev <= log.last_index and prev >= log.base.index and log.term_at(prev) == append.prev_term
-        if append.entries and known and append.term >= replicator.raft.term and not replicator.installing:
+        if append.entries and known and append.term >= replicator.raft.term and not replicator.installing_snapshot:
             first = append.entries[0][0]
             if first <= log.last_index and replicator._follow(peer, append.term):
                 replicator.raft.truncate(first)
@@ -266,7 +266,7 @@ def _() -> Patches:
         if not engine.machine.applied.index:
             scan(engine)  # the first members are always read
 
-    return [(PySyncObjConsensus, "_scan_log", forgetting), (ConfChanger, "_commit", at_once)]
+    return [(PySyncObjConsensus, "_scan_log", forgetting), (ConfChanger, "_commit_membership", at_once)]
 
 
 # -------------------------------------------------------------------- streams
@@ -298,9 +298,9 @@ def _() -> Patches:
     on_append = Replicator._on_append
 
     def taking(replicator: Any, peer: str, append: Any) -> None:
-        installing, replicator.installing = replicator.installing, False
+        installing, replicator.installing_snapshot = replicator.installing_snapshot, False
         on_append(replicator, peer, append)
-        replicator.installing = installing
+        replicator.installing_snapshot = installing
 
     class Before:
         """A view of the machine in which nothing is applied yet."""
@@ -374,7 +374,7 @@ def _() -> Patches:
 
     def forgetful(replicator: Any, *context: Any, **wired: Any) -> None:
         init(replicator, *context, **wired)
-        replicator._heard_at = float("-inf")
+        replicator._leader_heard_at = float("-inf")
 
     return [(Replicator, "__init__", forgetful)]
 

@@ -72,45 +72,62 @@ class BootstrapCheck:
     # ---------------------------------------------------------------- requests to peers
 
     async def run(self, members: Sequence[Member]) -> bool:
-        """Query all members, and return whether this node should bootstrap; see `Consensus.ask_before_bootstrap`."""
+        """Query the other founding members until all have responded, and return whether to bootstrap a new cluster.
+
+        False means that a peer has already bootstrapped it. Raises IdentityMismatch if this node does not fit in.
+        """
         engine = self._engine
         log = engine.context.logger
         clock = engine.context.clock
-        me = engine.me
         self._initial_members = {member.node_id: member.address for member in members}
-        waiting = {member.node_id: "" for member in members if member.node_id != me}  # each with its last error
-        if not waiting:  # the only member: an existing cluster that knows this node would dial it meanwhile
-            await clock.sleep(LISTEN_S)
-            peer = engine.peers.handshaker.contacted_by
-            if peer:
-                raise IdentityMismatch(f"cannot bootstrap: {peer} knows this node, and {lost_disk_message(me)}")
+        pending_peers = {member.node_id: "" for member in members if member.node_id != engine.me}
+        is_only_member = not pending_peers
+        if is_only_member:
+            await self._listen_for_existing_cluster()
             return True
 
-        log.info("checking before bootstrap that no peer is already in a cluster", peers=list(waiting))
-        log_at = clock.monotonic() + LOG_INTERVAL_S
-        while waiting:
-            for node_id in list(waiting):
-                try:
-                    status = await self._query(node_id)
-                except (*CONNECTION_ERRORS, PeerError) as error:
-                    waiting[node_id] = str(error) or type(error).__name__
-                    continue
-                del waiting[node_id]
-                if not self._allows_bootstrap(node_id, status):
-                    log.info("a peer has already bootstrapped this cluster; waiting to join", peer=node_id)
-                    return False
-                log.info("bootstrap check: peer is not in a cluster yet", peer=node_id, still_asked=list(waiting))
+        log.info("checking before bootstrap that no peer is already in a cluster", peers=list(pending_peers))
+        next_log_at = clock.monotonic() + LOG_INTERVAL_S
+        while True:
+            may_bootstrap = await self._query_pending_peers(pending_peers)
+            if not may_bootstrap:
+                return False
+            if not pending_peers:
+                return True
+            if clock.monotonic() >= next_log_at:
+                next_log_at = clock.monotonic() + LOG_INTERVAL_S
+                log.info(
+                    "waiting for all nodes in cluster.members to respond before bootstrapping",
+                    waiting_for=pending_peers,
+                    remedy=_REMEDY,
+                )
+            await clock.sleep(RETRY_INTERVAL_S)
 
-            if waiting:
-                if clock.monotonic() >= log_at:
-                    log_at = clock.monotonic() + LOG_INTERVAL_S
-                    log.info(
-                        "waiting for all nodes in cluster.members to respond before bootstrapping",
-                        waiting_for=waiting,
-                        remedy=_REMEDY,
-                    )
-                await clock.sleep(RETRY_INTERVAL_S)
+    async def _listen_for_existing_cluster(self) -> None:
+        """Raise IdentityMismatch if an existing cluster dials this node, which is about to bootstrap alone."""
+        engine = self._engine
+        await engine.context.clock.sleep(LISTEN_S)
+        peer = engine.peers.handshaker.contacted_by
+        if peer:
+            raise IdentityMismatch(f"cannot bootstrap: {peer} knows this node, and {lost_disk_message(engine.me)}")
 
+    async def _query_pending_peers(self, pending: dict[str, str]) -> bool:
+        """Query each pending peer once. Return False as soon as one has already bootstrapped the cluster.
+
+        `pending` maps peer ids to their last connection error. A peer that responds is removed from it.
+        """
+        log = self._engine.context.logger
+        for node_id in list(pending):
+            try:
+                status = await self._query(node_id)
+            except (*CONNECTION_ERRORS, PeerError) as error:
+                pending[node_id] = str(error) or type(error).__name__
+                continue
+            del pending[node_id]
+            if not self._allows_bootstrap(node_id, status):
+                log.info("a peer has already bootstrapped this cluster; waiting to join", peer=node_id)
+                return False
+            log.info("bootstrap check: peer is not in a cluster yet", peer=node_id, still_asked=list(pending))
         return True
 
     async def _query(self, node_id: str) -> BootstrapStatus:
@@ -131,30 +148,34 @@ class BootstrapCheck:
         Returns False if the peer has already bootstrapped the cluster that this node belongs to. Raises
         IdentityMismatch if the peer's members conflict with this node's.
         """
-        engine = self._engine
-        me = engine.me
-        my_directory = engine.context.identity.directory_id
-        if not status.begun:
-            if status.members and status.members != self._initial_members:
-                raise IdentityMismatch(
-                    f"{node_id} is set to bootstrap with different members than this node: there "
-                    f"{_format_members(status.members)}, here {_format_members(self._initial_members)}; give every "
-                    "node the same cluster.members"
-                )
-            if node_id in status.directories:
-                self.directories[node_id] = status.directories[node_id]
+        is_peer_in_cluster = status.begun
+        if not is_peer_in_cluster:
+            self._record_founding_member(node_id, status)
             return True
 
-        if me in status.members and status.directories.get(me, my_directory) == my_directory:
-            return False
-        if me in status.members:
+        me = self._engine.me
+        if me not in status.members:
+            raise IdentityMismatch(
+                f"cannot bootstrap: {node_id} is already in a cluster, whose members are "
+                f"{_format_members(status.members)}; to join it, set node.bootstrap = false, and node.join_addr "
+                "(JOIN_ADDR) to the management address of a member"
+            )
+        my_directory_id = self._engine.context.identity.directory_id
+        has_lost_disk = me in status.directories and status.directories[me] != my_directory_id
+        if has_lost_disk:
             raise IdentityMismatch(f"cannot bootstrap: according to {node_id}, {lost_disk_message(me)}")
+        return False
 
-        raise IdentityMismatch(
-            f"cannot bootstrap: {node_id} is already in a cluster, whose members are "
-            f"{_format_members(status.members)}; to join it, set node.bootstrap = false, and node.join_addr "
-            "(JOIN_ADDR) to the management address of a member"
-        )
+    def _record_founding_member(self, node_id: str, status: BootstrapStatus) -> None:
+        """Record a peer's data directory id. Raises IdentityMismatch if it would bootstrap with other members."""
+        if status.members and status.members != self._initial_members:
+            raise IdentityMismatch(
+                f"{node_id} is set to bootstrap with different members than this node: there "
+                f"{_format_members(status.members)}, here {_format_members(self._initial_members)}; give every "
+                "node the same cluster.members"
+            )
+        if node_id in status.directories:
+            self.directories[node_id] = status.directories[node_id]
 
 
 def _format_members(members: dict[str, str]) -> str:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from raftkv_consensus_pysyncobj.dial_addresses import DialAddresses, is_dialable
 from raftkv_consensus_pysyncobj.handshake import Hello
 from raftkv_consensus_pysyncobj.peer_connection import CONNECTION_ERRORS, PeerError
-from raftkv_consensus_pysyncobj.peer_transport import PeerTransport
+from raftkv_consensus_pysyncobj.peer_transport import Link, PeerTransport
 from raftkv_consensus_pysyncobj.rollback_detection import RollbackDetector
 from raftkv_core.interfaces.consensus import Finding
 
@@ -47,27 +47,34 @@ class CloneDetector:
         self._refusals: dict[bytes, _Refusal] = {}
 
     async def check(self, hello: Hello, challenged_at: float) -> str:
-        """Return the reason to reject a connecting peer as a second instance (clone) of a running member, or ""."""
+        """Return the reason to reject a connecting peer as a second instance (clone) of a running member, or "".
+
+        `hello` identifies the peer's process, and `challenged_at` is when its handshake began.
+        """
         link = self._peers.links.get(hello.node_id)
-        if link is not None and (hello.node_id, hello.process) in self._rollback.suspects:
-            # The log check will refuse this process, so only record it for `findings`.
+        has_conflicting_log = (hello.node_id, hello.process) in self._rollback.suspects
+        if link is not None and has_conflicting_log:
+            # The handshake's log check will reject this process, so it only needs to be recorded for reporting.
             self._record_refusal(hello, link.addresses[0], challenged_at)
         if link is None or not link.connected:
-            return await self._check_address(hello)
-        if not link.reaches_other_process(hello):
-            return ""
+            return await self._check_dial_back(hello)
+        if link.reaches_other_process(hello):
+            return await self._resolve_rival_processes(link, hello, challenged_at)
+        return ""
 
-        # Two processes claim to be the member. The real one is the one that responds at its address now.
-        address, process = await self._locate(link.node_id, link.directory_id, link.addresses)
-        if link.process != process:  # the member has restarted, or is back at its address
+    async def _resolve_rival_processes(self, link: Link, hello: Hello, challenged_at: float) -> str:
+        """Return the reason to reject the sender of `hello` if another process responds at its address, or ""."""
+        address, real_process = await self._locate(link.node_id, link.directory_id, link.addresses)
+        if link.process != real_process:
+            # The member has restarted, or is back at its address, so the link leads to the wrong process.
             link.reconnect()
-        if process in (None, hello.process):
+        if real_process in (None, hello.process):
             return ""
 
         self._record_refusal(hello, address, challenged_at)
         return f"{hello.node_id} runs at {address}, and the caller is a clone of it; stop the clone"
 
-    async def _check_address(self, hello: Hello) -> str:
+    async def _check_dial_back(self, hello: Hello) -> str:
         """Return the reason to reject a peer that cannot be dialled back at its known address, or "".
 
         Its messages would be ignored anyway.
@@ -80,7 +87,8 @@ class CloneDetector:
             locating = self._locate(hello.node_id, hello.directory_id, addresses)
             _address, process = await self._peers.with_timeout(locating, DIAL_BACK_TIMEOUT_S)
         except PeerError:
-            return ""  # the member may only have a high latency
+            # A timeout proves nothing, because the member may only have a high latency.
+            return ""
 
         if process == hello.process:
             return ""

@@ -39,12 +39,12 @@ class ConfChanger:
 
     def __init__(self, engine: RaftNode) -> None:
         self._engine = engine
-        self._changing = False
+        self._is_change_in_progress = False
 
     # ---------------------------------------------------------------- requests from this node
 
-    async def request(self, what: str, node_id: str, address: str, timeout_s: float) -> None:
-        """Add or remove a member, or transfer leadership, through the leader.
+    async def request(self, action: str, node_id: str, address: str, timeout_s: float) -> None:
+        """Have the Raft leader ADD or REMOVE a member, or TRANSFER leadership. Retries if the leader changes.
 
         For a transfer, `node_id` "" means any member.
         """
@@ -52,18 +52,19 @@ class ConfChanger:
         deadline = engine.deadline(timeout_s)
         while True:
             leader = await self._find_leader(deadline)
-            if leader != engine.me:
-                answer = await self._forward(leader, what, node_id, address, deadline)
-            elif await self._transfer_before_removal(what, node_id, deadline):
-                continue  # the new leader removes this node
-            else:
-                await self._change_as_leader(what, node_id, address, deadline)
+            if leader == engine.me:
+                if await self._transfer_if_removing_self(action, node_id, deadline):
+                    # The new leader must make the removal.
+                    continue
+                await self._change_as_leader(action, node_id, address, deadline)
                 return
 
-            if answer.code != MOVED:
-                _raise_for_error(answer)
+            response = await self._forward(leader, action, node_id, address, deadline)
+            if response.code != MOVED:
+                _raise_for_error(response)
                 return
-            await engine.context.clock.sleep(RETRY_INTERVAL_S)  # this node may not know the new leader yet
+            # Leadership has moved, and this node may not know the new leader yet.
+            await engine.context.clock.sleep(RETRY_INTERVAL_S)
 
     async def _find_leader(self, deadline: float) -> str:
         """Wait for a reachable leader, but only briefly on a node that a leader has called and has not added.
@@ -76,7 +77,7 @@ class ConfChanger:
             deadline = min(deadline, engine.deadline(NEW_MEMBER_TIMEOUT_S))
         return await engine.find_leader(deadline)
 
-    async def _forward(self, leader: str, what: str, node_id: str, address: str, deadline: float) -> Answer:
+    async def _forward(self, leader: str, action: str, node_id: str, address: str, deadline: float) -> Answer:
         """Send a change to the leader, and return its response. Raises OutcomeUnknown if there is none."""
         engine = self._engine
         left_s = deadline - engine.context.clock.monotonic()
@@ -88,7 +89,7 @@ class ConfChanger:
             return engine.me not in engine.membership.latest and engine.raft.election.leader != leader
 
         answer = await engine.call(
-            leader, lambda number: Change(number, what, node_id, address, left_ms), deadline, give_up=is_dropped
+            leader, lambda number: Change(number, action, node_id, address, left_ms), deadline, give_up=is_dropped
         )
         if answer is None:
             raise OutcomeUnknown(
@@ -96,14 +97,15 @@ class ConfChanger:
             )
         return answer
 
-    async def _transfer_before_removal(self, what: str, node_id: str, deadline: float) -> bool:
+    async def _transfer_if_removing_self(self, action: str, node_id: str, deadline: float) -> bool:
         """Transfer leadership if the leader itself is to be removed; return whether it was transferred."""
         engine = self._engine
-        if what != REMOVE or node_id != engine.me or len(engine.membership.latest) == 1:
+        if action != REMOVE or node_id != engine.me or len(engine.membership.latest) == 1:
             return False
         try:
             await self.transfer(None, deadline - engine.context.clock.monotonic())
-        except OutcomeUnknown as error:  # leadership may still move; the member is not removed
+        except OutcomeUnknown as error:
+            # Leadership may still move, but the removal has certainly not happened.
             raise Unavailable(f"{engine.me} was not removed: no other member took over in time") from error
         return True
 
@@ -113,7 +115,7 @@ class ConfChanger:
         code = ""
         deadline = self._engine.deadline(change.timeout_ms / 1_000)
         try:
-            if not self._engine.leads or await self._transfer_before_removal(change.what, change.node_id, deadline):
+            if not self._engine.leads or await self._transfer_if_removing_self(change.what, change.node_id, deadline):
                 raise Unavailable(f"{self._engine.me} is no longer the leader; retry", code=MOVED)
             await self._change_as_leader(change.what, change.node_id, change.address, deadline)
         except RequestError as error:
@@ -123,57 +125,64 @@ class ConfChanger:
 
     # ---------------------------------------------------------------- the leader
 
-    async def _change_as_leader(self, what: str, node_id: str, address: str, deadline: float) -> None:
-        """Transfer leadership, add a member or remove one, as `what` says."""
-        if what == TRANSFER:
-            await self.transfer(node_id or None, deadline - self._engine.context.clock.monotonic())
+    async def _change_as_leader(self, action: str, node_id: str, address: str, deadline: float) -> None:
+        """Carry out a membership request on the Raft leader. `action` is TRANSFER (of leadership), ADD or REMOVE."""
+        if action == TRANSFER:
+            timeout_s = deadline - self._engine.context.clock.monotonic()
+            await self.transfer(node_id or None, timeout_s)
             return
 
-        await self._wait_until_settled(deadline)
+        # The next leader may discard an uncommitted membership, so a response based on one could be wrong.
+        await self._wait_until_membership_committed(deadline)
+        if action == ADD:
+            await self._add_member(node_id, address, deadline)
+        else:
+            await self._remove_member(node_id, deadline)
+
+    async def _remove_member(self, node_id: str, deadline: float) -> None:
+        """Commit a membership without `node_id`."""
         members = self._engine.membership.latest
-        if what == ADD:
-            await self._add(node_id, address, deadline)
-            return
-
-        with self._exclusive():
+        with self._one_change_at_a_time():
             if node_id not in members:
                 raise InvalidRequest(
                     f"{node_id} is not a member; the members are {', '.join(members)}", code="no_such_member"
                 )
             if len(members) == 1:
                 raise InvalidRequest("the last member cannot be removed", code="last_member")
-            left = {other: at for other, at in members.items() if other != node_id}
-            await self._commit(left, self._engine.membership.directories, deadline)
+            remaining = {member: address for member, address in members.items() if member != node_id}
+            await self._commit_membership(remaining, self._engine.membership.directories, deadline)
 
     @contextmanager
-    def _exclusive(self) -> Iterator[None]:
+    def _one_change_at_a_time(self) -> Iterator[None]:
         """Refuse a second membership change while one is running."""
-        if self._changing:
+        if self._is_change_in_progress:
             raise _busy_error()
-        self._changing = True
+        self._is_change_in_progress = True
         try:
             yield
         finally:
-            self._changing = False
+            self._is_change_in_progress = False
 
-    async def _add(self, node_id: str, address: str, deadline: float) -> None:
-        """Let a new member catch up, by snapshot and then by log, before it counts as a member."""
+    async def _add_member(self, node_id: str, address: str, deadline: float) -> None:
+        """Add a voting member. Adding an existing member again, at its own address, succeeds without a change."""
         engine = self._engine
         members = engine.membership.latest
         if node_id == engine.me:
-            if address not in (members.get(node_id), *engine.addresses(node_id)):
+            own_addresses = (members.get(node_id), *engine.addresses(node_id))
+            if address not in own_addresses:
                 raise _address_error(node_id, engine.addresses(node_id)[0])
-            return
-
-        if node_id in members:
-            await self._check_member(node_id, address, deadline)
-            return
-
-        if self._changing or node_id in engine.adding:
+        elif node_id in members:
+            await self._verify_existing_member(node_id, address, deadline)
+        elif self._is_change_in_progress or node_id in engine.adding:
             raise _busy_error()
+        else:
+            await self._catch_up_and_promote(node_id, address, deadline)
 
+    async def _catch_up_and_promote(self, node_id: str, address: str, deadline: float) -> None:
+        """Replicate to a new node as a non-voting learner until it has caught up, then commit it as a member."""
+        engine = self._engine
         raft = engine.raft
-        term = engine.raft.term
+        term = raft.term
         link = engine.peers.link(node_id, address)
         engine.adding[node_id] = address
         raft.add_learner(node_id)
@@ -181,19 +190,21 @@ class ConfChanger:
         raft.set_connected(node_id, link.connected)
 
         try:
-            if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(NEW_MEMBER_TIMEOUT_S))):
+            connect_deadline = min(deadline, engine.deadline(NEW_MEMBER_TIMEOUT_S))
+            if not await engine.until(lambda: link.connected, connect_deadline):
                 raise Unavailable(f"{node_id} at {address} is unreachable: {link.refusal or 'no answer'}; retry")
-            await self._check_override(link)
+            await self._check_configured_address(link)
 
-            with self._exclusive():
+            with self._one_change_at_a_time():
                 await self._catch_up_in_rounds(link, address, term, deadline)
                 directories = {**engine.membership.directories, node_id: link.directory_id}
-                await self._commit({**engine.membership.latest, node_id: address}, directories, deadline)
+                await self._commit_membership({**engine.membership.latest, node_id: address}, directories, deadline)
         finally:
             engine.adding.pop(node_id, None)
             raft.drop_learner(node_id)
             engine.report_alone()
-            if node_id not in engine.membership.latest:
+            was_added = node_id in engine.membership.latest
+            if not was_added:
                 engine.peers.drop(node_id)
 
     async def _catch_up_in_rounds(self, link: Link, address: str, term: int, deadline: float) -> None:
@@ -208,7 +219,7 @@ class ConfChanger:
             if engine.context.clock.monotonic() - began <= CATCH_UP_ROUND_S:
                 return
 
-    async def _check_override(self, link: Link) -> None:
+    async def _check_configured_address(self, link: Link) -> None:
         """Reject a new member if `cluster.members` overrides its address with one at which it cannot be reached."""
         configured = self._engine.dial_addresses.configured.get(link.node_id, link.address)
         if configured == link.address:
@@ -242,8 +253,11 @@ class ConfChanger:
                 )
         return True
 
-    async def _check_member(self, node_id: str, address: str, deadline: float) -> None:
-        """Handle a request to add an existing member: succeed only if the same node responds at its address."""
+    async def _verify_existing_member(self, node_id: str, address: str, deadline: float) -> None:
+        """Handle a request to add an existing member: succeed only if the same node responds at its known address.
+
+        A node with the member's id but another data directory (`lost_disk`) is not the same node.
+        """
         engine = self._engine
         link = engine.link(node_id)
         is_known_address = address in (engine.membership.latest[node_id], *engine.addresses(node_id))
@@ -258,7 +272,7 @@ class ConfChanger:
             raise Unavailable(f"{node_id} is a member already, but is unreachable: {link.refusal or 'no answer'}")
         raise _address_error(node_id, link.address)
 
-    async def _wait_until_settled(self, deadline: float) -> None:
+    async def _wait_until_membership_committed(self, deadline: float) -> None:
         """Wait until the latest membership change and this leader's first entry are committed.
 
         Until then, the next leader might have a different membership.
@@ -274,9 +288,9 @@ class ConfChanger:
         if not engine.leads_in(term) or not is_committed():
             raise Unavailable("an earlier membership change or log entry is not committed yet; retry")
 
-    async def _commit(self, members: dict[str, str], directories: dict[str, str], deadline: float) -> None:
+    async def _commit_membership(self, members: dict[str, str], directories: dict[str, str], deadline: float) -> None:
         """Append a membership change once the previous change is committed, and wait until it is applied."""
-        await self._wait_until_settled(deadline)
+        await self._wait_until_membership_committed(deadline)
         engine = self._engine
         term = engine.raft.term
         position = engine.append(EntryKind.CONFIG, encode_members(members, directories))
@@ -289,7 +303,7 @@ class ConfChanger:
             )
 
     async def transfer(self, node_id: str | None, timeout_s: float) -> None:
-        """Transfer leadership: wait until the target has the whole log, then tell it to campaign."""
+        """Transfer this node's Raft leadership to `node_id`, or to any other member if that is None."""
         engine = self._engine
         others = engine.others()
         term = engine.raft.term
@@ -302,36 +316,47 @@ class ConfChanger:
 
         deadline = engine.deadline(min(timeout_s, TRANSFER_TIMEOUT_S))
         if node_id is not None:
+            # The transfer pauses writes, so it must not start for a member that is down or far behind.
             await self._wait_for_successor(node_id, deadline)
         if engine.transferring:
             raise Unavailable("a leadership transfer is already in progress; retry")
 
-        asked: set[str] = set()
         engine.transferring = True
         try:
             engine.rounds.give_up_lease()
-            while engine.leads_in(term) and engine.context.clock.monotonic() < deadline:
-                target = node_id or self._choose_successor(others, asked)
-                await engine.until(partial(self._has_whole_log, target, term), deadline)
-                if engine.leads_in(term) and self._has_whole_log(target, term):
-                    engine.replicator.transfer_term = term
-                    engine.send(target, Takeover(term))
-                    asked.add(target)
-                    await engine.until(
-                        lambda: not engine.leads_in(term), min(deadline, engine.deadline(RETRY_INTERVAL_S))
-                    )
-
-            if not engine.leads_in(term):
-                await self._check_leader(node_id, deadline)
-                return
-
-            reason = f"{node_id or 'the other members'} did not take over in time; {engine.me} is still the leader"
-            if asked:  # a suspended member may still take over when it resumes
-                raise OutcomeUnknown(f"{reason}; list the members to see the result")
-            raise Unavailable(reason)
+            was_requested = await self._request_takeovers(node_id, others, term, deadline)
+            if engine.leads_in(term):
+                raise self._transfer_timeout_error(node_id, was_requested=was_requested)
+            await self._verify_new_leader(node_id, deadline)
         finally:
             engine.transferring = False
             engine.wake()
+
+    async def _request_takeovers(self, node_id: str | None, others: list[str], term: int, deadline: float) -> bool:
+        """Tell a successor to campaign once it has the whole log; repeat until this node is deposed or time is up.
+
+        The successor is `node_id`, or else the best of `others`. Returns whether any request was sent.
+        """
+        engine = self._engine
+        asked: set[str] = set()
+        while engine.leads_in(term) and engine.context.clock.monotonic() < deadline:
+            successor = node_id or self._choose_successor(others, asked)
+            await engine.until(partial(self._has_whole_log, successor, term), deadline)
+            if engine.leads_in(term) and self._has_whole_log(successor, term):
+                engine.replicator.transfer_term = term
+                engine.send(successor, Takeover(term))
+                asked.add(successor)
+                retry_at = min(deadline, engine.deadline(RETRY_INTERVAL_S))
+                await engine.until(lambda: not engine.leads_in(term), retry_at)
+        return bool(asked)
+
+    def _transfer_timeout_error(self, node_id: str | None, *, was_requested: bool) -> RequestError:
+        """Return the error for a leadership transfer after which this node still leads."""
+        reason = f"{node_id or 'the other members'} did not take over in time; {self._engine.me} is still the leader"
+        if was_requested:
+            # A suspended member may still act on the takeover request when it resumes.
+            return OutcomeUnknown(f"{reason}; list the members to see the result")
+        return Unavailable(reason)
 
     def _choose_successor(self, others: list[str], asked: set[str]) -> str:
         """Return the member with the most entries, preferring those that were not yet asked to take over."""
@@ -354,7 +379,7 @@ class ConfChanger:
                 f"{node_id} did not take over in time (unreachable or behind); {engine.me} is still the leader"
             )
 
-    async def _check_leader(self, node_id: str | None, deadline: float) -> None:
+    async def _verify_new_leader(self, node_id: str | None, deadline: float) -> None:
         """After a leadership transfer, raise OutcomeUnknown unless the requested member leads.
 
         If no member was requested, any other will do. The old leader may have lost its majority, which leaves no

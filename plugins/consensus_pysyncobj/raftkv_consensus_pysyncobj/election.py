@@ -119,6 +119,7 @@ _ROLES: Final[dict[int, Role]] = {
     stock._RAFT_STATE.LEADER: "leader",
 }
 _LEADER: Final = stock._RAFT_STATE.LEADER
+_NO_TERM: Final = -1
 
 
 class _Peer(Node):  # type: ignore[misc]  # PySyncObj is untyped
@@ -173,7 +174,8 @@ class _Journal(Journal):  # type: ignore[misc]  # PySyncObj is untyped
         self.log = log
 
     def __len__(self) -> int:
-        return 1  # PySyncObj expects at least one entry; here that is the log's last position
+        # PySyncObj expects at least one entry; here that is the log's last position.
+        return 1
 
     def __getitem__(self, _place: int) -> tuple[None, int, int]:
         """Return the last entry, the only one that PySyncObj reads."""
@@ -243,11 +245,12 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
         self._election_s = settings.election_min_ms / 1_000, settings.election_max_ms / 1_000
         self._timeout_s = 0.0
         """The election timeout that was drawn last."""
-        self._cleared_to_lead_in = -1
+        self._prevote_won_term = _NO_TERM
+        """The term in which this node may campaign, because it won the pre-vote or was asked to take over."""
         self.leads = False
         self.voter = False
         self.heard_at = -inf
-        self._enter()
+        self._freeze_clock()
         _env.journal = _Journal(log)
         conf = SyncObjConf(
             autoTick=False,
@@ -274,24 +277,28 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
         return max(self._SyncObj__raftElectionDeadline, self.heard_at + self._timeout_s)
 
     def tick(self) -> None:
-        """Handle an expired election timeout: ask for pre-votes, or let PySyncObj campaign if they were granted.
+        """Handle an expired election timeout: request pre-votes, or campaign if a majority has granted them.
 
-        Resetting the timer before `_onTick` is what keeps PySyncObj from starting an election.
+        The PySyncObj library campaigns in `_onTick` if its timer has expired, so resetting the timer prevents that.
         """
-        now = self._enter()
+        now = self._freeze_clock()
         if now <= self.deadline:
-            return  # PySyncObj would have nothing to do
+            return
 
-        self._SyncObj__raftLeader = None  # the leader is silent; PySyncObj would forget it only as a candidate
+        # The library would forget the silent leader only on becoming a candidate.
+        self._SyncObj__raftLeader = None
+        has_won_prevote = self._prevote_won_term == self.term + 1
         if not self.voter:
             self.reset_timer()
-        elif self._cleared_to_lead_in != self.term + 1:
+        elif not has_won_prevote:
             self.reset_timer()
             self.on_timeout()
 
         self._onTick()
-        if not self.leads and self._SyncObj__raftElectionDeadline < now:
-            self._cleared_to_lead_in = -1  # a majority would have voted for this node, but no peer is connected now
+        did_not_campaign = not self.leads and self._SyncObj__raftElectionDeadline < now
+        if did_not_campaign:
+            # No peer is connected any more, so the next attempt needs new pre-votes.
+            self._prevote_won_term = _NO_TERM
             self.reset_timer()
 
     def reset_timer(self) -> None:
@@ -304,7 +311,7 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
 
     def campaign(self, term: int) -> None:
         if term == self.term + 1 and not self.leads:
-            self._cleared_to_lead_in = term
+            self._prevote_won_term = term
             self._SyncObj__raftElectionDeadline = 0.0
             self.heard_at = -inf
             self.tick()
@@ -317,14 +324,15 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
         self._deliver(node_id, {"type": "response_vote", "term": vote.term})
 
     def follow(self, node_id: str, term: int) -> None:
-        self._deliver(node_id, {"type": "append_entries", "term": term, "commit_index": 0})  # without a log position
+        # Without a log position, the message only makes PySyncObj accept the leader.
+        self._deliver(node_id, {"type": "append_entries", "term": term, "commit_index": 0})
 
     def resign(self) -> None:
         self._SyncObj__setState(stock._RAFT_STATE.FOLLOWER)
         self._SyncObj__raftLeader = None
 
     def step_down(self, term: int) -> None:
-        self._enter()
+        self._freeze_clock()
         if term > self.term:
             self._SyncObj__setCurrentTerm(term, None)
         self.resign()
@@ -340,10 +348,10 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
 
     def _deliver(self, node_id: str, message: dict[str, Any]) -> None:
         """Pass a message to PySyncObj, in the library's own format."""
-        self._enter()
+        self._freeze_clock()
         self._SyncObj__onMessageReceived(_peer(node_id), message)
 
-    def _enter(self) -> float:
+    def _freeze_clock(self) -> float:
         """Read the clock once before a call into PySyncObj. If the library read it again, it could find an election
         due that was not due a moment ago, and would hold it without pre-votes."""
         now = _env.now = self._monotonic()
@@ -360,10 +368,12 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
         return self._timeout_s
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        return False  # the engine applies entries, once they are synced here
+        # The engine applies entries itself, once they are synced on this node.
+        return False
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        pass  # the store is the snapshot, and the node trims the log
+        # The store is the snapshot, and the node trims the log itself.
+        pass
 
     def _SyncObj__setState(self, state: int) -> None:
         self._SyncObj__raftState = state
@@ -377,7 +387,9 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
     def _SyncObj__onBecomeLeader(self) -> None:
         super()._SyncObj__onBecomeLeader()
         self.on_elected()
-        self._SyncObj__raftCommitIndex = self._log.last_index  # keeps PySyncObj from counting commits itself
+        # PySyncObj would otherwise count commits itself.
+        self._SyncObj__raftCommitIndex = self._log.last_index
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        self._SyncObj__newAppendEntriesTime = inf  # never again: `replication` sends the entries
+        # `Replicator` sends the entries, so PySyncObj must never schedule this again.
+        self._SyncObj__newAppendEntriesTime = inf

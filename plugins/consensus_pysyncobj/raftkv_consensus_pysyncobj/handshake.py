@@ -147,44 +147,58 @@ class Handshaker:
         previous: bool = False,
         address: str | None = None,
     ) -> str:
-        """Run the handshake as the side that dialled `address`; return the other end's data directory id.
+        """Run the mutual authentication as the side that dialled `address`; return the peer's data directory id.
 
-        Raises PeerError.
+        `previous` selects the previous cluster secret. Raises PeerError.
         """
-        me = self.context.identity
         challenge = _NONCE.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         nonce = self.context.random.randbytes(NONCE_BYTES)
+        entry_peer_must_have = self._known_marks().get(node_id)
+        hello = self._build_hello(node_id, kind, challenge, nonce, entry_peer_must_have, previous=previous)
+        connection.send_bytes(_encode(hello))
+
+        welcome = _WELCOME.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
+        self._authenticate_listener(welcome, hello, challenge, previous=previous)
+        is_status_query = kind == "ask"
+        if not is_status_query:
+            self._check_listener_data(node_id, welcome, entry_peer_must_have, address)
+
+        connection.process = welcome.introduction.process if welcome.introduction else b""
+        return welcome.directory_id
+
+    def _build_hello(
+        self, node_id: str, kind: Kind, challenge: bytes, nonce: bytes, mark: Mark | None, *, previous: bool
+    ) -> Hello:
+        """Return this node's signed response to the `challenge` of the listener `node_id`."""
+        me = self.context.identity
         epoch = self.history_id()
         proof = self.proof(
             "hello", challenge, nonce, me.node_id, node_id, kind, me.directory_id, epoch, previous=previous
         )
-
         sender = PROTOCOL, me.cluster_name, me.cluster_id, me.node_id, self.context.advertise
-        mark = self._known_marks().get(node_id)
-        hello = Hello(*sender, node_id, kind, me.directory_id, epoch, nonce, proof, self._introduce(nonce, mark))
-        connection.send_bytes(_encode(hello))
+        return Hello(*sender, node_id, kind, me.directory_id, epoch, nonce, proof, self._introduce(nonce, mark))
 
-        welcome = _WELCOME.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
-        if welcome.refused and welcome.introduction is None:  # a refusal with one is about the logs; see below
+    def _authenticate_listener(self, welcome: Welcome, hello: Hello, challenge: bytes, *, previous: bool) -> None:
+        """Raise PeerError if the listener refused `hello`, or does not prove that it knows the cluster secret."""
+        # A refusal with an introduction is about the Raft logs, and `_check_listener_data` handles it.
+        if welcome.refused and welcome.introduction is None:
             error = OtherSecret if welcome.refused.startswith(SECRETS_DIFFER) else PeerError
-            raise error(f"{node_id} refused: {welcome.refused}")
+            raise error(f"{hello.to} refused: {welcome.refused}")
 
-        directory = welcome.directory_id
-        expected_proof = self.proof("welcome", nonce, challenge, node_id, me.node_id, directory, previous=previous)
-        if not hmac.compare_digest(welcome.proof, expected_proof):
-            raise PeerError(f"{node_id} does not know the cluster's secret")
-        if kind != "ask" and self.has_other_directory(node_id, directory):
+        signed = hello.nonce, challenge, hello.to, hello.node_id, welcome.directory_id
+        if not hmac.compare_digest(welcome.proof, self.proof("welcome", *signed, previous=previous)):
+            raise PeerError(f"{hello.to} does not know the cluster's secret")
+
+    def _check_listener_data(self, node_id: str, welcome: Welcome, mark: Mark | None, address: str | None) -> None:
+        """Raise PeerError if the listener has lost its disk, or if either side has lost committed entries."""
+        if self.has_other_directory(node_id, welcome.directory_id):
             raise OtherDirectory(lost_disk_message(node_id))
-
-        if kind != "ask" and self.rollback:
-            refused = (
-                self.rollback.check_logs(node_id, directory, mark, welcome.introduction, address) or welcome.refused
-            )
-            if refused:
-                raise PeerError(f"{node_id} and this node failed their log consistency check: {refused}")
-
-        connection.process = welcome.introduction.process if welcome.introduction else b""
-        return directory
+        if not self.rollback:
+            return
+        own_refusal = self.rollback.check_logs(node_id, welcome.directory_id, mark, welcome.introduction, address)
+        refusal = own_refusal or welcome.refused
+        if refusal:
+            raise PeerError(f"{node_id} and this node failed their log consistency check: {refusal}")
 
     def has_other_directory(self, node_id: str, directory_id: str) -> bool:
         """Return whether a node's data directory differs from the one recorded for the member with its id."""
@@ -198,7 +212,8 @@ class Handshaker:
         """
         me = self.context.identity.node_id
         if self.directory_of(me) != self.context.identity.directory_id:
-            return  # it has lost its disk, and was not added again
+            # This node really has lost its disk, and was not added again.
+            return
 
         for node_id, refusal in refusals.items():
             if f"refused: {me} is {OTHER_DIRECTORY}" in refusal:
@@ -221,41 +236,66 @@ class Handshaker:
         return bool(history_id) and (history_id != mine if mine else self.is_alone())
 
     async def accept(self, connection: PeerConnection) -> Hello:
-        """Run the handshake as the listening side. Raises PeerError."""
+        """Run the mutual authentication as the listening side: send a challenge, check the hello, send a welcome.
+
+        Raises PeerError after sending the peer the reason for a refusal.
+        """
         me = self.context.identity
         challenge = self.context.random.randbytes(NONCE_BYTES)
-        marks = self._known_marks()
+        # Read after the peer has described its log, these entries could be newer, and suggest a rollback.
+        entries_peers_must_have = self._known_marks()
         challenged_at = self.context.clock.monotonic()
         connection.send_bytes(_encode(challenge))
 
         hello = _HELLO.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
-        signed = hello.nonce, hello.node_id, hello.to, hello.kind, hello.directory_id, hello.history_id
-        uses_previous = bool(self.previous_secret) and hmac.compare_digest(
-            hello.proof, self.proof("hello", challenge, *signed, previous=True)
-        )
-
-        if uses_previous or hmac.compare_digest(hello.proof, self.proof("hello", challenge, *signed)):
-            refused = self._describe_mismatch(hello)
+        uses_previous_secret = bool(self.previous_secret) and self._is_authentic(hello, challenge, previous=True)
+        if uses_previous_secret or self._is_authentic(hello, challenge, previous=False):
+            refusal = await self._admission_refusal(hello, challenged_at)
         else:
-            refused = f"{SECRETS_DIFFER}: use the same secret_file on every node"
-        if not refused and hello.kind != "ask":
-            refused = self._refusal_reason(hello)
-            if not refused and self.check_clone:
-                refused = await self.check_clone(hello, challenged_at)
+            refusal = f"{SECRETS_DIFFER}: use the same secret_file on every node"
 
-        # A peer that is refused only for its log still gets the proof and introduction, to check its own log.
-        parts = hello.nonce, challenge, me.node_id, hello.node_id, me.directory_id
-        proof = b"" if refused else self.proof("welcome", *parts, previous=uses_previous)
-        mark = marks.get(hello.node_id)
-        introduction = None if refused else self._introduce(challenge, mark)
-        if not refused and hello.kind != "ask" and self.rollback:
-            refused = self.rollback.check_logs(hello.node_id, hello.directory_id, mark, hello.introduction, None)
+        if refusal:
+            welcome = Welcome(refusal, me.directory_id, proof=b"")
+        else:
+            required_entry = entries_peers_must_have.get(hello.node_id)
+            welcome = self._check_log_and_sign(hello, challenge, required_entry, previous=uses_previous_secret)
 
-        self.refusal = "" if refused == self.closed_reason else refused
-        connection.send_bytes(_encode(Welcome(refused, me.directory_id, proof, introduction)))
-        if refused:
-            raise PeerError(f"{hello.node_id or 'a peer'} was refused: {refused}")
+        is_refused_as_closed = welcome.refused == self.closed_reason
+        self.refusal = "" if is_refused_as_closed else welcome.refused
+        connection.send_bytes(_encode(welcome))
+        if welcome.refused:
+            raise PeerError(f"{hello.node_id or 'a peer'} was refused: {welcome.refused}")
         return hello
+
+    def _is_authentic(self, hello: Hello, challenge: bytes, *, previous: bool) -> bool:
+        """Return whether `hello` was signed with the cluster secret, or with the `previous` secret."""
+        signed = hello.nonce, hello.node_id, hello.to, hello.kind, hello.directory_id, hello.history_id
+        return hmac.compare_digest(hello.proof, self.proof("hello", challenge, *signed, previous=previous))
+
+    async def _admission_refusal(self, hello: Hello, challenged_at: float) -> str:
+        """Return the reason to refuse an authenticated peer, or "" to admit it."""
+        refusal = self._describe_mismatch(hello)
+        is_status_query = hello.kind == "ask"
+        if refusal or is_status_query:
+            return refusal
+        refusal = self._refusal_reason(hello)
+        if not refusal and self.check_clone:
+            return await self.check_clone(hello, challenged_at)
+        return refusal
+
+    def _check_log_and_sign(self, hello: Hello, challenge: bytes, mark: Mark | None, *, previous: bool) -> Welcome:
+        """Return the signed welcome for an admitted peer. It is a refusal if either side has lost committed entries.
+
+        Such a refusal still has the proof and the introduction, which the peer needs to check its own log.
+        """
+        me = self.context.identity
+        signed = hello.nonce, challenge, me.node_id, hello.node_id, me.directory_id
+        proof = self.proof("welcome", *signed, previous=previous)
+        introduction = self._introduce(challenge, mark)
+        refusal = ""
+        if hello.kind != "ask" and self.rollback:
+            refusal = self.rollback.check_logs(hello.node_id, hello.directory_id, mark, hello.introduction, None)
+        return Welcome(refusal, me.directory_id, proof, introduction)
 
     def _describe_mismatch(self, hello: Hello) -> str:
         """Return how the peer expects another protocol, cluster or node than this one, or ""."""
@@ -267,13 +307,17 @@ class Handshaker:
         if hello.cluster_id and me.cluster_id and hello.cluster_id != me.cluster_id:
             return f"cluster mismatch: this is cluster {me.cluster_id}"
         if hello.to != me.node_id:
-            return f"this is node {me.node_id}"  # released peers match this text
+            # Released peers match this text, so it must not change.
+            return f"this is node {me.node_id}"
         return ""
 
     def _refusal_reason(self, hello: Hello) -> str:
-        """Return why an authenticated peer may not send messages or snapshots, or "". May set `contacted_by`."""
-        if self.closed_reason:
-            if hello.history_id:
+        """Return why an authenticated peer may not send Raft messages or snapshots, or "" if it may."""
+        is_starting_or_stopping = bool(self.closed_reason)
+        if is_starting_or_stopping:
+            peer_has_cluster_data = bool(hello.history_id)
+            if peer_has_cluster_data:
+                # An existing cluster knows this node, which therefore must not bootstrap a new one.
                 self.contacted_by = hello.node_id
             return self.closed_reason
         if self._has_other_epoch(hello.history_id):
@@ -281,4 +325,6 @@ class Handshaker:
                 f"this cluster's epoch is not {hello.history_id.hex()}: a cluster that was restored or recovered "
                 "refuses nodes with older data; start the node with an empty data directory and a new node.id"
             )
-        return lost_disk_message(hello.node_id) if self.has_other_directory(hello.node_id, hello.directory_id) else ""
+        if self.has_other_directory(hello.node_id, hello.directory_id):
+            return lost_disk_message(hello.node_id)
+        return ""

@@ -47,7 +47,10 @@ class UnexpectedTls(PeerError):
 
 
 def _take_frame(unread: bytearray, bytes_max: int) -> bytes | None:
-    """Take one frame off the buffer; None if it is not complete yet. Raises PeerError if it is too large."""
+    """Remove one length-prefixed frame from `unread` and return its content; None if it is still incomplete.
+
+    Raises PeerError if the frame is too large, which is also how the start of a TLS handshake looks.
+    """
     if len(unread) < LENGTH_BYTES:
         return None
     size = int.from_bytes(unread[:LENGTH_BYTES], "big")
@@ -95,30 +98,35 @@ class PeerConnection:
         """
         connection = self._writer.get_extra_info("socket")
         if connection is None or not hasattr(socket, "TCP_USER_TIMEOUT"):
-            return  # simulated network, or not Linux
+            # The network is simulated, or the system is not Linux.
+            return
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_S)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1_000 * seconds))
 
     async def start_tls(self, context: SSLContext, host: str | None) -> None:
-        """Run a TLS handshake: with the `host` that was called, or as the listening side. Raises TlsError."""
+        """Run a TLS handshake as the client of `host`, or as the server if `host` is None. Raises TlsError."""
         session = TlsSession(context, host)
+        is_client = host is not None
         try:
-            if host is not None:
-                self._advance(session)
-                await self._skip_challenge()
-            while not self._advance(session):
+            if is_client:
+                # The first step sends the ClientHello.
+                self._advance_tls_handshake(session)
+                await self._skip_cleartext_challenge()
+            while not self._advance_tls_handshake(session):
                 await self._read_more(READ_BYTES)
         except TlsError:
+            # TlsError is a ConnectionError, so the next clause would replace its more exact message.
             raise
         except (*CONNECTION_ERRORS, PeerError) as error:
             raise TlsError(f"the peer does not use TLS, or has disconnected; {CLEAR_TEXT_HINT}") from error
 
         self._tls = session
+        # Application data may have arrived together with the end of the handshake.
         self._unread += session.decrypt(b"")
 
-    def _advance(self, session: TlsSession) -> bool:
+    def _advance_tls_handshake(self, session: TlsSession) -> bool:
         """Feed the unread bytes to the TLS handshake and send its output; return whether it is complete."""
         received = bytes(self._unread)
         self._unread = bytearray()
@@ -129,10 +137,11 @@ class PeerConnection:
             if unsent and not self.closing:
                 self._writer.write(unsent)
 
-    async def _skip_challenge(self) -> None:
+    async def _skip_cleartext_challenge(self) -> None:
         """Discard the cleartext challenge that a listener may send before it sees that this side uses TLS."""
         await self._read_more(READ_BYTES)
-        if not self._unread[0]:  # a short frame begins with a zero byte, and a TLS record never does
+        # A short frame begins with a zero byte, and a TLS record never does.
+        if not self._unread[0]:
             await self.receive_bytes(CHALLENGE_BYTES_MAX)
 
     async def _read_more(self, bytes_max: int) -> None:
@@ -155,7 +164,8 @@ class PeerConnection:
         protocol.data_received(bytes(self._unread))
         outer = protocol if self._tls is None else DecryptingProtocol(self._tls, protocol)
         size = READ_BYTES
-        while size == READ_BYTES:  # a short read means that the reader's buffer is empty
+        # A short read means that the reader's buffer is empty.
+        while size == READ_BYTES:
             more = await self._reader.read(READ_BYTES)
             outer.data_received(more)
             size = len(more)

@@ -41,28 +41,27 @@ class PeerStatus:
     def _status(self, node_id: str, address: str) -> MemberStatus:
         """Describe a member as this node sees it. Only the leader knows its match index and lag."""
         engine = self._engine
-        raft = engine.raft
-        link = engine.peers.links.get(node_id)
         is_me = node_id == engine.me
-        role: Role | None = None
-        if node_id not in engine.membership.committed:
-            role = "learner"
-        elif raft.election.leader is not None:
-            role = "leader" if node_id == raft.election.leader else "follower"
-
-        match: int | None = None
+        match_index = None
+        lag = None
         if engine.leads:
-            match = engine.log.synced_index if is_me else raft.match(node_id)
+            match_index = engine.log.synced_index if is_me else engine.raft.match(node_id)
+            lag = engine.log.last_index - match_index
 
+        link = engine.peers.links.get(node_id)
         is_connected = link is not None and link.connected
-        return MemberStatus(
-            node_id,
-            address,
-            role,
-            reachable=is_me or (is_connected and not self._is_silent(node_id)),
-            match_index=match,
-            lag=None if match is None else engine.log.last_index - match,
-        )
+        is_reachable = is_me or (is_connected and not self._is_silent(node_id))
+        role = self._role_of(node_id)
+        return MemberStatus(node_id, address, role, reachable=is_reachable, match_index=match_index, lag=lag)
+
+    def _role_of(self, node_id: str) -> Role | None:
+        """Return a member's role; None for a voter while no leader is known."""
+        if node_id not in self._engine.membership.committed:
+            return "learner"
+        leader = self._engine.raft.election.leader
+        if leader is None:
+            return None
+        return "leader" if node_id == leader else "follower"
 
     def _is_silent(self, node_id: str) -> bool:
         """Whether this node leads and has not heard from a peer for a while; every peer responds to the leader
@@ -119,7 +118,8 @@ class PeerStatus:
     def handle_request(self, peer: str, message: MembersAsked) -> None:
         """Respond to a peer's request for this node's status or, as the leader, for all members' statuses."""
         engine = self._engine
-        if message.id < 0:  # a negative id asks for this node's description; see `description_of`
+        is_description_request = message.id < 0
+        if is_description_request:
             engine.send(peer, Answer(message.id, 0, 0, "", DESCRIBED, engine.context.describe()))
             return
         refused = "" if engine.leads else f"{engine.me} is no longer the leader"

@@ -110,40 +110,43 @@ class Link:
         return self._closed
 
     async def _keep_connected(self) -> None:
-        """Connect to the peer, and reconnect with backoff for as long as the link is wanted."""
-        delay = BACKOFF_S[0]
+        """Connect to the peer, and reconnect with backoff until the link is closed or no longer wanted."""
+        backoff_min_s, backoff_max_s = BACKOFF_S
+        backoff_s = backoff_min_s
         while not self._is_closed():
             try:
                 connection = await self._connect()
             except (*CONNECTION_ERRORS, PeerError) as error:
-                self.lost_disk = isinstance(error, OtherDirectory)
-                self._record_failure(str(error) or type(error).__name__)
+                self._record_failure(error)
                 if self._is_closed():
-                    return  # another link may have replaced this one
+                    # Another link may have replaced this one, and must not be removed below.
+                    return
                 if not self._peers.is_wanted(self.node_id):
                     self._peers.links.pop(self.node_id, None)
                     return
-                await self._peers.context.clock.sleep(delay)
-                delay = min(2 * delay, BACKOFF_S[1])
+                await self._peers.context.clock.sleep(backoff_s)
+                backoff_s = min(2 * backoff_s, backoff_max_s)
                 continue
 
             if self._is_closed():
                 connection.close()
                 return
+            await self._use_until_disconnected(connection)
+            backoff_s = backoff_min_s
+            await self._peers.context.clock.sleep(backoff_s)
 
-            delay = BACKOFF_S[0]
-            self.refusal = ""
-            self.lost_disk = False
-            self.directory_id = connection.directory_id
-            self.process = connection.process
-            self.transport = connection.transport
-            self.write = connection.write if connection.is_encrypted else self.transport.write
-            self._peers.record_connected(self)
-            with suppress(OSError):
-                await connection.until_closed()
-
-            self._on_disconnected()
-            await self._peers.context.clock.sleep(delay)
+    async def _use_until_disconnected(self, connection: PeerConnection) -> None:
+        """Make `connection` the one on which messages are sent, and wait until it closes."""
+        self.refusal = ""
+        self.lost_disk = False
+        self.directory_id = connection.directory_id
+        self.process = connection.process
+        self.transport = connection.transport
+        self.write = connection.write if connection.is_encrypted else self.transport.write
+        self._peers.record_connected(self)
+        with suppress(OSError):
+            await connection.until_closed()
+        self._on_disconnected()
 
     async def _connect(self) -> PeerConnection:
         """Try the peer's addresses in order.
@@ -161,7 +164,9 @@ class Link:
                 return connection
         raise next((error for error in errors if isinstance(error, OtherDirectory)), errors[0])
 
-    def _record_failure(self, reason: str) -> None:
+    def _record_failure(self, error: Exception) -> None:
+        self.lost_disk = isinstance(error, OtherDirectory)
+        reason = str(error) or type(error).__name__
         if reason != self.refusal:
             self.refusal = reason
             self._peers.context.logger.info(
@@ -276,6 +281,7 @@ class PeerTransport:
             ) from error
 
     def close(self) -> None:
+        """Stop listening, close all outbound and inbound connections, and cancel the inbound ones' handlers."""
         if self._server is not None:
             self._server.close()
         for link in self.links.values():
@@ -329,7 +335,8 @@ class PeerTransport:
         link.write(frame)
         self.traffic.sent_bytes += len(frame)
         if transport.get_write_buffer_size() > self.queue_bytes_max:
-            transport.abort()  # the peer reads nothing any more, or far too slowly
+            # The peer has stopped reading, or reads far too slowly.
+            transport.abort()
         return True
 
     def queued_bytes(self, node_id: str) -> int:
@@ -381,24 +388,27 @@ class PeerTransport:
     async def _connect(
         self, node_id: str, address: str, kind: Kind, *, encrypt: bool, previous: bool
     ) -> PeerConnection:
-        """Open a connection, and run the handshake. `previous` selects the previous cluster secret."""
+        """Open a connection to a peer, and authenticate. `previous` selects the previous cluster secret."""
 
-        async def initiate() -> str:
+        async def run_handshakes() -> str:
             if encrypt and self._tls is not None:
                 await connection.start_tls(self._tls.current().client, Address.parse(address).host)
             return await self.handshaker.initiate(connection, node_id, kind, previous=previous, address=address)
 
         try:
             reader, writer = await self.context.network.connect(address, CONNECT_TIMEOUT_S)
-        except (ValueError, ConfigError) as error:  # the name cannot be looked up
+        except (ValueError, ConfigError) as error:
             raise PeerError(f"{address!r} is not a valid address ({error}); correct it") from error
 
         connection = PeerConnection(reader, writer, self.traffic)
-        if kind == "messages":  # with a snapshot, both ends send keepalives themselves
+        if kind == "messages":
+            # Only this kind needs the kernel to detect a dead peer; a snapshot transfer has its own keepalives.
             connection.set_user_timeout(self._silence_s)
 
         try:
-            connection.directory_id = await self.with_timeout(initiate(), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}")
+            connection.directory_id = await self.with_timeout(
+                run_handshakes(), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}"
+            )
         except UNDECODABLE as error:
             connection.close()
             raise PeerError(f"the server at {address} is not a RaftKV member: {error}") from error
@@ -425,7 +435,7 @@ class PeerTransport:
         return await self.handshaker.accept(connection)
 
     async def _accept(self, reader: Any, writer: Any) -> None:
-        """Serve an incoming connection: a bootstrap query, a snapshot, or a peer's messages."""
+        """Authenticate and serve an incoming peer connection until it ends. Errors are logged, not raised."""
         connection = PeerConnection(reader, writer, self.traffic)
         self._accepted[connection] = asyncio.current_task()
         try:
@@ -434,33 +444,41 @@ class PeerTransport:
             hello = await self.with_timeout(
                 self._accept_handshake(connection), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}"
             )
-            if hello.kind == "ask":
-                connection.send_bytes(self.bootstrap_status())
-                await connection.drain()
-                await self.with_timeout(connection.until_closed(), HANDSHAKE_TIMEOUT_S)
-                return
-
-            self.on_inbound(hello.node_id, hello.address)
-            if not self._is_dialled_back(hello):
-                hint = f"; {hello.node_id} connected, but is unreachable at its listed address, and may be a clone"
-                await self.with_timeout(self._wait_for_dial_back(hello), DIAL_BACK_TIMEOUT_S, hint)
-
-            if hello.kind == "stream":
-                await self.on_snapshot(hello.node_id, connection)
-            else:
-                connection.set_user_timeout(self._silence_s)
-                await self._receive(connection, hello)
+            await self._serve(connection, hello)
         except TlsError as error:
             self._log_closed(str(error))
         except CONNECTION_ERRORS:
-            pass  # the peer connects again
+            # Lost connections are routine, and the peer reconnects.
+            pass
         except asyncio.CancelledError:
-            pass  # cancelled by `close`; asyncio before Python 3.12 would report a cancelled handler as an error
+            # `close` cancels this task, which asyncio before Python 3.12 would report as an error.
+            pass
         except (PeerError, *UNDECODABLE) as error:
             self._log_closed(str(error))
         finally:
             del self._accepted[connection]
             connection.close()
+
+    async def _serve(self, connection: PeerConnection, hello: Hello) -> None:
+        """Serve an authenticated connection: a bootstrap status query, a snapshot, or a peer's Raft messages."""
+        is_status_query = hello.kind == "ask"
+        if is_status_query:
+            connection.send_bytes(self.bootstrap_status())
+            await connection.drain()
+            await self.with_timeout(connection.until_closed(), HANDSHAKE_TIMEOUT_S)
+            return
+
+        self.on_inbound(hello.node_id, hello.address)
+        if not self._is_dialled_back(hello):
+            # Only reaching the same process at the member's address proves that the caller is not a clone.
+            hint = f"; {hello.node_id} connected, but is unreachable at its listed address, and may be a clone"
+            await self.with_timeout(self._wait_for_dial_back(hello), DIAL_BACK_TIMEOUT_S, hint)
+
+        if hello.kind == "stream":
+            await self.on_snapshot(hello.node_id, connection)
+        else:
+            connection.set_user_timeout(self._silence_s)
+            await self._receive(connection, hello)
 
     def _is_dialled_back(self, hello: Hello) -> bool:
         """Return whether to accept an inbound peer's messages.
@@ -477,7 +495,8 @@ class PeerTransport:
         while not self._is_dialled_back(hello):
             link = self.links.get(hello.node_id)
             if link is not None and link.reaches_other_process(hello):
-                raise ConnectionResetError  # its next call is checked for a clone
+                # The peer will reconnect, and its next handshake is checked for a clone.
+                raise ConnectionResetError
             self._linked.clear()
             await self._linked.wait()
 
@@ -486,9 +505,10 @@ class PeerTransport:
         inbox = _Inbox(self, hello)
         self._inboxes.append(inbox)
         try:
-            self.check_directories()  # the members may have changed since the handshake
+            # The members and the link may have changed since the handshake.
+            self.check_directories()
             link = self.links.get(hello.node_id)
-            if link is not None:  # and so may the link
+            if link is not None:
                 self._drop_other_processes(link)
             await connection.attach_protocol(inbox)
             raise await inbox.ended

@@ -26,7 +26,7 @@ from raftkv_consensus_pysyncobj.raft_state import Raft
 from raftkv_consensus_pysyncobj.reads import handle_read, read_index
 from raftkv_consensus_pysyncobj.replication import Replicator
 from raftkv_consensus_pysyncobj.rollback_detection import RollbackDetector
-from raftkv_consensus_pysyncobj.shared_state import RaftNode
+from raftkv_consensus_pysyncobj.shared_state import RUNNING, RaftNode
 from raftkv_consensus_pysyncobj.snapshot_transfer import SnapshotTransfer
 from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault, NotApplied, RequestError, Unavailable
@@ -91,10 +91,10 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.peers.is_member = lambda peer: peer in self.membership.latest
 
         self._handlers: Mapping[type[Any], Callable[[str, Any], object]]
-        self._reported: tuple[Any, ...] = ()
+        self._reported_election_state: tuple[Any, ...] = ()
         """The role, term and leader last reported to the node."""
         self._step_is_due = False
-        self._time_passed = False
+        self._has_timer_fired = False
         self._ticks_fast = False
         self._applied = 0
         """Committed entries up to this index have been applied."""
@@ -102,14 +102,15 @@ class PySyncObjConsensus(RaftNode, Consensus):
         """Whether a background task is applying the entries that did not fit the first batch."""
         self._trim_to = 0
         """The index of the last `trim` while lagging members still need some of its entries; otherwise 0."""
-        self._stepping_down = False
+        self._is_stepping_down = False
         """Whether this node is transferring leadership because it may not lead."""
 
     # ---------------------------------------------------------------- lifecycle
 
     async def ask_before_bootstrap(self, members: Sequence[Member]) -> bool:
         if self.log.last_index:
-            return False  # an earlier bootstrap was interrupted after its first entry
+            # An earlier bootstrap was interrupted after its first entry.
+            return False
         self.peers.handshaker.closed_reason = f"{self.me} is starting"
         await self.peers.listen()
         return await self.bootstrap_check.run(members)
@@ -127,18 +128,21 @@ class PySyncObjConsensus(RaftNode, Consensus):
         if log.last != base and log.last_index <= base.index:
             log.reset(base)
         elif log.last_index > base.index:
-            return  # an earlier bootstrap was interrupted after its first entry
+            # An earlier bootstrap was interrupted after its first entry.
+            return
 
         term = max(1, base.term)
         log.set_state(term, self.me)
         directories = self.bootstrap_check.directories
-        if base.index:  # every member writes this entry itself, so it holds only configuration that all members share
+        # Every member writes this entry itself, so it may hold only configuration that all members share.
+        if base.index:
             directories = {member.node_id: member.directory_id for member in members}
 
         state = encode_members({member.node_id: member.address for member in members}, directories)
         first = Entry(base.index + 1, term, EntryKind.CONFIG, state)
         log.append([first])
-        self.membership.observe(first)  # peers may ask for the members while the disk writes
+        # Peers may request the members while the entry is being synced.
+        self.membership.observe(first)
         await log.wait_flushed()
 
     async def start(self, machine: Machine) -> None:
@@ -181,18 +185,19 @@ class PySyncObjConsensus(RaftNode, Consensus):
             Question: lambda peer, asked: self.context.spawn(self._serve_member(peer, asked), "answer for a peer"),
         }
         self.log.on_synced = self._on_synced
-        self.peers.on_connected = self._connected
+        self.peers.on_connected = self._on_link_changed
         self.peers.on_message = self._received
         self.peers.on_message_part = self._received_part
         self.peers.on_inbound = self._on_inbound
         self.peers.on_snapshot = self.snapshots.receive
 
-        self._role = "follower"  # means "running": the election knows whether this node leads
+        self._role = RUNNING
         # A sole member may use any address, and a member with only the first entry has no clone yet.
         if self.others() and self.log.last_index > 1:
             self.dial_addresses.check_own_address()
 
-        await self.peers.listen()  # peers connect back when they are called, perhaps only once
+        # Listen before dialling: a peer that is dialled connects back, perhaps only once.
+        await self.peers.listen()
         if self.dial_addresses.unverified_address:
             self.context.spawn(self._verify_own_address(), "own address")
 
@@ -201,35 +206,39 @@ class PySyncObjConsensus(RaftNode, Consensus):
         election.reset_timer()
         self.context.spawn(self._run_ticks(), "ticks")
         self.context.spawn(self._save_marks_loop(), "marks")
-        self.start_fast_ticks()  # for waits from before the start
+        # Tasks may have begun to wait before the start.
+        self.start_fast_ticks()
         self._report_role()
 
     async def stop(self, *, transfer: bool, deadline_s: float) -> None:
-        """Transfer leadership if asked to, end all waits and requests, and close the connections and the log."""
+        """Shut the Raft engine down within `deadline_s` seconds. With `transfer`, a leader hands over first."""
         if transfer and self.leads and self.others():
-            with suppress(RequestError):  # without a successor, the other members hold an election
+            # If the transfer fails, the other members hold an election.
+            with suppress(RequestError):
                 await self.confchange.transfer(None, min(STEP_DOWN_TIMEOUT_S, deadline_s / 2))
 
-        started = self._role != "starting"
+        had_started = self._role != "starting"
         self._role = "stopped"
-        if started:
+        if had_started:
             self.replicator.stop()
             self._report_role()
 
-        for _condition, _deadline, future in self._waits:
-            if not future.done():
-                future.set_result(False)
-
-        for _peer, answer in self._pending.values():
-            if not answer.done():
-                answer.set_result(None)
-
+        self._abort_waits_and_calls()
         self.peers.close()
         self.log.close(deadline_s)
         try:
             await self.peers.with_timeout(self.rollback.save(), deadline_s / 4)
         except PeerError:
             self.context.logger.warning("cannot save the rollback detection state", reason="disk I/O timed out")
+
+    def _abort_waits_and_calls(self) -> None:
+        """Make every waiting `until` return False, and every waiting `call` return None."""
+        for _condition, _deadline, future in self._waits:
+            if not future.done():
+                future.set_result(False)
+        for _peer, response in self._pending_calls.values():
+            if not response.done():
+                response.set_result(None)
 
     def _stop_participating(self, reason: str) -> None:
         """Stop the node, and neither vote nor change the log until it has exited."""
@@ -280,7 +289,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
     async def _tick_within(self, limit_s: float) -> None:
         left = self.replicator.next_deadline - self.context.clock.monotonic()
         await self.context.clock.sleep(min(limit_s, max(0.0, left)) + TIMER_S)
-        self._time_passed = True
+        self._has_timer_fired = True
         self.wake()
 
     def wake(self) -> None:
@@ -289,14 +298,14 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self._loop.call_soon(self._step)
 
     def _step(self) -> None:
-        """Do all pending work once: timeouts, applying, and as the leader, replication."""
+        """Do the Raft engine's pending work once: handle timeouts, apply entries and, as the leader, replicate."""
         self._step_is_due = False
         if self._role == "stopped":
             return
 
         try:
-            if self._time_passed:
-                self._time_passed = False
+            if self._has_timer_fired:
+                self._has_timer_fired = False
                 self._tick()
 
             self._advance()
@@ -304,11 +313,13 @@ class PySyncObjConsensus(RaftNode, Consensus):
             if not self.raft.leads:
                 return
 
-            if not replicator.may_lead and not self._stepping_down:
-                self._stepping_down = True
+            if not replicator.may_lead and not self._is_stepping_down:
+                # This node's data was found to be faulty, so another member must lead.
+                self._is_stepping_down = True
                 self.context.spawn(self._give_up_leadership(), "handing over")
 
-            if replicator.unsent:
+            # A round of messages to all followers also carries the commit index.
+            if replicator.is_round_due:
                 replicator.begin_round()
             elif self.raft.commit != replicator.sent_commit:
                 replicator.send_commit()
@@ -331,7 +342,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         A background task applies any further batches.
         """
         raft = self.raft
-        if raft.election.state != self._reported:
+        if raft.election.state != self._reported_election_state:
             self._report_role()
         if raft.commit > self._applied and not self._is_applying and self._apply_batch():
             self._is_applying = True
@@ -343,41 +354,46 @@ class PySyncObjConsensus(RaftNode, Consensus):
         """After a log sync, commit what the leader can; a follower schedules applying its synced entries."""
         if self.raft.leads:
             try:
-                self.replicator.advance_commit()  # acknowledgements that were ahead of this disk count now
+                # Followers' acknowledgements that were ahead of this node's disk count now.
+                self.replicator.advance_commit()
                 self._advance()
             except Exception as error:  # noqa: BLE001 - `fail` logs it
                 self.replicator.fail("a sync of the log", error)
         elif self.raft.commit > self._applied:
-            self.wake()  # acknowledgements to the leader leave before entries are applied
+            # Applying in a later step lets the acknowledgement to the leader leave first.
+            self.wake()
 
     def _apply_batch(self) -> bool:
         """Apply one batch of entries that are committed and synced on this node; return whether more are left."""
         raft = self.raft
         machine = self.machine
-        before = machine.applied.index
-        end = min(raft.commit, self.log.synced_index)
-        self._applied = before
-        if before >= end or self.replicator.installing:
+        applied_index = machine.applied.index
+        last_applicable = min(raft.commit, self.log.synced_index)
+        self._applied = applied_index
+        if applied_index >= last_applicable or self.replicator.installing_snapshot:
             return False
         if not machine.room:
+            # The state machine's buffer is full, so the caller must wait and try again.
             return True
 
-        entries = self.log.read(before + 1, APPLY_BATCH_BYTES)
-        if entries[-1].index > end:
-            entries = [entry for entry in entries if entry.index <= end]
+        entries = self.log.read(applied_index + 1, APPLY_BATCH_BYTES)
+        if entries[-1].index > last_applicable:
+            entries = [entry for entry in entries if entry.index <= last_applicable]
 
         for entry in entries:
             if entry.kind == EntryKind.CONFIG:
                 machine.set_engine_state(entry.data, Position(entry.index, entry.term))
                 self.membership.applied(entry.index)
 
-        machine.apply(before, entries)
+        machine.apply(applied_index, entries)
         self._applied = entries[-1].index
         if raft.leads and raft.followers:
-            self.wake()  # notify the followers after the local waiters
-        elif raft.leads and not self._alone:
+            # The next step sends the commit index to the followers, after local clients have been served.
+            self.wake()
+        elif raft.leads and not self._is_only_member:
+            # A leader counts as the only member once it has applied its first entry and the latest membership.
             self.report_alone()
-        return self._applied < end
+        return self._applied < last_applicable
 
     async def _apply_rest(self) -> None:
         """Apply the remaining entries, letting other tasks run in between."""
@@ -385,7 +401,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
             if not self.machine.room:
                 await self.machine.wait_for_room()
             elif self.machine.applied.index != self._applied:
-                return  # applying failed, and the state machine has called `fatal`
+                # Applying failed, and the state machine has called `fatal`.
+                return
             else:
                 self._check_waits()
                 await self.context.clock.sleep(0)
@@ -394,7 +411,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
     def _report_role(self) -> None:
         """Report role, term and leader to the node."""
         raft = self.raft
-        self._reported = raft.election.state
+        self._reported_election_state = raft.election.state
         role = self._role if self._role == "stopped" else raft.election.role
         leader = None if role == "stopped" else raft.election.leader
         self.snapshots.on_leader_change(leader)
@@ -415,7 +432,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         boottime = self.context.clock.boottime
         late_at = boottime() + timeout_s
         leader = await self.find_leader(deadline)
-        if boottime() >= late_at:  # this node was suspended, and its client may have written a newer value elsewhere
+        # This node was suspended, and its client may have written a newer value through another node.
+        if boottime() >= late_at:
             raise Unavailable("no leader was found in time; retry")
         if leader == self.me:
             return self.append(EntryKind.COMMAND, entry)
@@ -423,7 +441,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     def place(self, entry: bytes) -> Position | None:
         """Append an entry at once if this node leads; otherwise return None, and `submit` handles it."""
-        if self._role != "follower" or not self.raft.leads or self.transferring:  # "follower" here means running
+        if self._role != RUNNING or not self.raft.leads or self.transferring:
             return None
         try:
             check_entry(entry)
@@ -437,30 +455,42 @@ class PySyncObjConsensus(RaftNode, Consensus):
     # ---------------------------------------------------------------- called by the peer transport
 
     def _received(self, peer: str, message: Message) -> None:
-        """Handle a peer's message, then apply what it committed: at once as the leader, else in the next step."""
+        """Dispatch a peer's Raft message, then apply newly committed entries and wake any waiting tasks."""
         if self._role == "stopped":
             return
         try:
             self._handlers[type(message)](peer, message)
             if self.raft.leads:
+                # Clients are waiting for the commit, so the leader acts at once.
                 self._advance()
-            elif self.raft.commit > self._applied or self._waits or self.raft.election.state != self._reported:
-                self.wake()  # handle the batch's other messages first: on a follower, no request waits for a majority
+            elif (
+                self.raft.commit > self._applied
+                or self._waits
+                or self.raft.election.state != self._reported_election_state
+            ):
+                # A follower defers the work to its next step, to handle the other messages of this batch first.
+                self.wake()
         except Exception as error:  # noqa: BLE001 - `fail` logs it
             self.replicator.fail(f"a message from {peer}", error)
 
     def _received_part(self, peer: str) -> None:
         heartbeat = self.replicator.substitute_heartbeat(peer)
         if heartbeat is not None:
-            self.peers.on_message(peer, heartbeat)  # which `_stop_participating` disables
+            # The call goes through `peers.on_message`, because `_stop_participating` disables that callback.
+            self.peers.on_message(peer, heartbeat)
 
     def _on_response(self, peer: str, answer: Answer) -> None:
-        asked = self._pending.get(answer.id if answer.id >= 0 else ~answer.id)  # see MembersAsked
-        if asked is not None and asked[0] == peer and not asked[1].done():
-            asked[1].set_result(answer)
+        # A request for a node's description travels with its id inverted; see `MembersAsked`.
+        request_id = answer.id if answer.id >= 0 else ~answer.id
+        call = self._pending_calls.get(request_id)
+        if call is None:
+            return
+        called_peer, response = call
+        if called_peer == peer and not response.done():
+            response.set_result(answer)
 
-    def _connected(self, peer: str, connected: bool) -> None:
-        """Handle a link that has opened or closed. Requests to a lost peer end without a response."""
+    def _on_link_changed(self, peer: str, connected: bool) -> None:
+        """Update the Raft state after the outbound connection to a peer has opened or closed."""
         if self._role == "stopped":
             return
         self.raft.set_connected(peer, connected)
@@ -468,16 +498,19 @@ class PySyncObjConsensus(RaftNode, Consensus):
             link = self.peers.links[peer]
             self.rollback.record_link(peer, link.address, link.process)
             self.record_meeting(link)
-
-        if not connected:
+        else:
             if peer == self.raft.election.leader:
                 self._hurry_election(peer)
-            self.rollback.collect()  # update the marks now: they can only be derived within the current term
-            for asked, future in self._pending.values():
-                if asked == peer and not future.done():
-                    future.set_result(None)
-
+            # What the peer has synced can only be recorded within the current term, which may be about to end.
+            self.rollback.collect()
+            self._abort_calls_to(peer)
         self.send_soon()
+
+    def _abort_calls_to(self, peer: str) -> None:
+        """Make every `call` that waits for a response from `peer` return None."""
+        for called_peer, response in self._pending_calls.values():
+            if called_peer == peer and not response.done():
+                response.set_result(None)
 
     def _hurry_election(self, leader: str) -> None:
         """Shorten the election timeout after the leader disconnects.
@@ -498,7 +531,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self._advertised = {each: at for each, at in self._advertised.items() if each in self.peers.links}
         self._advertised[node_id] = address
         self._confirm_own_address()
-        if node_id not in self.adding:  # `add_member` names the address of a new member
+        # A node that is being added already has a link, to the address given to `add_member`.
+        if node_id not in self.adding:
             self.link(node_id)
 
     async def _verify_own_address(self) -> None:
@@ -574,31 +608,36 @@ class PySyncObjConsensus(RaftNode, Consensus):
     # ---------------------------------------------------------------- the rest
 
     def status(self) -> ConsensusStatus:
+        """Return this node's Raft role, log position and metrics, and any problems found with its peers."""
+        log = self.log
         if self._role == "starting":
-            return ConsensusStatus(self._role, self.log.term, None, 0, self.log.last_index, self.log.figures())
+            # `self.raft` does not exist yet, so there is no leader and no commit index.
+            return ConsensusStatus(self._role, log.term, None, 0, log.last_index, log.figures())
+
         raft = self.raft
-        role: Role = self._role if self._role == "stopped" else raft.election.role
-        metrics = {**self.log.figures(), **self.statuses.metrics()}
-        leader = None if role == "stopped" else raft.election.leader
-        reason = "" if leader is not None else self._explain_no_leader()
-        refusals = {node_id: link.refusal for node_id, link in self.peers.links.items()}
+        is_stopped = self._role == "stopped"
+        role: Role = "stopped" if is_stopped else raft.election.role
+        metrics = {**log.figures(), **self.statuses.metrics()}
+        leader = None if is_stopped else raft.election.leader
+        why_no_leader = self._explain_no_leader() if leader is None else ""
+        connection_errors = {node_id: link.refusal for node_id, link in self.peers.links.items()}
         findings = (
             *self.rollback.findings(),
             *self.clones.findings(),
             *self.dial_addresses.findings(),
-            *self.peers.handshaker.findings(refusals),
+            *self.peers.handshaker.findings(connection_errors),
         )
-        return ConsensusStatus(role, raft.term, leader, raft.commit, self.log.last_index, metrics, reason, findings)
+        return ConsensusStatus(role, raft.term, leader, raft.commit, log.last_index, metrics, why_no_leader, findings)
 
     def _explain_no_leader(self) -> str:
-        """Explain why no leader is known. If this member lost its disk, the message includes the remedy."""
+        """Return a message for the operator that explains why this node knows no leader; "" if there is no clue."""
         awaited = self.rollback.awaited_witnesses()
         if awaited:
             return f"it does not vote until it has checked its log against {', '.join(awaited)}"
 
-        # A failed handshake, whose error begins with the peer's id, is more informative than a closed port.
-        links = sorted(self.peers.links.values(), key=lambda link: not link.refusal.startswith(f"{link.node_id} "))
-        if not links and not self.membership.latest:
+        links = list(self.peers.links.values())
+        is_waiting_to_join = not links and not self.membership.latest
+        if is_waiting_to_join:
             refusal = self.peers.handshaker.refusal
             if refusal:
                 return f"a connection from a member was refused: {refusal}"
@@ -609,11 +648,22 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
         if links and all(link.connected for link in links):
             return "the other members are reachable and are electing a leader"
-        return next((f"{link.node_id} is unreachable: {link.refusal}" for link in links if link.refusal), "")
+        return self._describe_unreachable_peer()
+
+    def _describe_unreachable_peer(self) -> str:
+        """Return the most informative error among the connections to peers, or "" if none has failed."""
+        failed_links = [link for link in self.peers.links.values() if link.refusal]
+        if not failed_links:
+            return ""
+        # A failed handshake, whose error begins with the peer's id, is more informative than a closed port.
+        failed_handshakes = (link for link in failed_links if link.refusal.startswith(f"{link.node_id} "))
+        reported = next(failed_handshakes, failed_links[0])
+        return f"{reported.node_id} is unreachable: {reported.refusal}"
 
     def refuse_to_lead(self, reason: str) -> None:
         self.context.logger.warning("this node will not campaign for leadership: its data is faulty", reason=reason)
-        if self.started:  # during `raftkv recover` the log is only read, and there is no leader
+        # During `raftkv recover` the engine is not started, and only its log is read.
+        if self.started:
             self.replicator.may_lead = False
             self.wake()
 
@@ -626,11 +676,12 @@ class PySyncObjConsensus(RaftNode, Consensus):
     async def _give_up_leadership(self) -> None:
         """Give up leadership because this node must not lead: transfer it, or step down if that fails."""
         term = self.raft.term
-        with suppress(RequestError):  # without a successor, the other members hold an election
+        # If the transfer fails, the other members hold an election.
+        with suppress(RequestError):
             await self.confchange.transfer(None, STEP_DOWN_TIMEOUT_S)
         if self.leads_in(term):
             self.raft.election.step_down(term)
-        self._stepping_down = False
+        self._is_stepping_down = False
 
     def trim(self, index: int) -> None:
         trimmable = self.snapshots.trimmable(index)

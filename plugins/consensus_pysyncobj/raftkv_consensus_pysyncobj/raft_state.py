@@ -75,16 +75,18 @@ class Raft:
             self.followers[node_id].connected = connected
 
     def set_members(self, me: str, members: Collection[str]) -> None:
-        """Set the members that vote from now on."""
+        """Make `members` the voters, and start or stop tracking each one's replication progress accordingly."""
         self.election.set_members(members)
-        for voter in self.voters:
-            if voter.node_id not in members:
-                del self.followers[voter.node_id]
-        others = [node_id for node_id in members if node_id != me]
-        for node_id in others:
-            if node_id not in self.followers:  # a member that was a learner has some of the log
-                self._track(node_id, self._log.last_index + 1)
-        self.voters = [self.followers[node_id] for node_id in others]
+        removed_voters = [voter for voter in self.voters if voter.node_id not in members]
+        for voter in removed_voters:
+            del self.followers[voter.node_id]
+
+        peers = [node_id for node_id in members if node_id != me]
+        for node_id in peers:
+            # Existing voters and promoted learners keep their progress.
+            if node_id not in self.followers:
+                self._track(node_id, next_index=self._log.last_index + 1)
+        self.voters = [self.followers[node_id] for node_id in peers]
 
     def add_learner(self, node_id: str) -> None:
         """Replicate to a new node from the start, because it may have a different disk than before."""

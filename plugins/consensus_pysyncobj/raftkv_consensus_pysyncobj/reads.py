@@ -20,7 +20,10 @@ RETRY_INTERVAL_S: Final = 0.05
 
 
 async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
-    """Return the index that a read must see; see `Consensus.read_index`."""
+    """Get from the leader the log index that must be applied before a read is served (Raft's ReadIndex).
+
+    Retries until the monotonic time `deadline`: after a short backoff, or as soon as the leader changes.
+    """
     while True:
         leader = await engine.find_leader(deadline)
         term = engine.raft.term
@@ -34,7 +37,7 @@ async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
             return await _request_index(engine, leader, level, deadline, leader_changed)
         except Unavailable:
             await engine.until(leader_changed, min(deadline, engine.deadline(RETRY_INTERVAL_S)))
-            if engine.deadline(0) >= deadline:
+            if engine.context.clock.monotonic() >= deadline:
                 raise
 
 
@@ -59,14 +62,15 @@ async def _request_index(
 
 
 async def _confirm_index(engine: RaftNode, level: Level, deadline: float, confirmed_by: str = "") -> int:
-    """Confirm leadership, and return the read index.
+    """Confirm that this node still leads, and return its commit index as the read index. Raises Unavailable.
 
-    The peer `confirmed_by` was in this term after the read began.
+    `confirmed_by` is a peer known to have been in this leader's term after the read began, or "".
     """
     raft = engine.raft
     rounds = engine.rounds
     term = engine.raft.term
     if raft.commit < raft.term_start:
+        # A new leader's commit index may be out of date until the first entry of its term is committed.
         await engine.until(lambda: not engine.leads_in(term) or raft.commit >= raft.term_start, deadline)
     if not engine.leads_in(term) or raft.commit < raft.term_start:
         raise Unavailable("the new leader has not committed an entry yet; retry")
@@ -77,7 +81,7 @@ async def _confirm_index(engine: RaftNode, level: Level, deadline: float, confir
     if level == "lease" and rounds.has_lease():
         return index
 
-    # begin at once: waiting for the next event loop iteration would delay the read
+    # Otherwise a majority must acknowledge a round of heartbeats that was sent after the read began.
     engine.replicator.begin_read_round()
     read_round = raft.round
     await engine.until(lambda: not engine.leads_in(term) or rounds.quorum_round() >= read_round, deadline)
@@ -87,16 +91,18 @@ async def _confirm_index(engine: RaftNode, level: Level, deadline: float, confir
 
 
 async def handle_read(engine: RaftNode, peer: str, message: ReadIndex) -> None:
-    """Handle a read from a peer that believes this node is the leader."""
+    """Respond to a follower's ReadIndex request with the confirmed commit index, or with the reason for a refusal."""
     index = 0
     refused = ""
     try:
         if not engine.leads:
             raise Unavailable(f"{engine.me} is no longer the leader")
         level: Level = "lease" if message.lease else "linearizable"
+        # A request that carries the current term already counts as this peer's confirmation of the leader.
         confirmed_by = peer if message.term == engine.raft.term else ""
-        index = await _confirm_index(engine, level, engine.deadline(message.timeout_ms / 1_000), confirmed_by)
+        deadline = engine.deadline(message.timeout_ms / 1_000)
+        index = await _confirm_index(engine, level, deadline, confirmed_by)
     except RequestError as error:
         refused = str(error)
 
-    engine.send(peer, Answer(message.id, index, 0, refused, ""))
+    engine.send(peer, Answer(message.id, index, term=0, refused=refused, code=""))

@@ -74,8 +74,8 @@ class Replicator(Votes):
         self._heartbeat_s = settings.heartbeat_ms / 1_000
         self._queued_bytes = queued_bytes
         self._queue_bytes_max = settings.send_buffer_bytes
-        self._needs_snapshot = needs_snapshot
-        self._changed = changed
+        self._start_snapshot = needs_snapshot
+        self._wake_engine = changed
         self._fatal = fatal
         self.marks_due = False
         """Whether the next round carries the marks."""
@@ -88,10 +88,10 @@ class Replicator(Votes):
         self.round_trips = 0
         self.round_trips_s = 0.0
         """Total time from the start of rounds to each follower's first response."""
-        self.unsent = False
+        self.is_round_due = False
         """Whether a round is due because there are unsent entries."""
         self.sent_commit = 0
-        self._led_by: tuple[Any, ...] = ()
+        self._followed_leader: tuple[Any, ...] = ()
         """The leader and term being followed, and the election's `state` after it learned of them."""
         self._matched_term = self._matched_index = 0
         """This log is known to match that of the leader of `_matched_term`, up to `_matched_index`."""
@@ -147,26 +147,31 @@ class Replicator(Votes):
     # ---------------------------------------------------------------- entries
 
     def _on_append(self, peer: str, append: Append) -> None:
-        """As a follower, append the leader's entries, and acknowledge them once they are synced."""
+        """Handle Raft's AppendEntries as a follower: store the entries, and acknowledge them once they are synced.
+
+        An `Ack` with `matched=False` and `index=0` only tells the leader that this node is alive.
+        """
         if not self._follow(peer, append.term):
             return
         log = self._log
         raft = self.raft
         entries = append.entries
-        raft.synced[peer] = append.term, append.commit  # a leader commits only what it has synced
+        # Rollback detection tracks what each member has synced, and a leader commits only what it has synced.
+        raft.synced[peer] = append.term, append.commit
         if append.marks:
             self._rollback.merge(peer, append.marks)
 
-        if self.installing:  # only a sign of life: no entries are accepted while a snapshot is installed
-            self._send(peer, Ack(append.term, append.round, False, 0))
+        if self.installing_snapshot:
+            self._send(peer, Ack(append.term, append.round, matched=False, index=0))
             return
 
-        end = append.prev_index + len(entries)  # entries after this may exist here, and stay
-        if (append.prev_index, append.prev_term) != log.last:  # otherwise all of them are new
-            new = self._resolve_conflicts(peer, append)
-            if new is None:
+        last_sent_index = append.prev_index + len(entries)
+        continues_log = (append.prev_index, append.prev_term) == log.last
+        if not continues_log:
+            missing_entries = self._resolve_conflicts(peer, append)
+            if missing_entries is None:
                 return
-            entries = new
+            entries = missing_entries
 
         if entries:
             log.append(entries)
@@ -174,49 +179,59 @@ class Replicator(Votes):
                 if entry.kind == EntryKind.CONFIG:
                     raft.on_config(entry)
 
-        if self._matched_term != append.term:  # within its term a leader only appends, so matched entries stay
+        if self._matched_term != append.term:
+            # What matched the previous leader's log may not match this leader's.
             self._matched_term = append.term
             self._matched_index = 0
+        self._matched_index = max(last_sent_index, self._matched_index)
+        raft.commit = max(raft.commit, min(append.commit, last_sent_index))
 
-        self._matched_index = max(end, self._matched_index)
-        raft.commit = max(raft.commit, min(append.commit, end))
-        if log.waiting_s > self._election_max_s / 4:  # a sign of life that does not wait for the slow disk
-            self._send(peer, Ack(append.term, append.round, False, 0))
-
-        ack = self._newest_ack = Ack(append.term, append.round, True, end)
+        if log.waiting_s > self._election_max_s / 4:
+            # The disk is slow, and the leader would take a late acknowledgement for a dead follower.
+            self._send(peer, Ack(append.term, append.round, matched=False, index=0))
+        ack = self._newest_ack = Ack(append.term, append.round, True, last_sent_index)
         self._once_synced(partial(self._acknowledge, peer, ack))
 
     def _resolve_conflicts(self, peer: str, append: Append) -> list[Entry] | None:
-        """Truncate conflicting entries, and return the received entries that the log lacks.
+        """Run Raft's log consistency check: truncate conflicting entries, and return the new ones in `append`.
 
-        Returns None if they cannot be appended.
+        Returns None if the append is rejected. A conflict with a committed entry means that the logs have diverged.
         """
         log = self._log
         raft = self.raft
-        prev = append.prev_index
-        already_present = 0
-        committed = max(raft.commit, raft.earlier_commit)
-        lacks_prev = prev > log.last_index or (prev >= log.base.index and log.term_at(prev) != append.prev_term)
-        if lacks_prev:
-            if prev <= committed:
-                self._rollback.refuse_divergence(peer, prev)
+        prev_index = append.prev_index
+        committed_index = max(raft.commit, raft.earlier_commit)
+        if not self._has_entry(prev_index, append.prev_term):
+            if prev_index <= committed_index:
+                self._rollback.refuse_divergence(peer, prev_index)
             else:
-                self._send(peer, Ack(append.term, append.round, False, self._conflict_index(prev)))
+                resend_from = self._conflict_index(prev_index)
+                self._send(peer, Ack(append.term, append.round, matched=False, index=resend_from))
             return None
 
-        for index, term, _kind, _data in append.entries:
-            if index > log.base.index and log.term_at(index) != term:
-                break
-            already_present += 1
-
-        new = append.entries[already_present:]
-        if new and new[0].index <= committed:
-            self._rollback.refuse_divergence(peer, new[0].index)
+        new_entries = self._skip_known_entries(append.entries)
+        if not new_entries:
+            return []
+        first_new_index = new_entries[0].index
+        if first_new_index <= committed_index:
+            self._rollback.refuse_divergence(peer, first_new_index)
             return None
+        if first_new_index <= log.last_index:
+            raft.truncate(first_new_index)
+        return new_entries
 
-        if new and new[0].index <= log.last_index:
-            raft.truncate(new[0].index)
-        return new
+    def _has_entry(self, index: int, term: int) -> bool:
+        """Return whether the log has this entry. A trimmed entry counts as present, because it was committed."""
+        log = self._log
+        return index <= log.last_index and (index < log.base.index or log.term_at(index) == term)
+
+    def _skip_known_entries(self, entries: list[Entry]) -> list[Entry]:
+        """Return `entries` from the first one that is neither trimmed from the log nor present in it."""
+        log = self._log
+        for offset, entry in enumerate(entries):
+            if entry.index > log.base.index and log.term_at(entry.index) != entry.term:
+                return entries[offset:]
+        return []
 
     def _acknowledge(self, peer: str, ack: Ack) -> None:
         """Acknowledge synced entries to the leader, unless a newer acknowledgement is ready and covers them."""
@@ -248,31 +263,34 @@ class Replicator(Votes):
         if raft.leads:
             return Ack(raft.term, 0, False, 0)
         is_due = self._context.clock.monotonic() >= self._election.heard_at + self._heartbeat_s
-        return Beat(raft.term, 0) if is_due and self._led_by[:2] == (peer, raft.term) else None
+        return Beat(raft.term, 0) if is_due and self._followed_leader[:2] == (peer, raft.term) else None
 
     def _on_commit(self, peer: str, commit: Commit) -> None:
         raft = self.raft
-        if self._led_by == (peer, commit.term, self._election.state) and self._matched_term == commit.term:
+        if self._followed_leader == (peer, commit.term, self._election.state) and self._matched_term == commit.term:
             raft.commit = max(raft.commit, min(commit.index, self._matched_index))
             raft.synced[peer] = commit.term, commit.index
 
     def _follow(self, peer: str, term: int) -> bool:
-        """Follow a peer that claims to lead in `term`; return whether the claim is valid."""
+        """Accept a peer as the Raft leader of `term`, and record the contact. Return False for an invalid claim."""
         raft = self.raft
         clock = self._context.clock
-        if self._led_by != (peer, term, self._election.state):  # otherwise the election would learn nothing new
+        is_already_followed = self._followed_leader == (peer, term, self._election.state)
+        if not is_already_followed:
             if term < raft.term:
                 self._send(peer, Newer(raft.term))
                 return False
             if raft.leads and term == raft.term:
+                # Raft allows one leader per term, so the peer is a clone of a member, or safety is already lost.
                 if not self._rollback.reject_if_clone(peer):
                     self._fatal(f"two leaders in term {term}: this node and {peer}")
                 return False
-            self._takeover = False
+            self._is_transfer_election = False
             self._election.follow(peer, term)
-            self._led_by = peer, term, self._election.state
+            self._followed_leader = peer, term, self._election.state
 
-        self._heard_at = clock.boottime()
+        # The leader's read lease runs on boot time, and the election timer on monotonic time.
+        self._leader_heard_at = clock.boottime()
         self._election.heard_at = clock.monotonic()
         return True
 
@@ -304,37 +322,41 @@ class Replicator(Votes):
             raft.on_config(entry)
 
         if raft.followers:
-            if self.throttle.buckets:  # a member is catching up, and new writes add to its allowance
+            # A member is catching up, and new writes add to its allowance.
+            if self.throttle.buckets:
                 self.throttle.written(len(data))
-            self.unsent = True
-            self._changed()
+            self.is_round_due = True
+            self._wake_engine()
 
         return position
 
     def begin_round(self) -> None:
-        """Send every follower the entries that it lacks, or a heartbeat if it lacks none or must wait."""
+        """Send every connected follower the entries that it lacks, or a heartbeat if it lacks none or must wait."""
         raft = self.raft
         clock = self._context.clock
-        self.unsent = False
-        self.sent_commit = raft.commit  # the messages below carry it
+        self.is_round_due = False
+        self.sent_commit = raft.commit
         raft.sent_at = clock.monotonic()
         self._next_round()
         append = None
-        size = 0
+        size_bytes = 0
         for peer, follower in raft.followers.items():
             if not follower.connected:
                 continue
-            # Flow control can only hold back a follower that has unacknowledged entries or is behind.
-            if (follower.inflight_bytes or follower.next <= raft.commit) and self._must_wait(follower):
-                self.lagging.add(peer)  # serve it once it may be sent more
-                self._send(peer, self._probe(follower) or Beat(raft.term, raft.round))
+            # This cheap test saves the flow control check for a follower that is up to date.
+            is_behind = follower.inflight_bytes or follower.next <= raft.commit
+            if is_behind and self._is_flow_controlled(follower):
+                self.lagging.add(peer)
+                self._send(peer, self._build_probe(follower) or Beat(raft.term, raft.round))
                 continue
 
-            if append is None or append.prev_index != follower.next - 1:  # most followers lack the same entries
-                append, size = self._build_append(follower.next)
+            # Most followers lack the same entries, so the previous follower's message is reused if it fits.
+            if append is None or append.prev_index != follower.next - 1:
+                append, size_bytes = self._build_append(follower.next)
                 if self.marks_due and append is not None:
+                    # About once a second, the message also lists what each member has synced, to detect rollbacks.
                     append.marks = self._rollback.collect()
-            self._send_append(follower, append, size)
+            self._send_append(follower, append, size_bytes)
 
         self.marks_due = False
 
@@ -353,10 +375,11 @@ class Replicator(Votes):
         """Send the next batch of entries to each lagging follower that flow control no longer holds back."""
         for peer in [peer for peer in self.raft.followers if peer in self.lagging]:
             follower = self.raft.followers[peer]
-            if not self._must_wait(follower):
+            if not self._is_flow_controlled(follower):
                 self.lagging.discard(peer)
                 append, size = self._build_append(follower.next)
-                if follower.connected and (append is None or size):  # it needs a snapshot, or entries
+                needs_snapshot = append is None
+                if follower.connected and (needs_snapshot or size):
                     self._send_append(follower, append, size)
 
     def _build_append(self, first: int) -> tuple[Append | None, int]:
@@ -373,28 +396,33 @@ class Replicator(Votes):
         size = sum([len(entry.data) for entry in entries])
         return Append(raft.term, raft.round, first - 1, prev_term, raft.commit, entries), size
 
-    def _send_append(self, follower: Follower, append: Append | None, size: int) -> None:
-        """Send entries to a follower. Without `append`, it needs a snapshot, and gets a heartbeat meanwhile."""
+    def _send_append(self, follower: Follower, append: Append | None, size_bytes: int) -> None:
+        """Send an AppendEntries message to a follower, and track its entries as in flight until acknowledged.
+
+        `append` is None if the log no longer has the follower's next entry: it gets a heartbeat and a snapshot.
+        """
         peer = follower.node_id
         if append is None:
             self._send(peer, Beat(self.raft.term, self.raft.round))
-            self._needs_snapshot(peer)
+            self._start_snapshot(peer)
             return
 
         if append.entries:
             last_index = append.entries[-1].index
             follower.next = last_index + 1
-            follower.inflight.append((last_index, size))
-            follower.inflight_bytes += size
-            if append.prev_index < self.raft.commit:  # committed entries count as catch-up traffic
-                self.throttle.sent(peer, size)
-            if last_index < self._log.last_index:
+            follower.inflight.append((last_index, size_bytes))
+            follower.inflight_bytes += size_bytes
+            is_catching_up = append.prev_index < self.raft.commit
+            if is_catching_up:
+                self.throttle.sent(peer, size_bytes)
+            has_more_to_send = last_index < self._log.last_index
+            if has_more_to_send:
                 self.lagging.add(peer)
-                self._changed()
+                self._wake_engine()
 
         self._send(peer, append)
 
-    def _probe(self, follower: Follower) -> Append | None:
+    def _build_probe(self, follower: Follower) -> Append | None:
         """Return an empty append to probe a follower with a full in-flight window.
 
         If its entries were lost, nothing else would make it respond.
@@ -406,7 +434,7 @@ class Replicator(Votes):
         assert term is not None
         return Append(self.raft.term, self.raft.round, prev, term, self.raft.commit, [])
 
-    def _must_wait(self, follower: Follower) -> bool:
+    def _is_flow_controlled(self, follower: Follower) -> bool:
         return (
             self._queued_bytes(follower.node_id) > self._queue_bytes_max
             or self._inflight_is_full(follower)
@@ -438,7 +466,11 @@ class Replicator(Votes):
         return wait_s
 
     def _on_ack(self, peer: str, ack: Ack) -> None:
-        """As the leader, record a follower's progress, or go back to where its log matches."""
+        """Handle a follower's response to entries or a heartbeat, as the Raft leader.
+
+        If `ack.matched`, the follower has synced the log up to `ack.index`. Otherwise it needs the entries from
+        `ack.index` on, and an index of 0 only shows that it is alive.
+        """
         raft = self.raft
         if ack.term > raft.term:
             self._election.step_down(ack.term)
@@ -447,9 +479,11 @@ class Replicator(Votes):
         if ack.term != raft.term or not raft.leads or follower is None:
             return
 
-        if follower.acked_round < ack.round <= raft.round:
+        is_first_ack_of_round = follower.acked_round < ack.round <= raft.round
+        if is_first_ack_of_round:
             follower.acked_round = ack.round
             self.round_trips += 1
+            # A round's number is the time at which it was sent.
             self.round_trips_s += self._context.clock.boottime() - ack.round / ROUNDS_PER_SECOND
 
         follower.heard_at = self._context.clock.monotonic()
@@ -458,17 +492,21 @@ class Replicator(Votes):
             follower.acknowledged_at = follower.heard_at
             follower.acknowledged = max(follower.acknowledged, ack.index)
             follower.next = max(follower.next, follower.acknowledged + 1)
+            # Release the acknowledged batches, each a (last index, size) pair, from the flow control window.
             while follower.inflight and follower.inflight[0][0] <= ack.index:
-                _last_index, size = follower.inflight.popleft()
-                follower.inflight_bytes -= size
+                _last_index, size_bytes = follower.inflight.popleft()
+                follower.inflight_bytes -= size_bytes
             if ack.index > raft.commit:
                 self.advance_commit()
-        elif ack.index:  # a rejection, with the index to resend from; without an index, only a sign of life
+        elif ack.index:
             follower.rewind(ack.index)
+        else:
+            return
 
-        if follower.next <= self._log.last_index and (ack.matched or ack.index):
+        has_more_to_send = follower.next <= self._log.last_index
+        if has_more_to_send:
             self.lagging.add(peer)
-            self._changed()
+            self._wake_engine()
 
     def advance_commit(self) -> None:
         """Advance the commit index to the last entry that is durable on a majority, including this leader.

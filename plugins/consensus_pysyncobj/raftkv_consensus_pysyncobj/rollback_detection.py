@@ -46,7 +46,7 @@ class Introduction(msgspec.Struct, array_like=True, frozen=True):
     """The newest committed entry that the receiver must have, known before the receiver read its own `last`."""
 
 
-class _Saved(msgspec.Struct):
+class _SavedState(msgspec.Struct):
     marks: dict[str, Mark] = msgspec.field(default_factory=dict)
     refusal: str = ""
     witness: str = ""
@@ -86,13 +86,13 @@ class RollbackDetector:
         """Processes, with their node ids, that contradicted this log and have not responded at a member's address."""
         self._refusal = Refusal("", "", "")
         """Why this node no longer participates in the cluster."""
-        self._forgotten: list[str] = []
+        self._dismissed_witnesses: list[str] = []
         """Members whose rollback reports were dismissed, and that must be reached before this node votes; "" means
         all.
         """
         self._verified = {self._me}
         """Members reached at their listed addresses since startup."""
-        self._saved = b""
+        self._last_saved_data = b""
         self._save_failed = False
         self._refused: dict[str, Finding] = {}
         self._lost_at = -inf
@@ -114,16 +114,20 @@ class RollbackDetector:
     def _load(self) -> None:
         """Load the saved marks. Raises DataDirectoryError if they show that this node has lost data."""
         try:
-            self._saved = self._context.notes.load()
+            self._last_saved_data = self._context.notes.load()
         except OSError as error:
             self._context.logger.warning("cannot read the rollback detection state; rebuilding it", reason=str(error))
 
-        saved = msgspec.msgpack.decode(self._saved, type=_Saved) if self._saved else _Saved()
+        saved = (
+            msgspec.msgpack.decode(self._last_saved_data, type=_SavedState)
+            if self._last_saved_data
+            else _SavedState()
+        )
         self._marks = saved.marks
-        self._forgotten = saved.forgotten
+        self._dismissed_witnesses = saved.forgotten
         self._engine.dial_addresses.meetings = saved.meetings
         self._refusal = Refusal(saved.refusal, saved.witness, saved.address)
-        loss = self._check_own(self._marks.get(self._me))
+        loss = self._describe_own_loss(self._marks.get(self._me))
         if loss:
             raise DataDirectoryError(
                 f"{loss}. This node detected the data loss itself, so `raftkv forget-witness` cannot help"
@@ -136,9 +140,9 @@ class RollbackDetector:
             return None
 
         confirm(self._refusal)
-        saved = _Saved(
+        saved = _SavedState(
             self._marks,
-            forgotten=[*self._forgotten, self._refusal.witness],
+            forgotten=[*self._dismissed_witnesses, self._refusal.witness],
             meetings=self._engine.dial_addresses.meetings,
         )
         try:
@@ -152,13 +156,16 @@ class RollbackDetector:
 
     def awaited_witnesses(self) -> list[str]:
         """Return the members that this node must reach before it votes, after `raftkv forget-witness`."""
-        if not self._forgotten:
+        if not self._dismissed_witnesses:
             return []
         members = self._engine.membership.latest
-        if not members:  # they were lost with the store
+        # The membership was lost together with the store.
+        if not members:
             return ["the other members"]
         not_reached = members.keys() - self._verified
-        return sorted(not_reached if "" in self._forgotten else not_reached.intersection(self._forgotten))
+        return sorted(
+            not_reached if "" in self._dismissed_witnesses else not_reached.intersection(self._dismissed_witnesses)
+        )
 
     # ---------------------------------------------------------------- learning
 
@@ -178,23 +185,27 @@ class RollbackDetector:
         return node_id == self._me or self._addresses.get(node_id) == self._engine.dial_addresses.listed(node_id)
 
     def collect(self) -> dict[str, Mark]:
-        """Update each member's mark (its newest synced, committed entry), and return a copy of all marks."""
+        """Update each member's mark, and return a copy of all marks by node id.
+
+        A mark is the newest committed entry that a member is known to have synced. Lacking it later proves data loss.
+        """
         raft = self._raft
         if raft is not None:
             raft.synced[self._me] = raft.term, self._log.synced_index
-            for node_id, (term, synced) in raft.synced.items():
-                if not self._is_at_listed_address(node_id):
-                    continue
-                index = min(synced, raft.commit)
-                directory_id, syncs = self._directories.get(node_id, ("", False))
-                # After that term, another leader may have replaced the entries before they were committed.
-                if term != raft.term or not directory_id:
-                    continue
-                entry_term = self._log.term_at(index)
-                if entry_term:
-                    self._advance(node_id, Mark(directory_id, index, entry_term, syncs))
-
+            for node_id, (term, synced_index) in raft.synced.items():
+                # A process at another address may be a clone, and an earlier term's entries may have been replaced.
+                if self._is_at_listed_address(node_id) and term == raft.term:
+                    self._mark_entry(node_id, min(synced_index, raft.commit))
         return dict(self._marks)
+
+    def _mark_entry(self, node_id: str, index: int) -> None:
+        """Advance a member's mark to the entry at `index`, if its data directory and the entry's term are known."""
+        directory_id, syncs = self._directories.get(node_id, ("", False))
+        if not directory_id:
+            return
+        entry_term = self._log.term_at(index)
+        if entry_term:
+            self._advance_mark(node_id, Mark(directory_id, index, entry_term, syncs))
 
     def merge(self, leader: str, marks: Mapping[str, Mark]) -> None:
         """Adopt the `marks` sent by the leader: the newest committed entry that each member is known to have.
@@ -205,27 +216,30 @@ class RollbackDetector:
             return
         for node_id, mark in marks.items():
             if mark.is_synced and node_id != self._me:
-                self._advance(node_id, mark)
+                self._advance_mark(node_id, mark)
 
-    def _advance(self, node_id: str, mark: Mark) -> None:
+    def _advance_mark(self, node_id: str, mark: Mark) -> None:
         known = self._marks.get(node_id)
         if known is None or known.directory_id != mark.directory_id or known.index < mark.index:
             self._marks[node_id] = mark
 
     async def save(self) -> None:
-        """Persist each member's mark (its newest synced, committed entry).
+        """Persist the rollback detection state, such as the newest entry that each member has synced, if it changed.
 
-        A failure only weakens rollback detection, so the node continues.
+        A failure only weakens rollback detection, so it is logged once, and the node continues.
         """
         if self._raft is None:
+            # The saved state is loaded at the start, and must not be overwritten before.
             return
         if not self.awaited_witnesses():
-            self._forgotten = []
+            # This node has reached every peer whose rollback report the operator had dismissed.
+            self._dismissed_witnesses = []
 
-        data = msgspec.msgpack.encode(
-            _Saved(self.collect(), *self._refusal, self._forgotten, self._engine.dial_addresses.meetings)
+        state = _SavedState(
+            self.collect(), *self._refusal, self._dismissed_witnesses, self._engine.dial_addresses.meetings
         )
-        if data == self._saved:
+        data = msgspec.msgpack.encode(state)
+        if data == self._last_saved_data:
             return
 
         try:
@@ -235,7 +249,7 @@ class RollbackDetector:
                 self._context.logger.warning("cannot save the rollback detection state", reason=str(error))
             self._save_failed = True
         else:
-            self._saved = data
+            self._last_saved_data = data
             self._save_failed = False
 
     # ---------------------------------------------------------------- checking
@@ -246,35 +260,45 @@ class RollbackDetector:
     def check_logs(
         self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None, address: str | None
     ) -> str:
-        """Check both sides of a handshake for a log rollback. Return the reason to reject the connection, or "".
+        """Check in a handshake that neither side has lost committed entries. Return why to reject the peer, or "".
 
-        `mark` is the entry that the peer must have. `address` is the one dialled; None for an inbound connection.
+        `mark` is an entry that the peer must have, and `peer.mark` one that this node must have. `peer` is None for
+        an old release. `address` is the one dialled; None for an inbound connection.
         """
         assert self._raft is not None
         self.collect()
-        self._raft.synced.pop(node_id, None)  # an earlier process may have reported it, with other settings
+        # The peer's recorded progress may come from an earlier process, with other sync settings.
+        self._raft.synced.pop(node_id, None)
         process = peer.process if peer else b""
-        loss = self._check_own(peer.mark) if peer else ""
-        if address == self._engine.dial_addresses.listed(node_id):  # the real member, so its report is trusted
+        own_loss = self._describe_own_loss(peer.mark) if peer else ""
+        # A clone has the member's ids too, so only the process at the member's address may stop this node.
+        is_real_member = address == self._engine.dial_addresses.listed(node_id)
+        if is_real_member:
             self.suspects.discard((node_id, process))
-            if loss:
-                self._stop_on_report(node_id, loss)
-        elif loss or (node_id, process) in self.suspects:
+            if own_loss:
+                self._stop_on_report(node_id, own_loss)
+        elif own_loss or (node_id, process) in self.suspects:
             self._reject_possible_clone(node_id, process)
             return (
                 f"{node_id} conflicts with the Raft log of {self._me}, and was not reached at its own member "
                 "address; stop it if it is a clone, else set its address in cluster.members of every node"
             )
 
-        refusal = self._check_peer(node_id, directory_id, mark, peer) or loss
-        if not refusal and self._processes.get(node_id) != process:  # a new process, which is yet to be dialled
-            self._processes[node_id] = process
-            self._addresses.pop(node_id, None)
+        refusal = self._check_peer_log(node_id, directory_id, mark, peer) or own_loss
+        if not refusal:
+            self._admit_process(node_id, process)
         return refusal
 
-    def _check_peer(self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None) -> str:
+    def _admit_process(self, node_id: str, process: bytes) -> None:
+        """Record a peer's current process. A new process has no verified address until this node has dialled it."""
+        if self._processes.get(node_id) != process:
+            self._processes[node_id] = process
+            self._addresses.pop(node_id, None)
+
+    def _check_peer_log(self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None) -> str:
         """Return why a peer is refused if its log ends before its mark; otherwise ""."""
-        if peer is None:  # earlier releases do not say whether they sync
+        # Earlier releases do not report whether they sync.
+        if peer is None:
             self._directories.pop(node_id, None)
             return ""
 
@@ -286,18 +310,20 @@ class RollbackDetector:
             if mark.is_synced and peer.syncs:
                 self._refused[node_id] = _refusal_finding(node_id, mark)
                 return _describe_loss(node_id, mark)
-            self._marks.pop(node_id, None)  # `log.sync = false` permits the loss
+            # `log.sync = false` permits the loss.
+            self._marks.pop(node_id, None)
 
         self._directories[node_id] = directory_id, peer.syncs
         self._refused.pop(node_id, None)
         return ""
 
-    def _check_own(self, mark: Mark | None) -> str:
+    def _describe_own_loss(self, mark: Mark | None) -> str:
         """Return the reason to stop if this node's log lacks the committed entry `mark`, or ""."""
         log = self._log
         if mark is None or mark.directory_id != self._context.identity.directory_id:
             return ""
-        if mark.index < log.base.index or log.term_at(mark.index) == mark.term:  # trimmed, or present
+        # The entry was trimmed, or is present.
+        if mark.index < log.base.index or log.term_at(mark.index) == mark.term:
             return ""
         if mark.is_synced and self._context.syncs:
             return (

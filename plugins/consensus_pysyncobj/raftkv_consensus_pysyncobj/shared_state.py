@@ -21,8 +21,10 @@ from raftkv_consensus_pysyncobj.replication import Replicator
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import ConsensusContext, EntryKind, Machine, Member, Position, Role
 
-__all__ = ["RaftNode"]
+__all__ = ["RUNNING", "RaftNode"]
 
+RUNNING: Final = "follower"
+"""The value of `RaftNode._role` between start and stop. Only the election knows whether the node leads."""
 SILENCE_MIN_S: Final = 2.0
 TIMER_SLACK_S: Final = 0.002
 """Margin added to a deadline's timer, because an event loop that counts in milliseconds may fire it early."""
@@ -64,26 +66,26 @@ class RaftNode(ABC):
         """Number of snapshots installed. An entry covered by one may or may not have been applied; this node cannot
         tell."""
         self._role: Role = "starting"
-        self._alone = False
+        self._is_only_member = False
         self.dial_addresses = DialAddresses(context, self.membership)
         self._advertised: dict[str, str] = {}
         """Addresses that peers gave for themselves when they connected."""
         self._ids = itertools.count(int(context.clock.boottime() * 1e6))
         """Ids of requests. They start from the clock, so that a late response to an earlier process matches none."""
-        self._pending: dict[int, tuple[str, asyncio.Future[Answer | None]]] = {}
+        self._pending_calls: dict[int, tuple[str, asyncio.Future[Answer | None]]] = {}
         self._waits: list[tuple[Callable[[], bool], float, asyncio.Future[bool]]] = []
         self._loop = asyncio.get_running_loop()
 
     @property
     def started(self) -> bool:
-        return self._role == "follower"
+        return self._role == RUNNING
 
     @property
     def leads(self) -> bool:
-        return self._role == "follower" and self.raft.leads
+        return self._role == RUNNING and self.raft.leads
 
     def leads_in(self, term: int) -> bool:
-        return self._role == "follower" and self.raft.leads and self.raft.term == term
+        return self._role == RUNNING and self.raft.leads and self.raft.term == term
 
     # ---------------------------------------------------------------- event processing
 
@@ -112,21 +114,22 @@ class RaftNode(ABC):
         return await future
 
     def _check_waits(self) -> None:
-        """Complete the waits whose condition holds, or whose deadline has passed."""
+        """Wake the tasks that wait in `until`: with True if their condition holds, or False on a timeout."""
         now = self.context.clock.monotonic()
-        left = []
+        still_waiting = []
         for wait in self._waits:
             condition, deadline, future = wait
             if future.done():
+                # The waiting task was cancelled.
                 continue
             if condition():
                 future.set_result(True)
             elif now >= deadline:
                 future.set_result(False)
             else:
-                left.append(wait)
+                still_waiting.append(wait)
 
-        self._waits = left
+        self._waits = still_waiting
 
     def deadline(self, timeout_s: float) -> float:
         return self.context.clock.monotonic() + timeout_s
@@ -135,14 +138,15 @@ class RaftNode(ABC):
 
     def send_soon(self) -> None:
         """As the leader, begin a new round: send every peer the entries that it lacks, or a heartbeat."""
-        self.replicator.unsent = True
+        self.replicator.is_round_due = True
         self.wake()
 
     async def find_leader(self, deadline: float) -> str:
         """Wait for a leader that this node can reach. Raises Unavailable."""
         if self._role in ("starting", "stopped"):
             raise Unavailable(f"the node is {self._role}; retry")
-        while (leader := self._reachable_leader()) is None:  # a message may unset the leader before this task runs
+        # This is a loop because a message may unset the leader again before this task resumes.
+        while (leader := self._reachable_leader()) is None:
             # Wake at the deadline. By the next heartbeat, the node could have reported the write as unknown.
             timer = self._loop.call_later(deadline - self.context.clock.monotonic() + TIMER_SLACK_S, self.wake)
             try:
@@ -154,45 +158,51 @@ class RaftNode(ABC):
         return leader
 
     def _reachable_leader(self) -> str | None:
-        """Return the leader if it can take this node's requests now."""
-        leader = self.raft.election.leader if self._role == "follower" else None
+        """Return the Raft leader's id if it can take this node's requests now, else None."""
+        if self._role != RUNNING:
+            return None
+        leader = self.raft.election.leader
         if leader is None:
             return None
         if leader == self.me:
-            is_reachable = not self.transferring
-        else:
-            is_reachable = leader in self.peers.links and self.peers.links[leader].connected
-        return leader if is_reachable else None
+            # A leader appends nothing while it transfers leadership, so that its successor can catch up.
+            return None if self.transferring else leader
+        is_connected = leader in self.peers.links and self.peers.links[leader].connected
+        return leader if is_connected else None
 
     async def call(
         self,
         peer: str,
-        request: Callable[[int], Message],
+        build_request: Callable[[int], Message],
         deadline: float,
         *,
         give_up: Callable[[], bool] = lambda: False,
         resend_s: float = inf,
     ) -> Answer | None:
-        """Send a request to a peer, and return the response; None if the outcome is unknown.
+        """Send a request to a peer, and return the response; None if there is none by `deadline` or `give_up()`.
 
         The request is sent again after `resend_s`, with exponential backoff. A response to any copy counts, since the
         link may only be slow. Raises Unavailable if nothing was sent.
         """
-        number = next(self._ids)
-        if not self.send(peer, request(number)):
+        request_id = next(self._ids)
+        if not self.send(peer, build_request(request_id)):
             raise Unavailable(f"{peer} is not connected; retry")
 
-        future: asyncio.Future[Answer | None] = self._loop.create_future()
-        self._pending[number] = peer, future
+        response: asyncio.Future[Answer | None] = self._loop.create_future()
+        self._pending_calls[request_id] = peer, response
+
+        def is_finished() -> bool:
+            return response.done() or give_up()
+
         try:
-            while not await self.until(lambda: future.done() or give_up(), min(deadline, self.deadline(resend_s))):
-                if self._role == "stopped" or self.deadline(0) >= deadline:
+            while not await self.until(is_finished, min(deadline, self.deadline(resend_s))):
+                if self._role == "stopped" or self.context.clock.monotonic() >= deadline:
                     break
-                self.send(peer, request(number))
+                self.send(peer, build_request(request_id))
                 resend_s *= 2
-            return future.result() if future.done() else None
+            return response.result() if response.done() else None
         finally:
-            del self._pending[number]
+            del self._pending_calls[request_id]
 
     # ---------------------------------------------------------------- members
 
@@ -233,8 +243,8 @@ class RaftNode(ABC):
         raft = self.raft
         applied = self.machine.applied.index
         alone = self.leads and not raft.followers and applied >= max(raft.term_start, self.membership.index)
-        if alone != self._alone:
-            self._alone = alone
+        if alone != self._is_only_member:
+            self._is_only_member = alone
             self.machine.on_alone(alone)
 
     def link(self, node_id: str) -> Link:

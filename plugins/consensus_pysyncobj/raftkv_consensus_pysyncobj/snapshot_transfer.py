@@ -12,7 +12,7 @@ import msgspec
 from raftkv_consensus_pysyncobj.peer_connection import CONNECTION_ERRORS, FRAME_BYTES_MAX, PeerConnection, PeerError
 from raftkv_consensus_pysyncobj.shared_state import RaftNode
 from raftkv_core.errors import DataDirectoryError, RaftkvError
-from raftkv_core.interfaces.consensus import LogBudget, Position
+from raftkv_core.interfaces.consensus import LogBudget, Position, Snapshot
 
 __all__ = ["SnapshotTransfer"]
 
@@ -73,26 +73,28 @@ class SnapshotTransfer:
             self._sending.discard(peer)
 
     async def _send(self, peer: str) -> None:
-        """Send a snapshot on a connection of its own, for as long as the peer shows signs of life."""
+        """Open a separate connection to a peer, and send a snapshot on it. A failure is logged, not raised."""
         engine = self._engine
-        try:
-            link = engine.peers.links.get(peer)
-            if link is None:
-                return
+        link = engine.peers.links.get(peer)
+        if link is None:
+            return
 
-            term = engine.raft.term
+        term = engine.raft.term
+        try:
             connection = await engine.peers.connect(peer, link.address, "stream")
-            sending = asyncio.ensure_future(self._send_snapshot(connection, term, peer))
+            sender = asyncio.ensure_future(self._send_snapshot(connection, term, peer))
             try:
+                # The peer sends keepalives, and closes the connection once it has installed the snapshot.
                 while await engine.peers.with_timeout(connection.read_some(), SILENCE_S):
                     self._record_keepalive(peer)
             finally:
-                sending.cancel()
+                sender.cancel()
                 connection.close()
-                await asyncio.gather(sending, return_exceptions=True)
+                await asyncio.gather(sender, return_exceptions=True)
 
-            if not sending.cancelled():
-                sending.result()  # raises its error
+            if not sender.cancelled():
+                # This raises the sender's error, if it had one.
+                sender.result()
         except (*CONNECTION_ERRORS, PeerError, RaftkvError) as error:
             engine.context.logger.warning("failed to send snapshot", peer=peer, reason=str(error) or repr(error))
 
@@ -121,35 +123,40 @@ class SnapshotTransfer:
             self._backoffs_s[peer] = backoff_s
 
     async def _send_snapshot(self, connection: PeerConnection, term: int, peer: str) -> None:
-        """Send the snapshot. The receiver sends keepalives meanwhile, and closes the connection when it has installed
-        it."""
+        """Take a snapshot of the state machine, and write it to `connection`."""
         engine = self._engine
         try:
             snapshot = await engine.machine.snapshot()
             self._sent_indexes[peer] = snapshot.label.index
             try:
                 if engine.started:
-                    engine.resume_trim()  # release the entries retained for an earlier snapshot that failed
+                    # Entries that were retained for an earlier, failed snapshot are no longer needed.
+                    engine.resume_trim()
                 engine.context.logger.info("sending snapshot to peer", peer=peer, bytes=snapshot.length_bytes)
                 connection.send_bytes(msgspec.msgpack.encode(_Header(term, snapshot.length_bytes)))
-
-                # Only this share of the bytes counts against the rate limit, to stay within `THROTTLED_MAX_S`.
-                counted = min(1.0, THROTTLED_MAX_S * engine.settings.catch_up_rate_bytes / snapshot.length_bytes)
-                async for chunk in snapshot.chunks():
-                    for start in range(0, len(chunk), FRAME_BYTES):
-                        frame = chunk[start : start + FRAME_BYTES]
-                        await self._wait_for_rate_limit(peer)
-                        engine.replicator.throttle.sent(peer, round(counted * len(frame)))
-                        connection.send_bytes(frame)
-                        await connection.drain()
-
-                connection.send_bytes(b"")  # marks the end
-                await connection.drain()
+                await self._send_frames(connection, snapshot, peer)
             finally:
                 await snapshot.close()
         except BaseException:
-            connection.close()  # otherwise both ends would wait for the rest
+            # Otherwise both ends would wait for the rest of the snapshot.
+            connection.close()
             raise
+
+    async def _send_frames(self, connection: PeerConnection, snapshot: Snapshot, peer: str) -> None:
+        """Send a snapshot's data within the catch-up rate limit, followed by an empty frame that marks the end."""
+        engine = self._engine
+        # Only this share of the bytes counts against the rate limit, to stay within `THROTTLED_MAX_S`.
+        throttled_share = min(1.0, THROTTLED_MAX_S * engine.settings.catch_up_rate_bytes / snapshot.length_bytes)
+        async for chunk in snapshot.chunks():
+            for start in range(0, len(chunk), FRAME_BYTES):
+                frame = chunk[start : start + FRAME_BYTES]
+                await self._wait_for_rate_limit(peer)
+                engine.replicator.throttle.sent(peer, round(throttled_share * len(frame)))
+                connection.send_bytes(frame)
+                await connection.drain()
+
+        connection.send_bytes(b"")
+        await connection.drain()
 
     async def _wait_for_rate_limit(self, peer: str) -> None:
         while (wait_s := self._engine.replicator.throttle_wait_s(peer)) > 0:
@@ -167,31 +174,41 @@ class SnapshotTransfer:
                 del self._sent_indexes[peer]
 
         for_lagging = self._retain_for_lagging(index)
-        for_snapshots = max(trimmable, engine.log.index_behind(self.budget.copy_bytes))  # within the budget
+        for_snapshots = max(trimmable, engine.log.index_behind(self.budget.copy_bytes))
         return min(for_lagging, for_snapshots)
 
     def _retain_for_lagging(self, index: int) -> int:
-        """Lower the trim `index` within the budget, so that a member that is down or behind needs no snapshot.
+        """Return how far to trim the log, at most to `index`, so that a down or lagging member needs no snapshot.
 
-        Followers retain these entries too, because a follower may have become the leader by the time that member
-        returns.
+        The budget limits the entries and bytes retained for such members. Followers retain them too, because a
+        follower may be the leader by the time the member returns.
         """
         engine = self._engine
-        log = self._engine.log
+        log = engine.log
         budget = self.budget
-        lowest = index
-        if not (engine.started and budget.away_entries and budget.away_bytes):
+        has_budget = budget.away_entries and budget.away_bytes
+        if not engine.started or not has_budget:
             return index
 
-        for peer in engine.others():
-            link = engine.peers.links.get(peer)
-            match = engine.raft.match(peer) if engine.leads else 0
-            if match >= max(1, log.base.index):  # its position is known, and the log still reaches back to it
-                lowest = min(lowest, match)
-            elif not match and (engine.leads or link is None or not link.connected):  # it may need any entry
-                lowest = 0
+        lowest_needed = min((self._trim_limit_for(peer, index) for peer in engine.others()), default=index)
+        lowest_affordable = max(log.last_index - budget.away_entries, log.index_behind(budget.away_bytes))
+        return min(index, max(lowest_needed, lowest_affordable))
 
-        return min(index, max(lowest, log.last_index - budget.away_entries, log.index_behind(budget.away_bytes)))
+    def _trim_limit_for(self, peer: str, index: int) -> int:
+        """Return how far the log can be trimmed and still serve `peer`; `index` if it needs no old entries."""
+        engine = self._engine
+        if not engine.leads:
+            # A follower does not know a peer's progress, so a disconnected peer may need any entry.
+            link = engine.peers.links.get(peer)
+            is_connected = link is not None and link.connected
+            return index if is_connected else 0
+
+        match_index = engine.raft.match(peer)
+        is_progress_unknown = match_index == 0
+        if is_progress_unknown:
+            return 0
+        needs_snapshot_anyway = match_index < engine.log.base.index
+        return index if needs_snapshot_anyway else match_index
 
     def _is_catching_up(self, peer: str) -> bool:
         raft = self._engine.raft
@@ -227,10 +244,10 @@ class SnapshotTransfer:
         )
         replicator = engine.replicator
         machine = engine.machine
-        if replicator.installing or header.term < engine.raft.term or engine.raft.leads:
+        if replicator.installing_snapshot or header.term < engine.raft.term or engine.raft.leads:
             return
 
-        replicator.installing = True
+        replicator.installing_snapshot = True
         self._source = peer, connection
         before = machine.applied
         try:
@@ -239,9 +256,10 @@ class SnapshotTransfer:
             engine.context.logger.warning("failed to install snapshot", peer=peer, reason=str(error) or repr(error))
             return
         finally:
-            replicator.installing = False
+            replicator.installing_snapshot = False
             self._source = None
-            if machine.applied != before:  # even if a full disk kept it from becoming durable
+            # The snapshot counts as installed even if a full disk kept it from becoming durable.
+            if machine.applied != before:
                 engine.installs += 1
 
         self._installed(position)
@@ -256,7 +274,8 @@ class SnapshotTransfer:
         engine = self._engine
         engine.replicator.installed(peer, index)
         engine.wake()
-        with suppress(DataDirectoryError):  # the node reports a failed log elsewhere
+        # The node reports a failed log elsewhere.
+        with suppress(DataDirectoryError):
             await engine.log.wait_flushed()
 
     def _installed(self, position: Position) -> None:

@@ -63,7 +63,10 @@ class TlsSession:
         return self._outgoing.read()
 
     def decrypt(self, received: bytes) -> bytes:
-        """Return the content of all records that are complete now. Raises TlsError."""
+        """Feed bytes from the network to the TLS session, and return the plaintext of all complete records.
+
+        Raises TlsError.
+        """
         self._incoming.write(received)
         parts = []
         try:
@@ -73,7 +76,8 @@ class TlsSession:
                     raise TlsError("the peer closed the TLS session")
                 parts.append(part)
         except ssl.SSLWantReadError:
-            pass  # the session keeps the beginning of the next record
+            # The last record is incomplete. The session keeps its beginning for the next call.
+            pass
         except ssl.SSLError as error:
             raise TlsError(_explain(error)) from error
 

@@ -49,7 +49,7 @@ class Votes(ABC):
         self._me = context.identity.node_id
         self._send = send
         self._election_min_s = settings.election_min_ms / 1_000
-        self.installing = False
+        self.installing_snapshot = False
         """Whether a snapshot is being installed; no entries are accepted meanwhile."""
         self.may_lead = True
         """Whether this node may campaign."""
@@ -61,8 +61,9 @@ class Votes(ABC):
         """The term of the last election that was no leadership transfer."""
         self.transfer_term = 0
         """The last term in which this node asked another to take over."""
-        self._heard_at = context.clock.boottime()  # a vote given before a restart may still back a leader's lease
-        self._takeover = False
+        # A vote given before a restart may still back a leader's lease, so the start counts as contact with a leader.
+        self._leader_heard_at = context.clock.boottime()
+        self._is_transfer_election = False
         """Whether this election is part of a leadership transfer."""
         self._votes: set[str] = set()
         self._prevotes: set[str] = set()
@@ -82,13 +83,13 @@ class Votes(ABC):
 
     def _send_synced(self, peer: str, message: VoteRequest | Vote) -> None:
         if isinstance(message, VoteRequest):
-            message = replace(message, takeover=self._takeover)
+            message = replace(message, takeover=self._is_transfer_election)
         self._once_synced(partial(self._send, peer, message))
 
     @property
     def has_leader(self) -> bool:
         """Return whether a leader's last message is so recent that its read lease may still be valid."""
-        return self._context.clock.boottime() < self._heard_at + self._election_min_s
+        return self._context.clock.boottime() < self._leader_heard_at + self._election_min_s
 
     def _may_campaign(self) -> bool:
         now = self._context.clock.monotonic()
@@ -112,7 +113,9 @@ class Votes(ABC):
             self._send(peer, Newer(raft.term))
         elif self._rollback.awaited_witnesses():
             return
-        elif not raft.leads and not self.has_leader and self._is_current(request.last_term, request.last_index):
+        elif (
+            not raft.leads and not self.has_leader and self._is_log_up_to_date(request.last_term, request.last_index)
+        ):
             self._send(peer, PreVoted(request.term))
 
     def _on_prevoted(self, peer: str, vote: PreVoted) -> None:
@@ -126,7 +129,7 @@ class Votes(ABC):
 
     def _campaign(self, term: int, *, takeover: bool) -> None:
         """Start an election in `term`. `takeover` says whether it is part of a leadership transfer."""
-        self._takeover = takeover
+        self._is_transfer_election = takeover
         self.elections += 1
         if not takeover:
             self.unrequested_term = term
@@ -141,23 +144,25 @@ class Votes(ABC):
         self._once_synced(lambda: self._election.campaign(term))
 
     def _on_vote_request(self, peer: str, request: VoteRequest) -> None:
-        """Consider a vote, unless this node has a leader and the election is no leadership transfer."""
+        """Handle Raft's RequestVote. While a leader is alive, only a leadership transfer can get this node's vote."""
         raft = self.raft
         if request.term < raft.term:
             self._send(peer, Newer(raft.term))
             return
 
-        is_takeover = request.takeover and peer in self._voters()  # a removed node must not depose a leader
-        if (raft.leads or self.has_leader) and not is_takeover:
+        # The candidate must be a voter, or a removed node could depose the leader.
+        is_leadership_transfer = request.takeover and peer in self._voters()
+        if (raft.leads or self.has_leader) and not is_leadership_transfer:
             return
         if self._rollback.awaited_witnesses():
+            # This node may have lost committed entries, so its vote could elect a leader that lacks them.
             return
-        if not is_takeover:
+        if not is_leadership_transfer:
             self.unrequested_term = request.term
 
-        is_current = self._is_current(request.last_term, request.last_index)
-        if request.term == raft.term and self._log.vote == peer and is_current:
-            # PySyncObj responds only once, and that response may have been lost.
+        has_voted_for_peer = request.term == raft.term and self._log.vote == peer
+        if has_voted_for_peer and self._is_log_up_to_date(request.last_term, request.last_index):
+            # The PySyncObj library responds only once, and that response may have been lost.
             self._send_synced(peer, Vote(request.term))
             return
         self._election.on_vote_request(peer, request)
@@ -181,12 +186,12 @@ class Votes(ABC):
     def _on_takeover(self, peer: str, takeover: Takeover) -> None:
         raft = self.raft
         is_asked = takeover.term == raft.term and raft.election.leader == peer
-        if is_asked and self._election.voter and not self.installing and self._may_campaign():
+        if is_asked and self._election.voter and not self.installing_snapshot and self._may_campaign():
             self._campaign(raft.term + 1, takeover=True)
 
     def _voters(self) -> list[str]:
         """Ids of the voting members except this node."""
         return [voter.node_id for voter in self.raft.voters]
 
-    def _is_current(self, last_term: int, last_index: int) -> bool:
+    def _is_log_up_to_date(self, last_term: int, last_index: int) -> bool:
         return (last_term, last_index) >= (self._log.last.term, self._log.last_index)

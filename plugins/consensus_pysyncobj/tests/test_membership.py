@@ -77,7 +77,7 @@ async def start_slow_copy(
     newcomer, joining = cluster.add()
     await newcomer.start()
     adding = asyncio.ensure_future(leader.engine.add_member(joining, 600.0))
-    await until(lambda: engine_of(newcomer).replicator.installing, lambda: "the snapshot has not begun")
+    await until(lambda: engine_of(newcomer).replicator.installing_snapshot, lambda: "the snapshot has not begun")
     return newcomer, adding
 
 
@@ -428,7 +428,7 @@ class TestMembers(Nodes):
         link = engine_of(newcomer).link(leader.node_id)
         await until(lambda: link.connected, lambda: "the new node has not connected to the leader")
 
-        with engine_of(leader).confchange._exclusive():  # another node is being added
+        with engine_of(leader).confchange._one_change_at_a_time():  # another node is being added
             drop_learner(leader, joining)
             with pytest.raises(OutcomeUnknown):
                 await soon(newcomer.engine.add_member(joining, 600.0))

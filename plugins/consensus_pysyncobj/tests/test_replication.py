@@ -498,7 +498,7 @@ async def test_leader_appends_no_write_during_a_leadership_transfer(rig: Rig) ->
 async def test_member_acknowledges_no_entries_while_it_installs_a_snapshot(rig: Rig) -> None:
     """The snapshot replaces the log, and with it those entries."""
     await rig.follow()
-    rig.engine.replicator.installing = True
+    rig.engine.replicator.installing_snapshot = True
     assert await rig.hear("node2", Append(5, 2, 1, 1, 1, [entry(2, 5)])) == [Ack(5, 2, False, 0)]
 
 

@@ -115,7 +115,7 @@ async def test_member_that_refuses_to_lead_does_not_campaign(rig: Rig) -> None:
 async def test_member_declines_leadership_while_it_installs_a_snapshot(rig: Rig) -> None:
     """The snapshot would replace the log that it leads with."""
     await rig.follow()
-    rig.engine.replicator.installing = True
+    rig.engine.replicator.installing_snapshot = True
     assert await rig.hear("node2", Takeover(5)) == []
 
 
