@@ -49,9 +49,9 @@ def provide_program(program_file: str) -> None:
 
 
 def find_program(program_file: str) -> Path:
-    """Return the path of `program_file`, or of the bundled sidecar binary if that is empty.
+    """Return the path of the sidecar executable: the configured `program_file`, or the bundled one if that is empty.
 
-    Raises ConfigError with the remedy.
+    Raises ConfigError, with the remedy, if it is missing or not executable.
     """
     path = Path(program_file) if program_file else PACKED
     if not path.is_file():
@@ -60,7 +60,8 @@ def find_program(program_file: str) -> Path:
                 f"[consensus.sidecar] program_file {path} does not exist; leave it empty to use the program that "
                 "came with the package"
             )
-        build_hint = "" if _SOURCES is None else "; the first start of a node builds it, with Go"
+        can_be_built_here = _SOURCES is not None
+        build_hint = "; the first start of a node builds it, with Go" if can_be_built_here else ""
         raise ConfigError(f"the sidecar binary {path} is missing{build_hint}. {REMEDY}")
 
     if not os.access(path, os.X_OK):

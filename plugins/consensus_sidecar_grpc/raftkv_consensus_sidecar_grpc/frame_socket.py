@@ -28,9 +28,10 @@ MESSAGE_BYTES_MAX: Final = 8 << 20
 _HEADER: Final = Struct(">IBI")
 _LENGTH_BYTES: Final = 4
 """Size of the length field, which the length does not include."""
-_COUNTED_BYTES: Final = _HEADER.size - _LENGTH_BYTES
-_NUMBERS: Final = 1 << 32
+_HEADER_BYTES_IN_LENGTH: Final = _HEADER.size - _LENGTH_BYTES
+_REQUEST_ID_COUNT: Final = 1 << 32
 
+_NEVER: Final = inf
 _CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 
 
@@ -68,82 +69,87 @@ class FrameSocket(asyncio.Protocol):
         self._deadlines: dict[int, float] = {}
         self._timer: asyncio.TimerHandle | None = None
         """The deadline timer. All requests share it, as a timer for each would slow a lone request down."""
-        self._timer_due = inf
-        self._last_number = 0
+        self._timer_due = _NEVER
+        self._last_request_id = 0
         self._handler_tasks: set[asyncio.Task[None]] = set()
 
     # ---------------------------------------------------------------- sending
 
     async def call(self, kind: pb.Frame, request: Message, timeout_s: float) -> bytes:
         """Send a request and return the response message. Raises CallFailed."""
-        self._last_number = number = (self._last_number + 1) % _NUMBERS
+        self._last_request_id = request_id = (self._last_request_id + 1) % _REQUEST_ID_COUNT
         response: asyncio.Future[bytes] = self._loop.create_future()
-        self._pending_responses[number] = response
-        self._deadlines[number] = deadline = self._loop.time() + timeout_s
+        self._pending_responses[request_id] = response
+        self._deadlines[request_id] = deadline = self._loop.time() + timeout_s
         try:
-            self._send(kind, number, request)
+            self._send(kind, request_id, request)
             if deadline < self._timer_due:
                 self._set_timer(deadline)
             return await response
         finally:
-            del self._pending_responses[number], self._deadlines[number]
+            del self._pending_responses[request_id], self._deadlines[request_id]
 
     def _set_timer(self, due: float) -> None:
-        """Reschedule the shared deadline timer; `inf` stops it."""
+        """Reschedule the shared deadline timer; `_NEVER` stops it."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer_due = due
-        self._timer = None if due == inf else self._loop.call_at(due, self._fail_overdue)
+        self._timer = None if due == _NEVER else self._loop.call_at(due, self._fail_overdue)
 
     def _fail_overdue(self) -> None:
         """Fail the calls whose deadline has passed, and set the timer for the next deadline."""
-        next_due = inf
-        for number, deadline in self._deadlines.items():
+        next_due = _NEVER
+        for request_id, deadline in self._deadlines.items():
             if deadline <= self._timer_due:
-                _fail_with_timeout(self._pending_responses[number])
+                _fail_with_timeout(self._pending_responses[request_id])
             else:
                 next_due = min(next_due, deadline)
         self._set_timer(next_due)
 
-    def _send(self, kind: pb.Frame, number: int, message: Message) -> None:
+    def _send(self, kind: pb.Frame, request_id: int, message: Message) -> None:
         if self._transport is None:
             raise CallFailed("the sidecar closed the connection")
         data = message.SerializeToString()
-        self._transport.write(_HEADER.pack(_COUNTED_BYTES + len(data), kind, number) + data)
+        self._transport.write(_HEADER.pack(_HEADER_BYTES_IN_LENGTH + len(data), kind, request_id) + data)
 
     # ---------------------------------------------------------------- receiving
 
     def data_received(self, data: bytes) -> None:
-        """Dispatch each complete frame, and keep the rest for the next call. An invalid frame closes the socket."""
-        received = self._received
-        start = 0
-        received += data
-        while len(received) - start >= _HEADER.size:
-            length, kind, number = _HEADER.unpack_from(received, start)
-            if not _COUNTED_BYTES <= length <= _COUNTED_BYTES + MESSAGE_BYTES_MAX:
-                self.close()  # this ends the sidecar, and the node starts another one
-                return
+        """Dispatch each complete length-prefixed frame, and buffer the rest for the next call.
 
-            end = start + _LENGTH_BYTES + length
-            if end > len(received):
-                break
-
-            try:
-                self._dispatch(kind, number, bytes(memoryview(received)[start + _HEADER.size : end]))
-            except DecodeError:
+        An invalid frame closes the socket, which makes the sidecar process exit and be restarted.
+        """
+        buffer = self._received
+        buffer += data
+        frame_start = 0
+        while len(buffer) - frame_start >= _HEADER.size:
+            length, kind, request_id = _HEADER.unpack_from(buffer, frame_start)
+            payload_bytes = length - _HEADER_BYTES_IN_LENGTH
+            if not 0 <= payload_bytes <= MESSAGE_BYTES_MAX:
                 self.close()
                 return
 
-            start = end
+            payload_start = frame_start + _HEADER.size
+            frame_end = payload_start + payload_bytes
+            if frame_end > len(buffer):
+                break
 
-        del received[:start]
+            try:
+                self._dispatch(kind, request_id, bytes(memoryview(buffer)[payload_start:frame_end]))
+            except DecodeError:
+                self.close()
+                return
+            frame_start = frame_end
 
-    def _dispatch(self, kind: int, number: int, message: bytes) -> None:
+        del buffer[:frame_start]
+
+    def _dispatch(self, kind: int, request_id: int, message: bytes) -> None:
         """Complete the call that a response belongs to, or serve a request in a new task."""
         if kind in (pb.FRAME_ANSWER, pb.FRAME_FAILURE):
-            response = self._pending_responses.get(number)
+            response = self._pending_responses.get(request_id)
             if response is None or response.done():
-                return  # the caller has given up
+                # The caller has given up.
+                return
             if kind == pb.FRAME_ANSWER:
                 response.set_result(message)
             else:
@@ -151,19 +157,20 @@ class FrameSocket(asyncio.Protocol):
                 response.set_exception(CallFailed(failure.reason, _CODES.get(failure.code, grpc.StatusCode.UNKNOWN)))
             return
 
-        task = self._loop.create_task(self._serve(kind, number, message))
+        task = self._loop.create_task(self._serve(kind, request_id, message))
         self._handler_tasks.add(task)
         task.add_done_callback(self._handler_tasks.discard)
 
-    async def _serve(self, kind: int, number: int, message: bytes) -> None:
+    async def _serve(self, kind: int, request_id: int, message: bytes) -> None:
         """Run the handler for one request, and send its response or failure."""
         try:
-            self._send(pb.FRAME_ANSWER, number, await self._handler(kind, message))
+            self._send(pb.FRAME_ANSWER, request_id, await self._handler(kind, message))
         except DecodeError:
             self.close()
         except CallFailed as error:
-            if error.code is not None:  # no code means that the connection was already closed
-                self._send(pb.FRAME_FAILURE, number, pb.Failure(code=error.code.value[0], reason=str(error)))
+            # An error without a code means that the connection is already closed.
+            if error.code is not None:
+                self._send(pb.FRAME_FAILURE, request_id, pb.Failure(code=error.code.value[0], reason=str(error)))
 
     # ---------------------------------------------------------------- lifecycle
 
@@ -179,12 +186,12 @@ class FrameSocket(asyncio.Protocol):
         self._transport.write(line)
 
     def close(self) -> None:
-        """Close the socket and fail all pending requests."""
+        """Close the socket, fail the calls that await a response, and cancel the handlers of incoming requests."""
         if self._transport is None:
             return
         self._transport.abort()
         self._transport = None
-        self._set_timer(inf)
+        self._set_timer(_NEVER)
         for response in self._pending_responses.values():
             if not response.done():
                 response.set_exception(CallFailed("the sidecar closed the connection"))

@@ -60,7 +60,7 @@ class FsmService(StateMachineServicer):
         self.machine: Machine | None = None
         """The state machine; None while the node starts, and after it has stopped."""
         self._server: grpc.aio.Server | None = None
-        self._applying = asyncio.Lock()
+        self._apply_lock = asyncio.Lock()
         self.batcher = ApplyBatcher()
         self._installing: asyncio.Future[Position] | None = None
         self.session_id = ""
@@ -146,7 +146,8 @@ class FsmService(StateMachineServicer):
         try:
             async for part in stream:
                 await context.write(part)
-        except grpc.aio.InternalError:  # the link to the member broke; the sidecar logs that, and tries again
+        except grpc.aio.InternalError:
+            # The link to the member broke. The sidecar logs that, and retries.
             return
         except RaftkvError as error:
             self._context.logger.warning("failed to create snapshot for peer", reason=str(error))
@@ -180,20 +181,24 @@ class FsmService(StateMachineServicer):
     # ---------------------------------------------------------------- implementation of the calls
 
     async def _apply(self, machine: Machine, entries: Sequence[Entry]) -> pb.NodeState:
-        """Apply the entries that the state machine lacks, once its write buffer has space."""
-        async with self._applying:  # an abandoned call may still wait for space in the write buffer
+        """Apply the committed entries that the state machine lacks, once its write buffer has space."""
+        # An earlier call that the sidecar abandoned may still be waiting for space.
+        async with self._apply_lock:
             missing = _missing_entries(machine, entries)
             while missing and not machine.room:
                 await machine.wait_for_room()
                 missing = _missing_entries(machine, entries)
 
-            if missing and self.session_id:  # `close` clears the session id, and nothing may be applied after that
-                before = machine.applied
+            is_closed = not self.session_id
+            if missing and not is_closed:
+                position_before = machine.applied
                 for entry in missing:
                     if entry.kind == EntryKind.CONFIG:
                         machine.set_engine_state(entry.data, Position(entry.index, entry.term))
-                machine.apply(missing[0].index - 1, missing)
-                if machine.applied == before:
+                previous_index = missing[0].index - 1
+                machine.apply(previous_index, missing)
+                has_failed = machine.applied == position_before
+                if has_failed:
                     raise _Refused("the node has failed and is stopping; its log says why")
                 self.batches += 1
                 self._on_applied(missing)
@@ -204,7 +209,8 @@ class FsmService(StateMachineServicer):
         """Install a snapshot that the sidecar streams, and return the store's new position."""
         before = machine.applied
         try:
-            await self.wait_for_install()  # an earlier sidecar's snapshot may still be installing
+            # An earlier sidecar's snapshot may still be installing.
+            await self.wait_for_install()
             position = await install(machine, requests, self._set_installing)
         except (StreamInvalid, IdentityMismatch) as error:
             self._context.logger.warning("failed to install snapshot", reason=str(error))
@@ -253,13 +259,14 @@ class FsmService(StateMachineServicer):
 
 
 def _missing_entries(machine: Machine, entries: Sequence[Entry]) -> list[Entry]:
-    """Return the entries above the applied index.
+    """Return the Raft log entries that the state machine has not applied yet.
 
-    Raises _Refused if they leave a gap or belong to another history.
+    Raises _Refused if they leave a gap, or contradict the last applied entry.
     """
     applied = machine.applied
     indexes = [entry.index for entry in entries]
-    if not indexes or indexes != list(range(indexes[0], indexes[0] + len(indexes))):
+    are_consecutive = indexes and indexes == list(range(indexes[0], indexes[0] + len(indexes)))
+    if not are_consecutive:
         raise _Refused(f"Raft log entries {indexes} are not consecutive")
     if indexes[0] > applied.index + 1:
         raise _Refused(f"Raft log gap: got entry {indexes[0]}, but the last applied entry is {applied.index}")

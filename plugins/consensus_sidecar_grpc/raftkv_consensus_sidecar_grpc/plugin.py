@@ -158,6 +158,7 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     ] = "info"
 
     def __post_init__(self) -> None:
+        """Raise ValueError for settings that are out of range or contradict each other."""
         if self.keep_entries == 0:
             raise ValueError("keep_entries must be at least 1, or -1")
         if self.election_timeout_ms < self.heartbeat_timeout_ms:

@@ -68,7 +68,7 @@ class Child:
     def __init__(self, process: Process, logger: Any) -> None:
         self._process = process
         self._logger = logger.bind(process="sidecar")
-        self._reason = ""
+        self._exit_reason = ""
         self.refusal = ""
         """Why this sidecar and another member refuse each other, from its newest log line about it."""
         self.pid: Final = process.pid
@@ -80,7 +80,8 @@ class Child:
         ours, its = socket.socketpair()
         with its:
             await asyncio.get_running_loop().create_unix_connection(lambda: frames, sock=ours)
-            frames.send_configuration(line)  # if it ends at once, its exit status gives the reason
+            # If the process exits before reading this, its exit status gives the reason.
+            frames.send_configuration(line)
             try:
                 # It joins the node's process group, which the supervisor clears when the node is gone.
                 process = await asyncio.create_subprocess_exec(
@@ -102,7 +103,7 @@ class Child:
         status = await self._process.wait()
         await asyncio.wait((reading,), timeout=LOG_DRAIN_TIMEOUT_S)
         reading.cancel()
-        return ExitStatus(status, self._reason)
+        return ExitStatus(status, self._exit_reason)
 
     def terminate(self) -> None:
         """Send SIGTERM, so that the sidecar exits without transferring leadership."""
@@ -116,11 +117,13 @@ class Child:
     # ---------------------------------------------------------------- its log
 
     async def _read_log(self) -> None:
+        """Forward each line of the sidecar's standard error to the node's log, until the pipe closes."""
         assert self._process.stderr is not None
         while True:
             try:
                 line = await self._process.stderr.readline()
-            except ValueError:  # over LINE_BYTES_MAX
+            except ValueError:
+                # `readline` raises this for a line that exceeds the stream's limit.
                 self._logger.warning("a line of the sidecar's log is too long to show")
                 continue
             if not line:
@@ -130,27 +133,29 @@ class Child:
                 self._forward_log_line(text)
 
     def _forward_log_line(self, text: str) -> None:
-        """Forward a sidecar log line, and remember any reason for its exit or for a refused connection.
-
-        A non-JSON line comes from a panic, and is the exit reason unless a better one follows.
-        """
+        """Write one of the sidecar's JSON log lines to the node's log, and remember any reason for its exit."""
         try:
             fields = msgspec.json.decode(text, type=dict[str, Any])
         except msgspec.DecodeError:
-            self._reason = self._reason or text
+            # Plain text comes from a Go panic, whose first line gives the cause.
+            self._exit_reason = self._exit_reason or text
             self._logger.error(text)
             return
 
         message = str(fields.pop("msg", ""))
-        refusal_field = _REFUSAL_FIELDS.get(message, "")
-        why = str(fields.get(refusal_field, ""))
-        if " refused: " in why or "certificate" in why:  # a failed handshake, as opposed to a closed port
-            self.refusal = why
-
+        self._record_handshake_failure(message, fields)
         level = _LEVELS.get(str(fields.pop("level", "INFO")), "info")
         fields.pop("time", None)
         if fields.pop("fatal", False):
-            self._reason = message
-        if "event" in fields:  # structlog uses this name for the message
+            self._exit_reason = message
+        if "event" in fields:
+            # structlog reserves this name for the message.
             fields["event_"] = fields.pop("event")
         getattr(self._logger, level)(message, **fields)
+
+    def _record_handshake_failure(self, message: str, fields: dict[str, Any]) -> None:
+        """Set `refusal` if a log record reports a failed handshake with a member, as opposed to a closed port."""
+        reason_field = _REFUSAL_FIELDS.get(message, "")
+        reason = str(fields.get(reason_field, ""))
+        if " refused: " in reason or "certificate" in reason:
+            self.refusal = reason

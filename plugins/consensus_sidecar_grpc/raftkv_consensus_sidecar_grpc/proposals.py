@@ -27,29 +27,35 @@ class Proposals:
 
     def __init__(self, context: ConsensusContext, serving: Callable[[], Session]) -> None:
         self._context = context
-        self._serving = serving
+        self._require_session = serving
         self.sent = 0
         """Entries submitted since the start."""
 
     async def submit(self, entry: bytes, timeout_s: float) -> Position:
-        """Send one entry to the sidecar, and return its position in the leader's log; see `Consensus.submit`."""
+        """Propose one entry through the Raft sidecar process, and return its position in the leader's log.
+
+        Raises NotApplied or Unavailable if no log has the entry, and OutcomeUnknown if it may still be committed.
+        """
         try:
             check_entry(entry)
         except MachineFault as error:
             raise NotApplied(str(error), retryable=False) from error
 
-        session = self._serving()  # raises before anything is sent
-        until_ns = int((self._context.clock.monotonic() + timeout_s) * 1e9)
-        request = pb.SubmitRequest(entries=[entry], timeout_ms=timeout_ms(timeout_s), until_ns=until_ns)
+        session = self._require_session()
+        deadline_ns = int((self._context.clock.monotonic() + timeout_s) * 1e9)
+        request = pb.SubmitRequest(entries=[entry], timeout_ms=timeout_ms(timeout_s), until_ns=deadline_ns)
         self.sent += 1
         try:
             response = await session.call_framed(pb.FRAME_SUBMIT, request, pb.SubmitResponse, timeout_s)
         except CallFailed as error:
-            raise (Unavailable if error.refused else OutcomeUnknown)(str(error)) from error
+            if error.refused:
+                raise Unavailable(str(error)) from error
+            raise OutcomeUnknown(str(error)) from error
 
         (result,) = response.results
         if result.outcome == pb.OUTCOME_NOT_APPLIED:
             raise Unavailable(result.reason, retryable=result.retryable)
-        if not result.position.term:
+        is_position_known = result.position.term != 0
+        if not is_position_known:
             raise OutcomeUnknown(result.reason)
         return position_of(result.position)

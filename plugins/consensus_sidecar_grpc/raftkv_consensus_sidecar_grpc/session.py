@@ -29,9 +29,12 @@ __all__ = ["OPTIONS", "SESSION", "CallFailed", "NotStarted", "Session", "Sidecar
 OPTIONS: Final = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-    ("grpc.enable_retries", 0),  # a request that may have been sent is never sent again
-    ("grpc.enable_http_proxy", 0),  # all traffic stays on this machine
-    ("grpc.use_local_subchannel_pool", 1),  # each sidecar has its own connection
+    # A request that may have been sent must never be sent again.
+    ("grpc.enable_retries", 0),
+    # All traffic stays on this machine.
+    ("grpc.enable_http_proxy", 0),
+    # Each sidecar needs its own connection.
+    ("grpc.use_local_subchannel_pool", 1),
     ("grpc.initial_reconnect_backoff_ms", 20),
     ("grpc.min_reconnect_backoff_ms", 20),
     ("grpc.max_reconnect_backoff_ms", 200),
@@ -131,7 +134,8 @@ class Session:
         try:
             return response_type.FromString(await self._frames.call(kind, request, timeout_s + DEADLINE_MARGIN_S))
         except CallFailed as error:
-            if error.code is None:  # the process is ending, and its exit status gives the reason
+            # The socket has closed, so the process is exiting, and its exit status gives the reason.
+            if error.code is None:
                 await asyncio.wait((self.child.ended,), timeout=LAST_RESPONSE_S)
                 if self.has_exited:
                     raise SidecarExited(self.child.ended.result()) from error
@@ -153,27 +157,28 @@ class Session:
         call = asyncio.ensure_future(
             self._invoke(method, request, timeout=deadline_s, wait_for_ready=wait_for_ready or None)
         )
-        return await self._unless_exited(call)
+        return await self._await_call(call)
 
     async def _invoke(self, method: Callable[..., Awaitable[A]], request: object, **options: Any) -> A:
         return await method(request, metadata=self._metadata, **options)
 
-    async def _unless_exited(self, call: asyncio.Future[T]) -> T:
-        """Wait for a call's result. Raises CallFailed, also if the process ends first."""
-        ended = self.child.ended
+    async def _await_call(self, call: asyncio.Future[T]) -> T:
+        """Return a gRPC call's result. Raises CallFailed; SidecarExited if the sidecar process has exited."""
+        process_exit = self.child.ended
         try:
-            await asyncio.wait((call, ended), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((call, process_exit), return_when=asyncio.FIRST_COMPLETED)
             if not call.done():
+                # The process has exited, but may have sent its response just before.
                 await asyncio.wait((call,), timeout=LAST_RESPONSE_S)
-            if not call.done():
-                raise SidecarExited(ended.result())
+                if not call.done():
+                    raise SidecarExited(process_exit.result())
             return call.result()
         except grpc.aio.AioRpcError as error:
-            # the process may be exiting: its exit status gives the reason
             if error.code() is grpc.StatusCode.UNAVAILABLE:
-                await asyncio.wait((ended,), timeout=LAST_RESPONSE_S)
-            if ended.done():
-                raise SidecarExited(ended.result()) from error
+                # The process may be exiting, and its exit status would explain more than gRPC's error.
+                await asyncio.wait((process_exit,), timeout=LAST_RESPONSE_S)
+            if process_exit.done():
+                raise SidecarExited(process_exit.result()) from error
             raise CallFailed(error.details() or error.code().name, error.code()) from error
         finally:
             call.cancel()
@@ -182,7 +187,7 @@ class Session:
         """Yield the responses of a server-streaming call. Raises CallFailed."""
         call = method(request, metadata=self._metadata)
         try:
-            while (response := await self._unless_exited(asyncio.ensure_future(call.read()))) is not grpc.aio.EOF:
+            while (response := await self._await_call(asyncio.ensure_future(call.read()))) is not grpc.aio.EOF:
                 yield response
         finally:
             call.cancel()

@@ -14,31 +14,48 @@ __all__ = ["PROTOCOL", "Configuration"]
 
 PROTOCOL: Final = 1
 
-_NOT_PASSED_ON: Final = {"tcp", "node_bind", "sidecar_bind", "token_file", "program_file"}
+_NODE_ONLY_SETTINGS: Final = {"tcp", "node_bind", "sidecar_bind", "token_file", "program_file"}
 """Settings that only the node uses. The TLS files are passed as `tls`, all other settings under their own name."""
-_TAIL_ENTRIES: Final = 10_000
-_TAIL_BYTES: Final = 64 << 20
+_DEFAULT_KEEP_ENTRIES: Final = 10_000
+_DEFAULT_KEEP_BYTES: Final = 64 << 20
 """The default log retention while all members keep up."""
+
+
+def _tuning_fields(settings: SidecarSettings) -> dict[str, Any]:
+    """Return the settings that the sidecar takes under their own names, with -1 and 0 ("default") resolved."""
+    fields = {
+        name: value
+        for name, value in msgspec.structs.asdict(settings).items()
+        if name not in _NODE_ONLY_SETTINGS and not name.startswith("tls_")
+    }
+    if settings.keep_entries < 0:
+        fields["keep_entries"] = _DEFAULT_KEEP_ENTRIES
+    if settings.keep_bytes < 0:
+        fields["keep_bytes"] = _DEFAULT_KEEP_BYTES
+    if not settings.commit_timeout_ms:
+        # Raft's heartbeats may be rarer than a short leader lease, which only commit messages then renew.
+        lease_ms = settings.leader_lease_timeout_ms or settings.heartbeat_timeout_ms
+        fields["commit_timeout_ms"] = min(25, lease_ms // 10)
+    for name in ("leader_lease_timeout_ms", "max_append_entries"):
+        if not fields[name]:
+            # The sidecar chooses these defaults itself, and an older one would refuse 0.
+            del fields[name]
+    return fields
 
 
 class Configuration:
     """The configuration that a node passes to its sidecar process at every start."""
 
     def __init__(self, context: ConsensusContext, settings: SidecarSettings) -> None:
+        """Collect the configuration fields that stay the same across restarts of the sidecar process."""
         identity = context.identity
         self._cluster_id = identity.cluster_id
-        members = {member.node_id: member.address for member in context.members}
+        configured_members = {member.node_id: member.address for member in context.members}
         if not context.lists_itself:
-            del members[identity.node_id]
+            # `context.members` includes this node even if the operator's member list does not.
+            del configured_members[identity.node_id]
 
-        lease_ms = settings.leader_lease_timeout_ms or settings.heartbeat_timeout_ms
-        passed_on = {
-            name: value
-            for name, value in msgspec.structs.asdict(settings).items()
-            if name not in _NOT_PASSED_ON and not name.startswith("tls_")
-        }
-
-        self._line: dict[str, Any] = {
+        self._fixed_fields: dict[str, Any] = {
             "protocol": PROTOCOL,
             "node_id": identity.node_id,
             "cluster_name": identity.cluster_name,
@@ -49,18 +66,11 @@ class Configuration:
             "secret": base64.b64encode(context.secret).decode(),
             "previous_secret": base64.b64encode(context.previous_secret).decode(),
             "insecure": context.insecure,
-            "members": members,
+            "members": configured_members,
             "tls": settings.tls_files._asdict() if settings.tls_certificate_file else None,
             "accept_clear_text": settings.tls_accept_clear_text,
-            **passed_on,
-            "keep_entries": _TAIL_ENTRIES if settings.keep_entries < 0 else settings.keep_entries,
-            "keep_bytes": _TAIL_BYTES if settings.keep_bytes < 0 else settings.keep_bytes,
-            # Raft's heartbeats may be rarer than a short lease, which only these messages then renew.
-            "commit_timeout_ms": settings.commit_timeout_ms or min(25, lease_ms // 10),
+            **_tuning_fields(settings),
         }
-        for name in ("leader_lease_timeout_ms", "max_append_entries"):
-            if not self._line[name]:  # the sidecar chooses; an older `program_file` would refuse 0
-                del self._line[name]
 
     def line(self, *, session: str, cluster_id: bytes, sidecar_address: str, node_address: str) -> bytes:
         """Return the JSON configuration line for one sidecar.
@@ -73,4 +83,4 @@ class Configuration:
             "sidecar_address": sidecar_address,
             "node_address": node_address,
         }
-        return msgspec.json.encode({**self._line, **own}) + b"\n"
+        return msgspec.json.encode({**self._fixed_fields, **own}) + b"\n"

@@ -99,28 +99,32 @@ class SidecarConsensus(Consensus):
         """The metrics of that status. They are converted once, because `status` is called far more often."""
         self._missed_statuses = 0
         """Number of statuses in a row that did not arrive."""
-        self._members_at = 0
+        self._applied_membership_index = 0
         """Index of the newest membership entry applied here."""
         self._keep = settings.keep_entries, settings.keep_bytes
         self._budget: tuple[Session, LogBudget] | None = None
         """The budget that was last sent, and to which sidecar."""
         self._has_status = asyncio.Event()
-        self._reported: tuple[Role, int, str | None] | None = None
+        self._reported_role: tuple[Role, int, str | None] | None = None
 
     # ---------------------------------------------------------------- before a start
 
     async def ask_before_bootstrap(self, members: Sequence[Member]) -> bool:
+        """Have the Raft sidecar query the other founding members, and return whether to bootstrap a new cluster."""
         request = pb.AskBeforeBootstrapRequest(members=members_to_proto(members))
         while True:
             session, hello = await self.supervisor.spawn_first()
-            if hello.begun:
-                return False  # an earlier bootstrap was interrupted
+            has_raft_state = hello.begun
+            if has_raft_state:
+                # An earlier bootstrap was interrupted after it had written the log.
+                return False
 
             try:
                 response: pb.AskBeforeBootstrapResponse = await session.call(
-                    session.stub.AskBeforeBootstrap, request, None
+                    session.stub.AskBeforeBootstrap, request, timeout_s=None
                 )
-            except SidecarExited as error:  # the other members may take hours to respond
+            except SidecarExited as error:
+                # The other members may take hours to respond, so a crash meanwhile must not end the wait.
                 await self.supervisor.prepare_respawn(error)
             except CallFailed as error:
                 raise startup_error(error) from error
@@ -153,7 +157,8 @@ class SidecarConsensus(Consensus):
         membership = pb.Membership()
         if engine_state:
             membership.ParseFromString(engine_state)
-        else:  # no membership change since the cluster began, or since it changed to this engine
+        else:
+            # The membership has not changed since the cluster was bootstrapped, or migrated to this engine.
             _session, hello = await self.supervisor.spawn_first()
             membership = hello.membership
         return [
@@ -176,7 +181,8 @@ class SidecarConsensus(Consensus):
             last=position_of(hello.last),
             read=read,
             base=position_of(hello.base),
-            may_lag=True,  # the sidecar knows whether a snapshot was under way, and checks the log's end
+            # The sidecar knows whether a snapshot was under way, and checks the end of the log itself.
+            may_lag=True,
         )
 
     # ---------------------------------------------------------------- lifecycle
@@ -211,13 +217,14 @@ class SidecarConsensus(Consensus):
         return session
 
     async def _watch(self, session: Session) -> None:
-        """Consume the sidecar's status stream until the process exits."""
+        """Consume the sidecar's status stream, and reopen it whenever it ends, until the process exits."""
         self.context.spawn(self._detect_silence(session), "silence")
         while not session.has_exited:
             try:
                 async for status in session.stream(session.stub.Watch, pb.WatchRequest()):
                     self._on_status(session, status)
             except CallFailed as error:
+                # The supervisor reports an exit of the process.
                 if not session.has_exited:
                     self.context.logger.warning("cannot read the sidecar's status; retrying", reason=str(error))
             await self.context.clock.sleep(WATCH_RETRY_INTERVAL_S)
@@ -233,7 +240,8 @@ class SidecarConsensus(Consensus):
             if exited:
                 return
 
-            self._missed_statuses += 1  # each status resets it
+            # `_on_status` resets this count.
+            self._missed_statuses += 1
             if (
                 self._missed_statuses == MISSED_STATUSES_MAX
                 and self.supervisor.serving is session
@@ -246,22 +254,27 @@ class SidecarConsensus(Consensus):
         return self._missed_statuses >= MISSED_STATUSES_MAX
 
     def _on_status(self, session: Session, status: pb.Status) -> None:
-        """Adopt a status from the serving sidecar, without going back to an older term or membership."""
-        if self.supervisor.serving is session and not self.supervisor.stopping:
-            if self._is_silent():
-                self.context.logger.info("the sidecar is responding again", pid=session.child.pid)
-            self._missed_statuses = 0
-            status.term = max(status.term, self._status.term)
-            if status.commit_index < self._members_at:  # sent before the newest membership change was applied here
-                status.membership.CopyFrom(self._status.membership)
+        """Cache a periodic status from the Raft sidecar, without going back to an older term or membership."""
+        is_current_sidecar = self.supervisor.serving is session
+        if not is_current_sidecar or self.supervisor.stopping:
+            return
 
-            self._status_metrics = metrics_of(status.figures)
-            self._status = status
-            if status.leader:
-                session.child.refusal = ""
+        if self._is_silent():
+            self.context.logger.info("the sidecar is responding again", pid=session.child.pid)
+        self._missed_statuses = 0
 
-            self._report_role()
-            self._has_status.set()
+        status.term = max(status.term, self._status.term)
+        has_outdated_membership = status.commit_index < self._applied_membership_index
+        if has_outdated_membership:
+            status.membership.CopyFrom(self._status.membership)
+        self._status_metrics = metrics_of(status.figures)
+        self._status = status
+        if status.leader:
+            # The last failed handshake is kept only to explain why there is no leader.
+            session.child.refusal = ""
+
+        self._report_role()
+        self._has_status.set()
 
     def _clear_role(self) -> None:
         """Clear the known role and leader until the next status, because the sidecar exited or is unresponsive."""
@@ -276,8 +289,8 @@ class SidecarConsensus(Consensus):
         """Report changes of role, term and leader to the state machine."""
         known = self._status
         reported = (role_of(known.role) or "starting", known.term, self._leader())
-        if reported != self._reported and self.fsm_service.machine is not None:
-            self._reported = reported
+        if reported != self._reported_role and self.fsm_service.machine is not None:
+            self._reported_role = reported
             self._update_batching()
             self.fsm_service.machine.on_role(*reported)
 
@@ -289,7 +302,7 @@ class SidecarConsensus(Consensus):
         for entry in entries:
             if entry.kind == EntryKind.CONFIG:
                 self._status.membership.ParseFromString(entry.data)
-                self._members_at = entry.index
+                self._applied_membership_index = entry.index
 
     # ---------------------------------------------------------------- requests
 
@@ -300,18 +313,21 @@ class SidecarConsensus(Consensus):
         return position
 
     async def read_index(self, level: Level, timeout_s: float) -> int:
+        """Get from the Raft sidecar the log index that must be applied before a read is served."""
         if level != "linearizable":
             raise Unavailable(f"consensus 'sidecar' has no {level} reads; use linearizable ones")
         session = self._require_session()
         request = pb.ReadIndexRequest(timeout_ms=timeout_ms(timeout_s))
         try:
+            # An idle follower pauses between batches of entries, which would delay this read.
             with self._batcher:
                 response = await session.call_framed(pb.FRAME_READ_INDEX, request, pb.ReadIndexResponse, timeout_s)
                 self._batcher.skip_pauses_until(response.index)
         except CallFailed as error:
             raise Unavailable(f"{error}; retry") from error
 
-        if not response.index:
+        was_refused = response.index == 0
+        if was_refused:
             raise Unavailable(response.reason if "; retry" in response.reason else f"{response.reason}; retry")
         return int(response.index)
 
@@ -339,16 +355,18 @@ class SidecarConsensus(Consensus):
         )
 
     def _explain_no_leader(self) -> str:
-        """Explain why the leader is unknown; empty if it is known or the sidecar gives no reason."""
-        if self.supervisor.serving is None:
+        """Explain to the operator why no leader is known; "" if one is, or there is no clue."""
+        running_sidecar = self.supervisor.serving
+        if running_sidecar is None:
             return self.supervisor.reason
         if self._is_silent():
-            return f"the sidecar, process {self.supervisor.serving.child.pid}, is not responding"
+            return f"the sidecar, process {running_sidecar.child.pid}, is not responding"
         if self._status.leader:
             return ""
-        if self._status.figures.get("certificate_left_seconds", 1) <= 0:
+        certificate_left_s = self._status.figures.get("certificate_left_seconds")
+        if certificate_left_s is not None and certificate_left_s <= 0:
             return "this member's certificate or its CA has expired; replace the files, no restart is needed"
-        return self.supervisor.serving.child.refusal
+        return running_sidecar.child.refusal
 
     def _metrics(self, last_index: int) -> dict[str, int | float]:
         """Return the metrics counted by the node. Those in `Status.figures` restart with each sidecar."""
@@ -418,19 +436,23 @@ class SidecarConsensus(Consensus):
 
     async def add_member(self, member: Member, timeout_s: float) -> None:
         added = pb.Member(node_id=member.node_id, address=member.address, observer=member.is_observer)
-        await self._change(pb.ChangeRequest(add=added), timeout_s)
+        await self._request_change(pb.ChangeRequest(add=added), timeout_s)
 
     async def remove_member(self, node_id: str, timeout_s: float) -> None:
-        await self._change(pb.ChangeRequest(remove=node_id), timeout_s)
+        await self._request_change(pb.ChangeRequest(remove=node_id), timeout_s)
 
     async def transfer_leadership(self, node_id: str | None, timeout_s: float) -> None:
-        await self._change(pb.ChangeRequest(transfer=node_id or ""), timeout_s)
+        await self._request_change(pb.ChangeRequest(transfer=node_id or ""), timeout_s)
 
-    async def _change(self, request: pb.ChangeRequest, timeout_s: float) -> None:
-        """Send a membership change or leadership transfer to the sidecar, which forwards it to the leader."""
+    async def _request_change(self, request: pb.ChangeRequest, timeout_s: float) -> None:
+        """Send a membership change or leadership transfer to the Raft sidecar, which forwards it to the leader.
+
+        Raises InvalidRequest or Unavailable if nothing was changed, and OutcomeUnknown if that is not certain.
+        """
         session = self._require_session()
         request.timeout_ms = timeout_ms(timeout_s)
         try:
+            # An idle follower pauses between batches of entries, which would delay the change.
             with self._batcher:
                 response: pb.ChangeResponse = await session.call(session.stub.Change, request, timeout_s)
         except CallFailed as error:
@@ -442,7 +464,8 @@ class SidecarConsensus(Consensus):
             return
         if response.outcome != pb.OUTCOME_NOT_APPLIED:
             raise OutcomeUnknown(response.reason)
-        if response.code:
+        is_invalid_request = bool(response.code)
+        if is_invalid_request:
             raise InvalidRequest(response.reason, code=response.code)
         raise Unavailable(response.reason)
 

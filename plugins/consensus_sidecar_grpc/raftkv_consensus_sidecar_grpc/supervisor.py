@@ -16,7 +16,7 @@ from raftkv_consensus_sidecar_grpc.fsm_service import FsmService
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.listen_addresses import Sockets
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
-from raftkv_consensus_sidecar_grpc.process import BAD_ADDRESS, BAD_CONFIGURATION, BAD_DISK, ExitStatus
+from raftkv_consensus_sidecar_grpc.process import BAD_ADDRESS, BAD_CONFIGURATION, BAD_DISK, STATE_MISMATCH, ExitStatus
 from raftkv_consensus_sidecar_grpc.proto_conversion import node_state, timeout_ms
 from raftkv_consensus_sidecar_grpc.session import CallFailed, NotStarted, Session, SidecarExited
 from raftkv_consensus_sidecar_grpc.sidecar_config_writer import Configuration
@@ -71,10 +71,10 @@ class Supervisor:
         self._on_lost = lost
         self._configuration = Configuration(context, settings)
         self._program = find_program(settings.program_file)
-        self._program_stamp = self._stamp_program()
+        self._program_stat_at_start = self._stat_program()
         self.stopping = False
         self._sockets: Sockets | None = None
-        self._first: tuple[Session, pb.HelloResponse] | None = None
+        self._first_sidecar: tuple[Session, pb.HelloResponse] | None = None
         self._session: Session | None = None
         self._spawned_at = 0.0
         self._backoff_s = BACKOFF_MIN_S
@@ -84,33 +84,35 @@ class Supervisor:
         self.reason = "the node has not started"
         """Why `serving` is None."""
         self.restarts = 0
-        self._refusal: str | None = None
+        self._reason_not_to_lead: str | None = None
         """Why this node must not lead; None if it may."""
 
     # ---------------------------------------------------------------- the first sidecar
 
     async def spawn_first(self) -> tuple[Session, pb.HelloResponse]:
-        """Return a sidecar process whose Raft has not started yet.
+        """Spawn the node's first sidecar process once, with retries, and return its session and handshake response.
 
-        Raises ConfigError, IdentityMismatch or Unavailable.
+        The sidecar has not started Raft yet. Raises ConfigError, IdentityMismatch, DirectoryFull or Unavailable.
         """
-        tries = 0
-        while self._first is None:
-            tries += 1
+        attempts = 0
+        while self._first_sidecar is None:
+            attempts += 1
+            is_last_attempt = attempts == FIRST_START_ATTEMPTS
             try:
-                self._first = await self._new_session()
+                self._first_sidecar = await self._spawn_sidecar()
             except SidecarExited as error:
-                # With BAD_ADDRESS it has waited already, and the user who starts the node should see the error.
-                if error.exit.is_permanent or error.exit.status == BAD_ADDRESS or tries == FIRST_START_ATTEMPTS:
+                # The sidecar has already waited for a busy port, so a retry would only delay the error.
+                is_port_busy = error.exit.status == BAD_ADDRESS
+                if error.exit.is_permanent or is_port_busy or is_last_attempt:
                     raise startup_error(error) from error
-                self._check_disk_space(error.exit)
+                self._raise_if_disk_full(error.exit)
                 await self._back_off()
             except NotStarted as error:
-                if tries == FIRST_START_ATTEMPTS:
+                if is_last_attempt:
                     raise Unavailable(str(error)) from error
                 await self._back_off()
 
-        return self._first
+        return self._first_sidecar
 
     async def prepare_respawn(self, ended: SidecarExited) -> None:
         """Back off for a respawn after the sidecar exited before starting Raft.
@@ -120,10 +122,10 @@ class Supervisor:
         if ended.exit.is_permanent:
             raise startup_error(ended) from ended
         self._context.logger.error("the sidecar exited", status=ended.exit.status, reason=ended.exit.reason)
-        self._first = None
+        self._first_sidecar = None
         await self._back_off()
 
-    def _check_disk_space(self, exited: ExitStatus) -> None:
+    def _raise_if_disk_full(self, exited: ExitStatus) -> None:
         """Raise DirectoryFull if the disk is full.
 
         The node then serves its data, and restarts once there is free space.
@@ -137,14 +139,16 @@ class Supervisor:
         machine = self._fsm_service.machine
         assert machine is not None
         await self._fsm_service.wait_for_install()
-        earlier_refusal = self._refusal
-        if earlier_refusal is not None:  # send it before the sidecar can campaign
+        earlier_refusal = self._reason_not_to_lead
+        # The sidecar must get this before it can campaign.
+        if earlier_refusal is not None:
             await self._refuse_to_lead(session, earlier_refusal)
 
         await session.call(session.stub.Start, pb.StartRequest(state=node_state(machine)), None)
         self.serving = session
-        if self._refusal is not None and earlier_refusal is None:  # the refusal came during the start
-            await self._refuse_to_lead(session, self._refusal)
+        # `refuse_to_lead` was called during the start, and had no sidecar to notify.
+        if self._reason_not_to_lead is not None and earlier_refusal is None:
+            await self._refuse_to_lead(session, self._reason_not_to_lead)
         self._context.spawn(self._watch(session), "watch")
 
     def refuse_to_lead(self, reason: str) -> None:
@@ -152,7 +156,7 @@ class Supervisor:
 
         An unreachable sidecar is killed, and its replacement gets the instruction before it starts.
         """
-        self._refusal = reason
+        self._reason_not_to_lead = reason
         session = self.serving
         if session is not None:
             self._context.spawn(self._send_refusal(session, reason), "refuse to lead")
@@ -162,13 +166,13 @@ class Supervisor:
             await self._refuse_to_lead(session, reason)
         except CallFailed as error:
             if not session.has_exited:
-                self._session_failed(session, error)
+                self._kill_unresponsive(session, error)
 
     async def _refuse_to_lead(self, session: Session, reason: str) -> None:
         request = pb.RefuseToLeadRequest(reason=reason)
         await session.call(session.stub.RefuseToLead, request, REFUSE_TIMEOUT_S)
 
-    async def _new_session(self) -> tuple[Session, pb.HelloResponse]:
+    async def _spawn_sidecar(self) -> tuple[Session, pb.HelloResponse]:
         """Close the current sidecar, start another, and wait for its greeting."""
         context = self._context
         machine = self._fsm_service.machine
@@ -247,34 +251,38 @@ class Supervisor:
             )
 
     async def _restart(self) -> bool:
-        """Start another sidecar; False if the node stops or no sidecar can run."""
+        """Spawn and start a replacement sidecar process, with backoff. Return False if supervision must end.
+
+        True means that a process was spawned. If it has failed already, the caller sees its exit and retries.
+        """
         while True:
             await self._back_off()
             if self.stopping:
                 return False
 
-            if self._stamp_program() != self._program_stamp:
+            if self._stat_program() != self._program_stat_at_start:
                 self._fatal(f"{self._program} was replaced while the node ran, and may be of another release")
                 return False
 
             try:
-                session, _hello = await self._new_session()
+                session, _hello = await self._spawn_sidecar()
                 await self.start(session)
             except NotStarted as error:
                 self._context.logger.error("failed to restart the sidecar", reason=str(error), check="crashes")
                 continue
             except SidecarExited:
-                pass  # `_supervise` handles it
+                return True
             except (CallFailed, ConfigError) as error:
-                if isinstance(error, ConfigError) or error.refused:
+                would_fail_again = isinstance(error, ConfigError) or error.refused
+                if would_fail_again:
                     self._fatal(str(error))
                     return False
                 assert self._session is not None
-                self._session_failed(self._session, error)
+                self._kill_unresponsive(self._session, error)
 
             return True
 
-    def _stamp_program(self) -> tuple[int, int] | None:
+    def _stat_program(self) -> tuple[int, int] | None:
         try:
             found = self._program.stat()
         except OSError:
@@ -285,7 +293,7 @@ class Supervisor:
         assert self._fsm_service.machine is not None
         self._fsm_service.machine.fatal(reason)
 
-    def _session_failed(self, session: Session, error: RaftkvError) -> None:
+    def _kill_unresponsive(self, session: Session, error: RaftkvError) -> None:
         self._context.logger.error("killing the sidecar: it does not respond", reason=str(error))
         session.child.kill()
 
@@ -304,7 +312,8 @@ class Supervisor:
         self.stopping = True
         self.reason = "the node has stopped"
         if self._supervising is not None:
-            self._supervising.cancel()  # otherwise it could start another sidecar
+            # The supervising task could otherwise start another sidecar.
+            self._supervising.cancel()
             await asyncio.wait((self._supervising,))
 
         session = self._session
@@ -353,25 +362,26 @@ class Supervisor:
 def startup_error(error: CallFailed) -> RaftkvError:
     """Convert a sidecar RPC that failed during startup into the error that stops the node."""
     if isinstance(error, SidecarExited):
-        exited = error.exit
-        if exited.status == BAD_CONFIGURATION:
-            remedy = (
-                f"; it is from a different release than this node. {REMEDY}"
-                if "unknown field" in exited.reason
-                else ""
-            )
-            return ConfigError(f"the sidecar refused its configuration: {exited.reason}{remedy}")
-
-        if exited.status == BAD_ADDRESS:
-            return ConfigError(
-                f"the sidecar cannot listen: {exited.reason}; free the port or choose another: node.raft_bind "
-                "for bind, [consensus.sidecar] sidecar_bind for sidecar_address"
-            )
-
-        return IdentityMismatch(exited.reason) if exited.is_permanent else Unavailable(f"{exited}; see the log above")
-
+        return _exit_error(error.exit)
     if error.refused:
+        # During startup, the sidecar refuses a call if its identity or log does not match the node's.
         return IdentityMismatch(str(error))
     if error.code is grpc.StatusCode.OUT_OF_RANGE:
         return DataDirectoryError(f"{error}: the store is an older copy than the log; replace this node")
     return Unavailable(f"a request to the sidecar failed: {error}")
+
+
+def _exit_error(exited: ExitStatus) -> RaftkvError:
+    """Return the error that stops the node, with a remedy, for a sidecar process that exited during startup."""
+    if exited.status == BAD_CONFIGURATION:
+        is_other_release = "unknown field" in exited.reason
+        remedy = f"; it is from a different release than this node. {REMEDY}" if is_other_release else ""
+        return ConfigError(f"the sidecar refused its configuration: {exited.reason}{remedy}")
+    if exited.status == BAD_ADDRESS:
+        return ConfigError(
+            f"the sidecar cannot listen: {exited.reason}; free the port or choose another: node.raft_bind "
+            "for bind, [consensus.sidecar] sidecar_bind for sidecar_address"
+        )
+    if exited.status == STATE_MISMATCH:
+        return IdentityMismatch(exited.reason)
+    return Unavailable(f"{exited}; see the log above")
