@@ -26,7 +26,7 @@ from raftkv_core.errors import ConfigError, RequestError
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.backups import BackupGap, BackupPosition, Follower
 
-__all__ = ["Leader"]
+__all__ = ["BackupLoop"]
 
 BACKOFF_MAX_S: Final = 600.0
 """The longest pause before a full backup that follows a failure or a gap."""
@@ -39,7 +39,7 @@ INSPECTION: Final = "retention"
 _logger = logging.getLogger("raftkv.backup")
 
 
-class Leader:
+class BackupLoop:
     """Takes backups during one leadership term, resuming from the previous leader's last backup in the target."""
 
     def __init__(
@@ -68,13 +68,13 @@ class Leader:
         """The id of the backup chain being written, which is its directory in the target."""
         self._has_new_key = False
         """Whether the encryption keys have changed since the newest backup, which forces a full one."""
-        self._archived: set[Cut] = set()
+        self._already_replaced: set[Cut] = set()
         """The archived backups for which a new full backup was started."""
-        self._inspect_at = inf
+        self._next_inspection_at = inf
         """When to next check the target and apply retention. A new chain first attempts its full backup."""
         self._queue = UploadQueue(connection)
         self._follower = Follower(store)
-        self._has_begun = asyncio.Event()
+        self._can_take_increments = asyncio.Event()
         """Set once there is a position from which to take increments."""
         self._uploaded: BackupPosition | None = None
         """The position of the last increment uploaded from the current `_follower`."""
@@ -124,7 +124,8 @@ class Leader:
         found = await self._connection.insist(activity, self._find_newest)
         if not found:
             cuts = await self._connection.insist(activity, partial(newest_cuts, epoch=self._chain))
-            if cuts and await self._is_behind(cuts[-1]):  # in this chain, a new backup would not count as the newest
+            # In this chain, a new backup would not count as the newest.
+            if cuts and await self._is_behind(cuts[-1]):
                 self._start_next_chain(f"log index {cuts[-1].log_index}")
             return
 
@@ -135,11 +136,11 @@ class Leader:
 
         self.full = full.position
         self.saved = last.position
-        self._inspect_at = 0.0
+        self._next_inspection_at = 0.0
         self._has_new_key = any(each.recipients != self._fingerprints for each in found)
         self._follower = Follower(self._store, self.saved)
         self._needs_full = False
-        self._has_begun.set()
+        self._can_take_increments.set()
 
     def _start_next_chain(self, last_position: str) -> None:
         """Continue under a new chain id because the store has diverged from the backups, and report the gap."""
@@ -149,11 +150,12 @@ class Leader:
             f"the store lacks changes that epoch {previous_chain[:8]} of the backups has up to {last_position}, so "
             f"backups continue as epoch {self._chain[:8]}"
         )
-        self._note_gap(self.divergence)
+        self._record_gap(self.divergence)
 
     async def _has_diverged(self, position: BackupPosition) -> bool:
         while True:
-            with suppress(RequestError):  # the node is down or has no quorum; both are reported elsewhere
+            # The node may be down or have no quorum; both are reported elsewhere.
+            with suppress(RequestError):
                 return await self._follower.has_diverged(position)
             await asyncio.sleep(min(1.0, self._settings.interval_s))
 
@@ -161,48 +163,53 @@ class Leader:
         """Return whether the store lacks log entries of a backup. Unlike `_has_diverged`, this needs no manifest."""
         while True:
             with suppress(RequestError):
-                await self._store.get_many([])  # a read barrier, so that the applied index is current
+                # This read barrier makes the applied index current.
+                await self._store.get_many([])
                 return bool((await self._store.status())["applied_index"] < cut.log_index)
             await asyncio.sleep(min(1.0, self._settings.interval_s))
 
     def _find_newest(self, target: Target) -> tuple[Manifest, Manifest] | None:
         """Return the manifests of the newest full backup and the newest backup of any kind, skipping corrupt ones.
 
-        Returns None if there is no backup, or if one of these manifests is archived.
+        Returns None if there is no backup, or if one of these manifests is in an archive storage class.
         """
-        damaged: set[Cut] = set()
-        while path := newest_cuts(target, self._chain, damaged):
-            found = []
+        corrupt_backups: set[Cut] = set()
+        while True:
+            restore_chain = newest_cuts(target, self._chain, without=corrupt_backups)
+            if not restore_chain:
+                return None
+
+            being_read = restore_chain[0]
             try:
-                for cut in (path[0], path[-1]):
-                    found.append(Manifest.decode(cut, target.get(cut.name)))
-                return found[0], found[1]
+                full_manifest = Manifest.decode(being_read, target.get(being_read.name))
+                being_read = restore_chain[-1]
+                newest_manifest = Manifest.decode(being_read, target.get(being_read.name))
             except Archived:
                 return None
             except Damaged as error:
                 _logger.warning("%s", error)
-                damaged.add(cut)
-
-        return None
+                corrupt_backups.add(being_read)
+            else:
+                return full_manifest, newest_manifest
 
     async def _run_backups(self) -> None:
         """Take increments and full backups. After a gap, finish pending uploads and restart with a full backup."""
         backoff = Backoff(self._settings.interval_s / 10, BACKOFF_MAX_S)
         while True:
             began = time.monotonic()
-            await race(self._follow(), self._schedule())
+            await race(self._take_increments(), self._take_full_backups())
             self._follower = Follower(self._store)
             self._uploaded = None
             self._needs_full = True
             self._has_gap = False
-            self._has_begun.clear()
+            self._can_take_increments.clear()
             if time.monotonic() - began > BACKOFF_MAX_S:
                 backoff.reset()
             await asyncio.sleep(backoff.next_s())
 
-    async def _follow(self) -> None:
+    async def _take_increments(self) -> None:
         """Queue an increment at every interval. After a gap, wait to be cancelled."""
-        await self._has_begun.wait()
+        await self._can_take_increments.wait()
         interval_s = 0.0 if self.saved and not self._needs_full else self._settings.interval_s
         try:
             while True:
@@ -210,10 +217,11 @@ class Leader:
                 interval_s = self._settings.interval_s
         except BackupGap as error:
             self._has_gap = True
-            self._note_gap(str(error))
-        await asyncio.Event().wait()  # a full backup that is under way is still good
+            self._record_gap(str(error))
+        # Returning would cancel a full backup that is under way, and that backup is still valid.
+        await asyncio.Event().wait()
 
-    def _note_gap(self, why: str) -> None:
+    def _record_gap(self, why: str) -> None:
         _logger.warning("the backups have a gap, so a full backup is started: %s", why)
         self.gap = why
         self.gaps_total += 1
@@ -240,16 +248,16 @@ class Leader:
                 upload=upload,
                 parts=parts,
             ).encode(self._chain)
-            await self._queue.put(cut.name, manifest, partial(self._note_uploaded, position))
+            await self._queue.put(cut.name, manifest, partial(self._record_uploaded, position))
         elif not self._queue:
-            self._note_uploaded(position)
+            self._record_uploaded(position)
 
-    def _note_uploaded(self, position: BackupPosition) -> None:
+    def _record_uploaded(self, position: BackupPosition) -> None:
         self._uploaded = position
         if not self._needs_full:
-            self._note_saved(position)
+            self._record_saved(position)
 
-    def _note_saved(self, position: BackupPosition | None) -> None:
+    def _record_saved(self, position: BackupPosition | None) -> None:
         """Record that the store is backed up as far as `position`, unless a newer position is recorded.
 
         A full backup may finish before older increments do. Positions are compared by revision and not by time,
@@ -258,7 +266,7 @@ class Leader:
         if position and (self.saved is None or position.revision >= self.saved.revision):
             self.saved = position
 
-    async def _schedule(self) -> None:
+    async def _take_full_backups(self) -> None:
         """Take full backups when they are due.
 
         Returns once the incremental backups have missed changes and all queued uploads are done.
@@ -272,7 +280,7 @@ class Leader:
                     backoff.reset()
                 else:
                     full_at = time.monotonic() + backoff.next_s()
-                self._inspect_at = 0.0
+                self._next_inspection_at = 0.0
             await asyncio.sleep(min(1.0, self._settings.interval_s))
 
     async def _has_new_request(self) -> bool:
@@ -283,7 +291,8 @@ class Leader:
         before = self._requested_revision
         revision = self.revision
         if revision != self._seen_revision:
-            with suppress(RequestError):  # the next poll finds the request
+            # After an error, the next poll finds the request.
+            with suppress(RequestError):
                 versions = (await self._store.history(REQUEST_KEY.encode(), limit=1)).versions
                 if versions and versions[0].record is None:
                     self._requested_revision = versions[0].revision
@@ -300,7 +309,8 @@ class Leader:
             return True
 
         has_changed = now.revision > full.revision or full.rows_digest not in ("", now.rows_digest)
-        is_old = abs(time.time() - full.complete_s) >= self._settings.full_interval_s  # a clock may be set back
+        # The difference is negative if a clock was set back.
+        is_old = abs(time.time() - full.complete_s) >= self._settings.full_interval_s
         return self._requested_revision > full.revision or (has_changed and is_old)
 
     async def _try_full(self) -> bool:
@@ -321,7 +331,7 @@ class Leader:
         self._full_began_s = time.time()
         try:
             async with self._follower.open_backup() as backup:
-                self._has_begun.set()
+                self._can_take_increments.set()
                 parts = await write_parts(backup.chunks(), self._recipients, put)
 
             cut, manifest = Manifest(
@@ -333,11 +343,13 @@ class Leader:
                 upload=upload,
                 parts=parts,
             ).encode(self._chain)
-            names.clear()  # a manifest may arrive although its request fails
+            # A manifest may arrive although its request fails, so its parts must not be deleted from here on.
+            names.clear()
             await self._connection.call(methodcaller("put", cut.name, manifest))
         except (TargetError, ConfigError, RequestError) as error:
             self._connection.fail(FULL, error)
-            with suppress(TargetError, ConfigError):  # otherwise retention deletes them
+            # If this fails too, retention deletes the parts later.
+            with suppress(TargetError, ConfigError):
                 await self._connection.call(methodcaller("delete", names))
             return False
         finally:
@@ -348,44 +360,55 @@ class Leader:
         self.full = backup.position
         self._needs_full = False
         self._has_new_key = False
-        self._note_saved(self.full)
-        self._note_saved(self._uploaded)
+        self._record_saved(self.full)
+        self._record_saved(self._uploaded)
         if self.gaps_total == gaps_before:
             self.gap = ""
         return True
 
     async def _run_inspections(self) -> None:
-        """Periodically check the target and apply retention.
+        """Periodically check that the uploaded backups still exist, and delete the expired ones.
 
         Returns if the newest backup has diverged from this store, as after a rollback to a live VM snapshot.
         """
-        retries = Backoff(self._settings.interval_s, BACKOFF_MAX_S)
+        retry_backoff = Backoff(self._settings.interval_s, BACKOFF_MAX_S)
+        poll_interval_s = min(1.0, self._settings.interval_s)
         while True:
-            await asyncio.sleep(min(1.0, self._settings.interval_s))
-            if time.monotonic() < self._inspect_at:
+            # Other tasks can set an earlier `_next_inspection_at`, so this polls instead of sleeping until then.
+            await asyncio.sleep(poll_interval_s)
+            if time.monotonic() < self._next_inspection_at:
                 continue
 
-            self._inspect_at = time.monotonic() + min(INSPECTION_INTERVAL_S, self._settings.full_interval_s)
+            self._next_inspection_at = time.monotonic() + min(INSPECTION_INTERVAL_S, self._settings.full_interval_s)
             try:
-                found = await self._connection.call(self._find_newest)
-                if found and await self._has_diverged(found[-1].position):
+                if await self._has_newest_backup_diverged():
                     return
                 await self._inspect()
             except (TargetError, ConfigError, RequestError) as error:
-                self._connection.fail(INSPECTION, error)  # the doctor reports it until one succeeds
-                self._inspect_at = min(self._inspect_at, time.monotonic() + retries.next_s())
+                # The failure is reported to operators until an inspection succeeds.
+                self._connection.fail(INSPECTION, error)
+                self._next_inspection_at = min(self._next_inspection_at, time.monotonic() + retry_backoff.next_s())
             else:
                 self._connection.failures.pop(INSPECTION, None)
-                retries.reset()
+                retry_backoff.reset()
+
+    async def _has_newest_backup_diverged(self) -> bool:
+        manifests = await self._connection.call(self._find_newest)
+        if manifests is None:
+            return False
+        _full, newest = manifests
+        return await self._has_diverged(newest.position)
 
     async def _inspect(self) -> None:
         """Check that the backup target still holds the uploaded backups, and delete the expired ones."""
         saved = self.saved
         full = self.full
         status = await self._store.status()
-        voters = [each for each in status["members"] if each.get("role") != "observer"]  # an observer never leads
+        # Observers never lead, so their retention rules do not matter.
+        voters = [each for each in status["members"] if each.get("role") != "observer"]
         others = [each["node_id"] for each in voters if each["node_id"] != status["node_id"]]
-        waiting_since_s = self._uploaded.complete_s if self._uploaded else self._began_s  # no queued upload is older
+        # No queued upload is older than this.
+        waiting_since_s = self._uploaded.complete_s if self._uploaded else self._began_s
         if self.is_making_full:
             waiting_since_s = min(waiting_since_s, self._full_began_s)
 
@@ -398,22 +421,26 @@ class Leader:
         is_whole = saved is None or any(cut.log_index >= saved.index for cut in catalog.links())
         if not (is_whole or self._needs_full) and full is self.full:
             self._needs_full = True
-            self._note_gap(f"backup objects have vanished from {self._settings.target}")
+            self._record_gap(f"backup objects have vanished from {self._settings.target}")
 
         await self._replace_if_archived(catalog)
         await self.retention.delete_expired(catalog, dissenters, waiting_since_s - ABANDONED_S)
 
     async def _replace_if_archived(self, catalog: Catalog) -> None:
-        """Start a full backup if a lifecycle rule has archived the newest one, as happens in an idle cluster."""
+        """Request a full backup if the bucket's lifecycle rule has archived the newest backup or its full backup.
+
+        That happens in an idle cluster, and an archived backup cannot be restored at once.
+        """
         if self._needs_full:
             return
-        links = catalog.links()
-        if not links:
+        restorable = catalog.links()
+        if not restorable:
             return
 
-        path = path_to(max(links), links)
-        for cut in {path[0], path[-1]} - self._archived:
-            if await self._connection.call(partial(is_archived, cut=cut)):
-                _logger.warning("the backup %s is archived, so a full backup is started", cut.name)
-                self._archived.add(cut)
+        newest = max(restorable)
+        its_full_backup = path_to(newest, restorable)[0]
+        for backup in {its_full_backup, newest} - self._already_replaced:
+            if await self._connection.call(partial(is_archived, cut=backup)):
+                _logger.warning("the backup %s is archived, so a full backup is started", backup.name)
+                self._already_replaced.add(backup)
                 self._needs_full = True

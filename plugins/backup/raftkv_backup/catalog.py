@@ -6,42 +6,55 @@ A *cut* is a full or incremental backup.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from raftkv_backup.manifest import Cut
 from raftkv_backup.target import Target
 
-__all__ = ["Catalog", "full_cuts", "is_archived", "link", "newest_cuts", "path_to"]
+__all__ = ["Catalog", "Links", "full_cuts", "is_archived", "link", "newest_cuts", "path_to"]
 
 Links = Mapping[Cut, Cut | None]
 
 
 def link(cuts: Iterable[Cut], twins: Mapping[int, int] | None = None) -> Links:
-    """Map each restorable backup, oldest first, to the backup that it builds on; None for a full backup.
+    """Map each restorable backup (cut), oldest first, to the backup that it builds on; None for a full backup.
 
-    An increment builds on the newest full backup that was taken while it ran, or else on the increment before it. Two
-    leaders may both continue from the same backup, and one leader's increments need not fit the other's full backup.
-    `twins` maps the index of a lost full backup to that of an earlier backup with the same data.
+    An increment builds on the newest full backup that was taken while it ran, or else on the increment before it.
+    `twins` maps the log index of a lost full backup to that of an earlier backup with the same data.
     """
     links: dict[Cut, Cut | None] = {}
     fulls: list[Cut] = []
-    increments: dict[int, Cut] = {}
-    for cut in sorted(cuts):
-        earlier_full_count = bisect_left(fulls, cut.log_index, key=lambda full: full.log_index)
-        since = twins.get(cut.since, cut.since) if twins and cut.has_reset else cut.since
-        if cut.is_full:
-            links[cut] = None
-            fulls.append(cut)
-        elif cut.has_reset and earlier_full_count and fulls[earlier_full_count - 1].log_index >= since:
-            links[cut] = fulls[earlier_full_count - 1]
-        elif since in increments:
-            links[cut] = increments[since]
+    increments_by_end_index: dict[int, Cut] = {}
+    for backup in sorted(cuts):
+        if backup.is_full:
+            links[backup] = None
+            fulls.append(backup)
+            continue
 
-        if cut in links and not cut.is_full:
-            increments[cut.log_index] = cut
+        base = None
+        start_index = backup.since
+        # Only an increment that repeats all unversioned rows, such as users, fits on any leader's full backup.
+        if backup.has_reset:
+            if twins:
+                start_index = twins.get(start_index, start_index)
+            base = _newest_full_between(fulls, start_index, backup.log_index)
+        if base is None:
+            base = increments_by_end_index.get(start_index)
+        if base is not None:
+            links[backup] = base
+            increments_by_end_index[backup.log_index] = backup
 
     return links
+
+
+def _newest_full_between(fulls: Sequence[Cut], start_index: int, end_index: int) -> Cut | None:
+    """Return the last of the sorted `fulls` with a log index from `start_index` up to, but not at, `end_index`."""
+    earlier_count = bisect_left(fulls, end_index, key=lambda full: full.log_index)
+    if earlier_count == 0:
+        return None
+    newest = fulls[earlier_count - 1]
+    return newest if newest.log_index >= start_index else None
 
 
 def path_to(cut: Cut, links: Links) -> list[Cut]:

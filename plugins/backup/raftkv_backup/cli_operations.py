@@ -105,22 +105,22 @@ def find_key_history(address: str, keys: Sequence[str], credentials_file: Path |
 
 
 def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:
-    """Print the backup series (epochs), and return the one that the user chooses.
+    """Print a numbered list of backup series (epochs), and prompt until the user chooses one.
 
-    Without a terminal, several series cause a ConfigError that lists them.
+    Without a terminal, this returns the only series, or raises a ConfigError that lists them all.
     """
     from raftkv_backup.series_listing import choose_epoch
 
     if not sys.stdin.isatty():
         return choose_epoch(epochs)
-    numbered = {str(number): epoch for number, epoch in enumerate(epochs, 1)}
-    for number, epoch in numbered.items():
+    epochs_by_number = {str(number): epoch for number, epoch in enumerate(epochs, 1)}
+    for number, epoch in epochs_by_number.items():
         typer.echo(f"{number}) {epoch}", err=True)
 
     while True:
-        answer = typer.prompt(f"Which one (1 to {len(epochs)})", err=True).strip()
-        if answer in numbered:
-            return numbered[answer]
+        choice = typer.prompt(f"Which one (1 to {len(epochs)})", err=True).strip()
+        if choice in epochs_by_number:
+            return epochs_by_number[choice]
 
 
 def fetch(
@@ -133,11 +133,10 @@ def fetch(
     epoch: str | None = None,
     choose: Callable[[Sequence[Epoch]], Epoch] | None = None,
 ) -> Fetched:
-    """Download the newest restore point up to `at` as an ordinary backup file. A path is written atomically.
+    """Download the newest restore point up to the time `at` as an ordinary backup file, and print any warnings.
 
     `epoch` selects a backup series by a prefix of its id. If several series match, `choose` is called, or an error
-    lists them. Corruption that does not prevent the restore, and a gap in the backups at the time `at`, are reported
-    on standard error.
+    lists them.
     """
     require_libraries()
     from raftkv_backup import restore
@@ -146,24 +145,35 @@ def fetch(
     from raftkv_backup.target import Target
     from raftkv_server.backups import scratch_folder
 
+    restore_time = None if at is None else _parse_restore_time(at)
+    if isinstance(file, Path) and not file.parent.is_dir():
+        raise ConfigError(f"the folder {file.parent} does not exist")
+    private_keys = read_identities(key_file)
+    target = Target(address, credentials_file)
+    series = choose_epoch(read_epochs(target, prefix=epoch or ""), choose)
+
+    with progress_bar("fetch") as progress:
+        if isinstance(file, Path):
+            # A failed download must not leave a partial or older restore point at the destination.
+            with scratch_folder(file.parent) as folder:
+                temporary_file = Path(folder, "backup")
+                fetched = restore.fetch(target, series, private_keys, temporary_file, progress, at=restore_time)
+                temporary_file.replace(file)
+        else:
+            fetched = restore.fetch(target, series, private_keys, file, progress, at=restore_time)
+
+    _print_warnings(fetched)
+    return fetched
+
+
+def _parse_restore_time(at: str) -> datetime:
     try:
-        time = None if at is None else parse_time(at, datetime.now(timezone.utc))
+        return parse_time(at, datetime.now(timezone.utc))
     except InvalidRequest as error:
         raise ConfigError(str(error)) from None
 
-    if isinstance(file, Path) and not file.parent.is_dir():
-        raise ConfigError(f"the folder {file.parent} does not exist")
-    identities = read_identities(key_file)
-    target = Target(address, credentials_file)
-    chosen = choose_epoch(read_epochs(target, epoch or ""), choose)
-    with progress_bar("fetch") as progress:
-        if isinstance(file, Path):
-            with scratch_folder(file.parent) as folder:
-                fetched = restore.fetch(target, chosen, identities, Path(folder, "backup"), progress, at=time)
-                Path(folder, "backup").replace(file)
-        else:
-            fetched = restore.fetch(target, chosen, identities, file, progress, at=time)
 
+def _print_warnings(fetched: Fetched) -> None:
+    """Print corruption that did not prevent the restore, and any gap in the backups at the requested time."""
     for warning in filter(None, (*fetched.faults, fetched.gap)):
         typer.echo(printable(f"warning: {warning}"), err=True)
-    return fetched

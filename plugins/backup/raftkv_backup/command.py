@@ -10,7 +10,7 @@ import time
 from datetime import datetime, timezone
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 import typer
@@ -20,6 +20,7 @@ from raftkv_backup.errors import BackupError, Damaged
 from raftkv_backup.plugin import BACKUP, REQUEST_KEY
 from raftkv_client import Forbidden, OutcomeUnknown, Overloaded, RequestError, Unavailable
 from raftkv_client.cli.plugins import (
+    CliClient,
     Connect,
     Json,
     ask_node,
@@ -32,6 +33,11 @@ from raftkv_client.cli.plugins import (
 )
 from raftkv_client.health import Survey, size
 from raftkv_core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from raftkv_backup.restore import Fetched
+    from raftkv_backup.series_listing import Epoch
+    from raftkv_server.backups import BackupPosition
 
 __all__ = ["app"]
 
@@ -75,23 +81,39 @@ def list_backups(
     from raftkv_backup.series_listing import describe_fulls, read_epochs
     from raftkv_backup.target import Target
 
-    opened = Target(_required(target, "--target"), credentials_file)
-    found = [(each, *describe_fulls(opened, each)) for each in read_epochs(opened, epoch or "")]
+    storage = Target(_required(target, "--target"), credentials_file)
+    all_series = read_epochs(storage, prefix=epoch or "")
+    listings = [(series, *describe_fulls(storage, series)) for series in all_series]
     if as_json:
-        names = ("id", "cluster", "oldest", "newest", "revision")
-        epochs = [
-            {**{name: getattr(each, name) for name in names}, "backups": rows, "faults": faults}
-            for each, rows, faults in found
-        ]
-        print_result(msgspec.to_builtins(epochs), "", as_json=True)
+        documents = [_series_as_json(*listing) for listing in listings]
+        print_result(msgspec.to_builtins(documents), "", as_json=True)
         return
 
-    for number, (each, rows, faults) in enumerate(found):
-        typer.echo(f"{chr(10) if number else ''}{each}")
-        if rows:
-            print_table(list(map(_cells, rows)), ("full backup", "revision", "keys", "size", "changes until", ""))
-        for fault in faults:
-            typer.echo(printable(f"warning: {fault}"))
+    for number, listing in enumerate(listings):
+        if number > 0:
+            typer.echo()
+        _print_series(*listing)
+
+
+def _series_as_json(series: Epoch, rows: list[dict[str, Any]], faults: list[str]) -> dict[str, Any]:
+    return {
+        "id": series.id,
+        "cluster": series.cluster,
+        "oldest": series.oldest,
+        "newest": series.newest,
+        "revision": series.revision,
+        "backups": rows,
+        "faults": faults,
+    }
+
+
+def _print_series(series: Epoch, rows: list[dict[str, Any]], faults: list[str]) -> None:
+    """Print a heading for a backup series, a table of its full backups, and a warning for each problem."""
+    typer.echo(str(series))
+    if rows:
+        print_table(list(map(_cells, rows)), ("full backup", "revision", "keys", "size", "changes until", ""))
+    for fault in faults:
+        typer.echo(printable(f"warning: {fault}"))
 
 
 def _cells(row: dict[str, Any]) -> list[str]:
@@ -124,90 +146,126 @@ def verify(
     --max-age, by default five minutes, or if the cluster refuses the token. If no cluster responds, --max-age limits
     the age of the newest backup.
     """
-    from raftkv_server.backups import scratch_folder, verify_backup
-
     if file and (at or epoch):
         raise ConfigError("a backup file holds a single point in time; leave out --at and --epoch")
     if at and max_age:
         raise ConfigError("--max-age cannot be combined with --at")
 
-    due_s = max(0.0, time.time() - parse_duration(max_age or MAX_AGE))
-    own_epoch = "" if file or epoch else _ask_epoch_of_cluster(connect, context, may_skip=bool(at or max_age))
-    choose = partial(verify_and_revert.choose_own, own_epoch, at) if own_epoch else cli_operations.ask_epoch
-    with scratch_folder() as folder:
-        restored = Path(folder, "restored")
-        restored.mkdir()
-        if file:
-            found = verify_backup(file, restored)
-            facts = {}
-            about = f"{printable(str(file))}: revision {found.revision}, {found.keys:,} keys"
-        else:
-            fetched = _fetch(
-                Path(folder, "backup"), target, key_file, credentials_file, at=at, epoch=epoch, choose=choose
-            )
-            from raftkv_backup.restore import check_position
+    cutoff_s = max(0.0, time.time() - parse_duration(max_age or MAX_AGE))
+    if file:
+        _verify_file(file, max_age, cutoff_s, as_json=as_json)
+        return
 
-            found = verify_backup(Path(folder, "backup"), restored)
-            check_position(found, fetched.position)
-            facts = _facts(fetched)
-            about = str(fetched)
+    # The running cluster's epoch is the id of its backup series. It stays "" if no cluster is queried or responds.
+    cluster_epoch = "" if epoch else _ask_epoch_of_cluster(connect, context, may_skip=bool(at or max_age))
+    choose = partial(verify_and_revert.choose_own, cluster_epoch, at) if cluster_epoch else cli_operations.ask_epoch
+    fetched, restored = _fetch_and_restore(target, key_file, credentials_file, at=at, epoch=epoch, choose=choose)
 
-    if own_epoch and not at:
+    if cluster_epoch and not at:
         with connect() as db:
-            verify_and_revert.check_current(db, fetched, datetime.fromtimestamp(due_s, timezone.utc))
-    elif max_age and found.complete_s < due_s:
-        raise BackupError(f"{about} is older than {max_age}; check that backups are still made")
-    elif max_age and found.complete_s > time.time() + parse_duration(max_age):
-        raise BackupError(f"{about} is dated in the future, so its age is unknown; check the clocks")
+            verify_and_revert.check_current(db, fetched, datetime.fromtimestamp(cutoff_s, timezone.utc))
+    elif max_age:
+        _check_age(restored, str(fetched), max_age, cutoff_s)
 
-    facts = {
-        "epoch": found.epoch,
-        **facts,
-        "revision": found.revision,
-        "keys": found.keys,
-        "digest": found.keys_digest,
-    }
-    print_result(facts, f"verified {about}, digest {found.keys_digest}", as_json=as_json)
-    if facts.get("faults"):
+    _print_verified(restored, str(fetched), _facts(fetched), as_json=as_json)
+    if fetched.faults:
         raise Damaged("this point in time can be restored, but other backup objects are damaged or missing")
+    if target and key_file:
+        _warn_of_unrestorable_backups(target, fetched.epoch, key_file, credentials_file)
 
-    if target and key_file and not file:
-        for name in cli_operations.find_archived(target, fetched.epoch, credentials_file):
-            typer.echo(f"warning: the backup {name} is archived; retrieve it before a restore of its time", err=True)
-        for summary in cli_operations.find_unreadable(
-            target, fetched.epoch.cluster, key_file, credentials_file
-        ).values():
-            typer.echo(printable(f"warning: {summary}. {verify_and_revert.FIND_KEY}"), err=True)
+
+def _verify_file(file: Path, max_age: str | None, cutoff_s: float, *, as_json: bool) -> None:
+    """Test-restore a backup file in a temporary directory, check its age, and print the result."""
+    from raftkv_server.backups import scratch_folder, verify_backup
+
+    with scratch_folder() as folder:
+        store_directory = Path(folder, "restored")
+        store_directory.mkdir()
+        restored = verify_backup(file, store_directory)
+
+    description = f"{printable(str(file))}: revision {restored.revision}, {restored.keys:,} keys"
+    if max_age:
+        _check_age(restored, description, max_age, cutoff_s)
+    _print_verified(restored, description, {}, as_json=as_json)
+
+
+def _fetch_and_restore(
+    target: str | None, key_file: Path | None, credentials_file: Path | None, **selection: Any
+) -> tuple[Fetched, BackupPosition]:
+    """Download a backup, test-restore it in a temporary directory, and check the result against its manifest."""
+    from raftkv_server.backups import scratch_folder, verify_backup
+
+    with scratch_folder() as folder:
+        store_directory = Path(folder, "restored")
+        store_directory.mkdir()
+        backup_file = Path(folder, "backup")
+        fetched = _fetch(backup_file, target, key_file, credentials_file, **selection)
+        # `_fetch` has checked that the optional libraries, which this module needs, are installed.
+        from raftkv_backup.restore import check_position
+
+        restored = verify_backup(backup_file, store_directory)
+        check_position(restored, fetched.position)
+    return fetched, restored
+
+
+def _check_age(restored: BackupPosition, description: str, max_age: str, cutoff_s: float) -> None:
+    """Raise BackupError if a backup is from before `cutoff_s`, or dated more than `max_age` in the future."""
+    if restored.complete_s < cutoff_s:
+        raise BackupError(f"{description} is older than {max_age}; check that backups are still made")
+    if restored.complete_s > time.time() + parse_duration(max_age):
+        raise BackupError(f"{description} is dated in the future, so its age is unknown; check the clocks")
+
+
+def _print_verified(restored: BackupPosition, description: str, details: dict[str, Any], *, as_json: bool) -> None:
+    facts = {
+        "epoch": restored.epoch,
+        **details,
+        "revision": restored.revision,
+        "keys": restored.keys,
+        "digest": restored.keys_digest,
+    }
+    print_result(facts, f"verified {description}, digest {restored.keys_digest}", as_json=as_json)
+
+
+def _warn_of_unrestorable_backups(target: str, series: Epoch, key_file: Path, credentials_file: Path | None) -> None:
+    """Print a warning for the retained backups that are archived, or that the key cannot decrypt."""
+    for name in cli_operations.find_archived(target, series, credentials_file):
+        typer.echo(f"warning: the backup {name} is archived; retrieve it before a restore of its time", err=True)
+    unreadable = cli_operations.find_unreadable(target, series.cluster, key_file, credentials_file)
+    for summary in unreadable.values():
+        typer.echo(printable(f"warning: {summary}. {verify_and_revert.FIND_KEY}"), err=True)
 
 
 def _ask_epoch_of_cluster(connect: Connect, context: typer.Context, *, may_skip: bool) -> str:
     """Return the id of the running cluster's Raft log (epoch), which also names its backup series.
 
-    Returns "" if no URL was given, or the cluster does not respond or has no quorum. Raises ClientError for any other
-    error, such as a refused token or certificate: it would recur every night, and hide that the backups have stopped.
-
-    With `may_skip`, the caller checks the backup's age or time by itself, so a valid token need not read any key.
+    Returns "" if no URL was given or the cluster is down, and with `may_skip` also if the user may read no key.
     """
-    source = context.get_parameter_source("url")
-    if source and source.name != "DEFAULT":
-        try:
-            with connect() as db:
-                db.txn()  # needs a quorum
-                return str(ask_node(db).own["history_id"])
-        except RequestError as error:
-            is_forbidden = isinstance(error, Forbidden)
-            if is_forbidden and not may_skip:
+    url_source = context.get_parameter_source("url")
+    was_url_given = url_source and url_source.name != "DEFAULT"
+    if not was_url_given:
+        return ""
+
+    try:
+        with connect() as db:
+            # An empty transaction fails unless the cluster has a quorum.
+            db.txn()
+            return str(ask_node(db).own["history_id"])
+    except RequestError as error:
+        if isinstance(error, Forbidden):
+            if not may_skip:
                 remedy = "let that user read some key, or pass --max-age to check only the age of the newest backup"
                 raise ConfigError(f"the backups cannot be compared with the cluster: {error}; {remedy}") from error
-            if not (is_forbidden or _is_outage(error)):
-                raise
-            typer.echo(printable(f"warning: the backups are not compared with the cluster: {error}"), err=True)
-
-    return ""
+        elif not _is_outage(error):
+            # A refused token or certificate would recur in every run, and hide that the backups have stopped.
+            raise
+        typer.echo(printable(f"warning: the backups are not compared with the cluster: {error}"), err=True)
+        return ""
 
 
 def _is_outage(error: RequestError) -> bool:
-    is_refusal = isinstance(error, Overloaded) or error.code == "issuer_keys_missing"  # a rate limit, an unknown JWT
+    # A rate limit, or a JWT with an unknown key, does not mean that the cluster is down.
+    is_refusal = isinstance(error, Overloaded) or error.code == "issuer_keys_missing"
     return isinstance(error, Unavailable | OutcomeUnknown) and not is_refusal
 
 
@@ -252,30 +310,44 @@ def _required(value: str | Path | None, flag: str) -> str:
 def now(connect: Connect, as_json: Json = False) -> None:
     """Have the leader make a full backup, and wait until it is uploaded. Needs an admin."""
     with connect() as db:
-        figures = _leader_metrics(ask_node(db, needs_right=True))
-        failures = figures.get("failures_total", 0)
-        revision = db.put(REQUEST_KEY, b"")
+        metrics = _leader_metrics(ask_node(db, needs_right=True))
+        earlier_failures = metrics.get("failures_total", 0)
+        # The leader takes a deletion of this key as the request for a full backup.
+        request_revision = db.put(REQUEST_KEY, b"")
         db.delete(REQUEST_KEY)
+        revision = _wait_for_full_backup(db, request_revision, earlier_failures)
 
-        deadline = time.monotonic() + PATIENCE_S
-        while True:
-            survey = ask_node(db)
-            figures = _leader_metrics(survey)
-            if figures.get("full_revision", 0) > revision:
-                break
-
-            is_late = time.monotonic() > deadline
-            if figures.get("full_running"):
-                deadline = time.monotonic() + PATIENCE_S
-            elif is_late or figures.get("failures_total", 0) > failures:
-                findings = survey.statuses.get(survey.leader or "", {}).get("findings", ())
-                why = next((each["summary"] for each in findings if each["check"] == "backup_failed"), "")
-                if why or is_late:
-                    raise BackupError(printable(why) or "no backup has started; `raftkv doctor` may say why")
-            time.sleep(POLL_INTERVAL_S)
-
-    revision = int(figures["full_revision"])
     print_result({"revision": revision}, f"a full backup at revision {revision} is uploaded", as_json=as_json)
+
+
+def _wait_for_full_backup(db: CliClient, request_revision: int, earlier_failures: float) -> int:
+    """Poll the leader until it has uploaded a full backup newer than `request_revision`; return its revision.
+
+    Raises BackupError if the leader reports a new failure, or runs no backup for `PATIENCE_S`.
+    """
+    deadline = time.monotonic() + PATIENCE_S
+    while True:
+        survey = ask_node(db)
+        metrics = _leader_metrics(survey)
+        if metrics.get("full_revision", 0) > request_revision:
+            return int(metrics["full_revision"])
+
+        has_timed_out = time.monotonic() > deadline
+        has_new_failure = metrics.get("failures_total", 0) > earlier_failures
+        if metrics.get("full_running"):
+            deadline = time.monotonic() + PATIENCE_S
+        elif has_timed_out or has_new_failure:
+            # The leader reports a failure's message separately from the counter, perhaps only in a later poll.
+            message = _leader_failure_message(survey)
+            if message or has_timed_out:
+                raise BackupError(printable(message) or "no backup has started; `raftkv doctor` may say why")
+        time.sleep(POLL_INTERVAL_S)
+
+
+def _leader_failure_message(survey: Survey) -> str:
+    """Return why the leader's backups fail, or "" if it reports no failure."""
+    findings = survey.statuses.get(survey.leader or "", {}).get("findings", ())
+    return next((finding["summary"] for finding in findings if finding["check"] == "backup_failed"), "")
 
 
 def _leader_metrics(survey: Survey) -> dict[str, float]:

@@ -18,6 +18,7 @@ import os
 import re
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from hashlib import sha256
 from typing import Final, Literal, NamedTuple
 
@@ -148,19 +149,20 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def decode(cls, cut: Cut, data: bytes | None) -> Manifest:
-        """Verify and parse a manifest. Raises Damaged, or BackupError if a newer release wrote it."""
+        """Verify and parse the manifest `data` of the backup `cut`. `data` is None if the object does not exist.
+
+        Raises Damaged, or BackupError if a newer release wrote it.
+        """
         if data is None:
             raise Damaged(f"{cut.name} is missing")
         if _checksum(data) != cut.checksum:
             raise Damaged(f"{cut.name} is damaged")
 
-        try:
+        # The checksum matches, so a manifest that cannot be parsed is in another format, and not corrupt.
+        with suppress(msgspec.DecodeError):
             manifest = msgspec.json.decode(data, type=cls)
             if manifest.format == FORMAT:
                 return manifest
-        except msgspec.DecodeError:
-            pass
-
         raise BackupError(f"backup {cut.name} has an unknown file format; read it with the release that wrote it")
 
 

@@ -11,31 +11,38 @@ from pathlib import Path
 from raftkv_core.errors import ConfigError
 from raftkv_server.frontend.worker import resolved_config
 
-__all__ = ["Outage"]
+__all__ = ["OutageMarker"]
 
 
-class Outage:
+class OutageMarker:
     """The start of a backup outage, stored as the mtime of an empty file that exists only while it lasts."""
 
     def __init__(self) -> None:
-        self._file: Path | None = None
+        self._marker_file: Path | None = None
         self.since_s: float | None = None
-        with suppress(ConfigError, FileNotFoundError):  # a store of the test kit has no configuration
-            self._file = Path(resolved_config().node.data_dir, "backups-behind")
-            self.since_s = self._file.stat().st_mtime
+        # A store of the test kit has no configuration.
+        with suppress(ConfigError, FileNotFoundError):
+            self._marker_file = Path(resolved_config().node.data_dir, "backups-behind")
+            self.since_s = self._marker_file.stat().st_mtime
 
-    def note(self, age_s: float | None) -> None:
-        """Record an outage that began `age_s` ago, unless one is already recorded. None clears it."""
+    def update(self, age_s: float | None) -> None:
+        """Record that backups have been behind for `age_s`, unless that is already recorded. None clears the record.
+
+        The outage's start survives a restart as the modification time of a marker file.
+        """
         is_outage = age_s is not None
         was_outage = self.since_s is not None
         if is_outage == was_outage:
             return
         self.since_s = None if age_s is None else time.time() - age_s
+        if self._marker_file is None:
+            return
+
         try:
-            if self._file and self.since_s:
-                self._file.touch(0o600)
-                os.utime(self._file, (self.since_s, self.since_s))
-            elif self._file:
-                self._file.unlink(missing_ok=True)
+            if self.since_s:
+                self._marker_file.touch(0o600)
+                os.utime(self._marker_file, (self.since_s, self.since_s))
+            else:
+                self._marker_file.unlink(missing_ok=True)
         except OSError as error:
             logging.getLogger("raftkv.backup").warning("cannot record the backup lag: %s", error)

@@ -11,7 +11,7 @@ from operator import methodcaller, neg
 from typing import Final
 
 from raftkv_backup.async_target import Connection
-from raftkv_backup.catalog import Catalog
+from raftkv_backup.catalog import Catalog, Links
 from raftkv_backup.errors import Archived
 from raftkv_backup.manifest import Cut, upload_prefix
 from raftkv_backup.settings import Rule, parse_rules
@@ -65,7 +65,8 @@ class Retention:
             limit_s = self._trusted_s + CATCH_UP * (time.monotonic() - self._monotonic_s)
         else:
             times = _ordered_times([cut for cut in catalog.cuts if _is_plausible(cut, clock_s)]) or [clock_s]
-            horizon_s = times[-1] - max(age_s for _, age_s in self._rules)  # an earlier jump endangers no backup
+            # A clock jump before this time endangers no backup.
+            horizon_s = times[-1] - max(age_s for _, age_s in self._rules)
             intervals = pairwise([*times, times[-1]])
             limit_s = min(start + CATCH_UP * (times[-1] - end) for start, end in intervals if end >= horizon_s)
             if clock_s < min(_ordered_times(catalog.cuts), default=0):
@@ -111,7 +112,7 @@ def expired(catalog: Catalog, rules: Sequence[Rule], now_s: float, abandoned_s: 
 
     They include parts without a manifest whose upload started before `abandoned_s`.
     """
-    kept = _kept(catalog, rules, now_s)
+    kept = _backups_to_keep(catalog, rules, now_s)
     cuts = [cut for cut in reversed(catalog.cuts) if cut not in kept]
     known = {cut.upload for cut in catalog.cuts}
     before = upload_prefix(abandoned_s)
@@ -126,7 +127,8 @@ def expired(catalog: Catalog, rules: Sequence[Rule], now_s: float, abandoned_s: 
 def _ordered_times(cuts: Sequence[Cut]) -> list[float]:
     """Return the backups' times in the longest ordered sequence of hours, so that a burst of backups counts once."""
     hours = [hour for hour, _ in groupby(cut.time_ms // 3_600_000 for cut in cuts)]
-    starts: list[int] = []  # for each length, the latest start of such a sequence
+    # For each length, `starts` has the latest hour that begins an ordered sequence of that length.
+    starts: list[int] = []
     following: list[tuple[int, int]] = []
     for hour in reversed(hours):
         count = bisect_right(starts, -hour, key=neg)
@@ -145,38 +147,58 @@ def _is_plausible(cut: Cut, now_s: float) -> bool:
     return time_s <= now_s and not time_s < UNSET_CLOCK_S <= now_s
 
 
-def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
+def _backups_to_keep(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
     """Return the backups that the retention rules keep, and all those that they are built on."""
-    links = catalog.links()
-    fulls = [cut for cut in links if cut.is_full]
+    restorable = catalog.links()
+    fulls = [backup for backup in restorable if backup.is_full]
     if not fulls:
+        # While nothing can be restored, deleting anything would be unsafe.
         return set(catalog.cuts)
 
-    wanted = [fulls[-1], *(cut for cut in catalog.cuts if cut.log_index > fulls[-1].log_index)]
+    newest_full = fulls[-1]
+    wanted = [newest_full, *(backup for backup in catalog.cuts if backup.log_index > newest_full.log_index)]
     for period_s, age_s in rules:
         start_ms = (now_s - age_s) * 1_000
-        if period_s:  # the first of each period, which no later backup displaces
-            young = (cut for cut in fulls if cut.time_ms >= start_ms)
-            period = {cut: cut.time_ms // (period_s * 1_000) for cut in fulls}
-            wanted += [next(group) for _, group in groupby(young, period.get)]
-            # A period without a backup has the state of the last one before it, by position or by date.
-            pairs = [*pairwise(fulls), *pairwise(sorted(fulls, key=lambda cut: cut.time_ms))]
-            wanted += [cut for cut, later in pairs if later.time_ms >= start_ms and period[later] > period[cut] + 1]
-        else:  # the last older cut has the state at the start
-            wanted += [cut for cut in catalog.cuts if cut.time_ms >= start_ms]
-            dated = ((cut.log_index, cut.time_ms) for cut in links if _is_plausible(cut, now_s))
-            start = find_point_in_time(dated, start_ms - 1, now_s * 1_000)
-            first_index = start.position if start else -1
-            wanted += [cut for cut in links if cut.log_index == first_index and cut.time_ms < start_ms][-1:]
-            wanted += [cut for cut in links if cut.log_index > first_index]  # whatever their dates are
+        keeps_every_backup = period_s == 0
+        if keeps_every_backup:
+            wanted += _all_since(catalog.cuts, restorable, start_ms, now_s)
+        else:
+            wanted += _one_per_period(fulls, period_s, start_ms)
+    return _with_bases(wanted, restorable)
 
-    kept: set[Cut] = set()
-    while wanted:
-        cut = wanted.pop()
-        if cut not in kept:
-            kept.add(cut)
-            before = links.get(cut)
-            if before:
-                wanted.append(before)
 
-    return kept
+def _one_per_period(fulls: Sequence[Cut], period_s: float, start_ms: float) -> list[Cut]:
+    """Return a full backup for each period, such as a day, since `start_ms`."""
+    period_of = {full: full.time_ms // (period_s * 1_000) for full in fulls}
+    recent = (full for full in fulls if full.time_ms >= start_ms)
+    # The first backup of a period is kept, so that no later one displaces it.
+    firsts = [next(group) for _period, group in groupby(recent, period_of.get)]
+    # A period without a backup has the state of the last one before it, by position or by date.
+    neighbors = [*pairwise(fulls), *pairwise(sorted(fulls, key=lambda full: full.time_ms))]
+    before_empty_periods = [
+        full for full, later in neighbors if later.time_ms >= start_ms and period_of[later] > period_of[full] + 1
+    ]
+    return firsts + before_empty_periods
+
+
+def _all_since(cuts: Sequence[Cut], restorable: Links, start_ms: float, now_s: float) -> list[Cut]:
+    """Return the backups needed to restore any time since `start_ms`, including the last backup before it."""
+    recent_by_date = [cut for cut in cuts if cut.time_ms >= start_ms]
+    dated = ((cut.log_index, cut.time_ms) for cut in restorable if _is_plausible(cut, now_s))
+    start = find_point_in_time(dated, start_ms - 1, now_s * 1_000)
+    start_index = start.position if start else -1
+    at_start = [cut for cut in restorable if cut.log_index == start_index and cut.time_ms < start_ms]
+    # A wrong clock may have dated a recent backup in the past.
+    recent_by_position = [cut for cut in restorable if cut.log_index > start_index]
+    return recent_by_date + at_start[-1:] + recent_by_position
+
+
+def _with_bases(backups: Sequence[Cut], restorable: Links) -> set[Cut]:
+    """Return `backups`, and all backups that they build on, directly or indirectly."""
+    needed: set[Cut] = set()
+    for backup in backups:
+        current: Cut | None = backup
+        while current is not None and current not in needed:
+            needed.add(current)
+            current = restorable.get(current)
+    return needed

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any, Final
 
-from raftkv_backup.catalog import Catalog
+from raftkv_backup.catalog import Catalog, Links
 from raftkv_backup.errors import Archived, BackupError, Damaged
 from raftkv_backup.manifest import Cut, Manifest
 from raftkv_backup.target import Target
@@ -63,7 +63,8 @@ def find_manifest(target: Target, cut: Cut) -> Manifest | None:
 
 
 def epoch_ids(target: Target) -> list[str]:
-    return [each for each in target.folders() if re.fullmatch("[0-9a-f]{32}", each)]  # lost+found is unreadable
+    # Other directories must be skipped: `lost+found`, for example, is unreadable.
+    return [each for each in target.folders() if re.fullmatch("[0-9a-f]{32}", each)]
 
 
 def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
@@ -71,23 +72,32 @@ def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
 
     Raises BackupError if there is none.
     """
-    found = []
-    for epoch in epoch_ids(target):
-        if not epoch.startswith(prefix):
+    epochs = []
+    for epoch_id in epoch_ids(target):
+        if not epoch_id.startswith(prefix):
             continue
-        catalog = Catalog.read(target, epoch)
-        if catalog.cuts:
-            cuts = list(catalog.links()) or catalog.cuts
-            last = next(filter(None, (find_manifest(target, cut) for cut in cuts[:-READERS:-1])), None)
-            cluster, revision = (last.cluster, last.position.revision) if last else ("?", 0)
-            oldest = next((cut for cut in cuts if cut.time_ms <= time.time() * 1_000), cuts[0])
-            found.append(Epoch(epoch, cluster, time_of(oldest), time_of(cuts[-1]), revision, catalog))
+        catalog = Catalog.read(target, epoch_id)
+        has_backups = bool(catalog.cuts)
+        if has_backups:
+            epochs.append(_summarize_epoch(target, epoch_id, catalog))
 
-    if not found and prefix:
+    if not epochs and prefix:
         raise BackupError(f"{target.address} has no backups for --epoch {prefix!r}; see `raftkv backups list`")
-    if not found:
+    if not epochs:
         raise BackupError(f"{target.address} has no backups; check the address, and what `raftkv doctor` says")
-    return sorted(found, key=lambda epoch: epoch.newest, reverse=True)
+    return sorted(epochs, key=lambda epoch: epoch.newest, reverse=True)
+
+
+def _summarize_epoch(target: Target, epoch_id: str, catalog: Catalog) -> Epoch:
+    """Describe a backup series by its restorable backups, or by all of them if none is restorable."""
+    backups = list(catalog.links()) or catalog.cuts
+    newest_few = backups[:-READERS:-1]
+    readable_manifests = filter(None, (find_manifest(target, backup) for backup in newest_few))
+    manifest = next(readable_manifests, None)
+    cluster, revision = (manifest.cluster, manifest.position.revision) if manifest else ("?", 0)
+    not_future_dated = (backup for backup in backups if backup.time_ms <= time.time() * 1_000)
+    oldest = next(not_future_dated, backups[0])
+    return Epoch(epoch_id, cluster, time_of(oldest), time_of(backups[-1]), revision, catalog)
 
 
 def choose_epoch(epochs: Sequence[Epoch], ask: Callable[[Sequence[Epoch]], Epoch] | None = None) -> Epoch:
@@ -105,41 +115,51 @@ def choose_epoch(epochs: Sequence[Epoch], ask: Callable[[Sequence[Epoch]], Epoch
 
 
 def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], list[str]]:
-    """Return a summary row per usable full backup and its increments, oldest first, and a list of problems."""
-    catalog = epoch.catalog
-    links = epoch.catalog.links()
-    full_of: dict[Cut, Cut] = {}
-    for cut, before in links.items():
-        full_of[cut] = full_of[before] if before else cut
-
-    last_of = {full: cut for cut, full in full_of.items()}
+    """Return a summary row for each usable full backup of a series, oldest first, and messages about problems."""
+    restorable = epoch.catalog.links()
+    newest_by_full = _newest_backup_by_full(restorable)
+    to_read = sorted({*newest_by_full, *newest_by_full.values()})
     with ThreadPoolExecutor(READERS) as pool:
-        wanted = sorted({*last_of, *last_of.values()})
-        manifests = dict(zip(wanted, pool.map(lambda cut: find_manifest(target, cut), wanted), strict=True))
-
-    faults = [*catalog.missing().values()]
-    for cut in wanted:
-        if not manifests[cut]:
-            faults.append(f"{cut.name} is {'archived' if cut.name in target.archived else 'damaged'}")
-
-    if catalog.cuts[-1].log_index > max((cut.log_index for cut in links), default=-1):
-        faults.append("the newest changes cannot be restored: an earlier backup is missing, or still uploading")
+        manifests = dict(zip(to_read, pool.map(lambda backup: find_manifest(target, backup), to_read), strict=True))
 
     rows = []
-    for full, end in last_of.items():
-        first = manifests[full]
-        if not first:
-            continue
-        last = manifests[end] or first
-        row = {
-            "time": time_of(full),
-            "revision": first.position.revision,
-            "keys": first.position.keys,
-            "stored_bytes": sum(part.length_bytes for part in first.parts),
-            "until": time_of(end),
-            "until_revision": last.position.revision,
-            "gap": first.gap,
-        }
-        rows.append(row)
+    for full, newest in newest_by_full.items():
+        full_manifest = manifests[full]
+        if full_manifest:
+            rows.append(_summary_row(full, full_manifest, newest, manifests[newest] or full_manifest))
 
-    return rows, faults
+    unreadable = [backup for backup in to_read if manifests[backup] is None]
+    return rows, _describe_problems(target, epoch.catalog, restorable, unreadable)
+
+
+def _newest_backup_by_full(restorable: Links) -> dict[Cut, Cut]:
+    """Map each full backup to the newest increment that builds on it, or to itself if it has none."""
+    full_of: dict[Cut, Cut] = {}
+    for backup, base in restorable.items():
+        full_of[backup] = full_of[base] if base else backup
+    return {full: backup for backup, full in full_of.items()}
+
+
+def _summary_row(full: Cut, full_manifest: Manifest, newest: Cut, newest_manifest: Manifest) -> dict[str, Any]:
+    return {
+        "time": time_of(full),
+        "revision": full_manifest.position.revision,
+        "keys": full_manifest.position.keys,
+        "stored_bytes": sum(part.length_bytes for part in full_manifest.parts),
+        "until": time_of(newest),
+        "until_revision": newest_manifest.position.revision,
+        "gap": full_manifest.gap,
+    }
+
+
+def _describe_problems(target: Target, catalog: Catalog, restorable: Links, unreadable: Sequence[Cut]) -> list[str]:
+    """Return messages about missing objects, `unreadable` manifests, and newest changes that cannot be restored."""
+    problems = [*catalog.missing().values()]
+    for backup in unreadable:
+        state = "archived" if backup.name in target.archived else "damaged"
+        problems.append(f"{backup.name} is {state}")
+
+    newest_index = catalog.cuts[-1].log_index
+    if all(backup.log_index < newest_index for backup in restorable):
+        problems.append("the newest changes cannot be restored: an earlier backup is missing, or still uploading")
+    return problems

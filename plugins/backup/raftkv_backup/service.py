@@ -14,10 +14,10 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv_backup.async_target import Connection
-from raftkv_backup.backup_loop import Leader
+from raftkv_backup.backup_loop import BackupLoop
 from raftkv_backup.errors import TargetError
 from raftkv_backup.manifest import fingerprint
-from raftkv_backup.outage_marker import Outage
+from raftkv_backup.outage_marker import OutageMarker
 from raftkv_backup.plugin import BACKUP
 from raftkv_backup.retention import marker_of, read_marker
 from raftkv_backup.settings import BackupSettings
@@ -33,15 +33,15 @@ POLL_INTERVAL_S: Final = 0.5
 MARKER_PATIENCE: Final = 6
 """Upload intervals to wait for the leader's marker: by default a minute, as long as NFS may cache its absence."""
 DIVERGENCE_SHOWN_S: Final = 3_600.0
-RESERVE: Final = 3
+RESERVE_FACTOR: Final = 3
 """The space to keep free in a directory target, as a multiple of the node's low-space threshold."""
 
 
 async def run(store: Store, settings: BackupSettings) -> None:
-    await _Member(store, settings).run()
+    await _BackupService(store, settings).run()
 
 
-class _Member:
+class _BackupService:
     def __init__(self, store: Store, settings: BackupSettings) -> None:
         self._store = store
         self._settings = settings
@@ -49,9 +49,9 @@ class _Member:
         self._poll_s = min(POLL_INTERVAL_S, settings.interval_s)
         self._status: dict[str, Any] = {}
         """The node's most recent status."""
-        self._leader: Leader | None = None
+        self._backup_loop: BackupLoop | None = None
         self._leads_since = 0.0
-        self._outage = Outage()
+        self._outage = OutageMarker()
         self._leader_with_other_target = ""
         """The leader's id if its marker object is missing from this member's target; otherwise ""."""
 
@@ -59,21 +59,28 @@ class _Member:
         await race(self._report(), self._lead(), self._compare_markers())
 
     async def _report(self) -> None:
-        """Periodically read the node's status, and send it this service's metrics and findings."""
+        """Periodically read the node's status, and send the node this backup service's metrics and problems."""
         while True:
-            with suppress(RequestError):  # the uploads of a leader outlast a pause of its node
+            # An error must not end the service, whose uploads can continue while the node is paused.
+            with suppress(RequestError):
                 self._status = status = await self._store.status()
-                self._connection.reserve_bytes = RESERVE * status["space"]["low_bytes"]
-                if self._leader:
-                    self._leader.revision = status["revision"]
-                    age_s = self._leader.unsaved_s()
-                    self._outage.note(age_s if age_s > 2 * self._settings.interval_s else None)
-                elif self._connection.failures:
-                    self._outage.note(0.0)
+                self._connection.reserve_bytes = RESERVE_FACTOR * status["space"]["low_bytes"]
+                self._track_backup_lag(status)
                 await self._store.tell_figures(BACKUP.name, self._metrics())
-                await self._store.tell_findings(BACKUP.name, list(dict.fromkeys(self._findings())))
+                unique_findings = list(dict.fromkeys(self._findings()))
+                await self._store.tell_findings(BACKUP.name, unique_findings)
 
             await asyncio.sleep(self._poll_s)
+
+    def _track_backup_lag(self, status: dict[str, Any]) -> None:
+        """Record an outage if this leader's backups lag by two intervals, or this follower cannot use the target."""
+        if self._backup_loop:
+            self._backup_loop.revision = status["revision"]
+            lag_s = self._backup_loop.unsaved_s()
+            is_behind = lag_s > 2 * self._settings.interval_s
+            self._outage.update(lag_s if is_behind else None)
+        elif self._connection.failures:
+            self._outage.update(age_s=0.0)
 
     def _led_epoch(self) -> str:
         """Return the id of the cluster's Raft log (epoch) if this node is the leader; otherwise ""."""
@@ -87,44 +94,52 @@ class _Member:
                 await asyncio.sleep(self._poll_s / 5)
 
         while True:
-            await wait_while_leading("")  # no epoch: until this member is the leader
+            # The epoch is "" until this member is the leader.
+            await wait_while_leading("")
             epoch = self._led_epoch()
             cluster = self._status["cluster_name"]
             self._leads_since = time.monotonic()
             since_s = self._outage.since_s or time.time()
 
-            self._leader = Leader(
+            self._backup_loop = BackupLoop(
                 self._store, self._settings, self._connection, cluster=cluster, epoch=epoch, unsaved_since_s=since_s
             )
-            self._leader.revision = self._status["revision"]
-            await race(self._leader.run(), wait_while_leading(epoch))
-            self._leader = None
+            self._backup_loop.revision = self._status["revision"]
+            await race(self._backup_loop.run(), wait_while_leading(epoch))
+            self._backup_loop = None
 
     async def _compare_markers(self) -> None:
-        """Periodically check that this member and the leader share a target; more often while they seem not to."""
+        """Periodically check that this member uses the same backup directory or bucket as the Raft leader.
+
+        Each member writes a marker object there, so this member must be able to see the leader's.
+        """
         interval_s = self._settings.interval_s
+        patience_s = MARKER_PATIENCE * interval_s
         missing_since = None
         while True:
-            epoch = self._status.get("history_id")
-            leader = self._status["leader"] if epoch else None
-            if not leader:
+            log_id = self._status.get("history_id")
+            leader_id = self._status["leader"] if log_id else None
+            if not leader_id:
                 await asyncio.sleep(self._poll_s)
                 continue
 
-            own = f"{epoch}/members/{self._status['node_id']}"
-            leaders = f"{epoch}/members/{leader}"
-            exchange = partial(_exchange_markers, own, marker_of(self._settings.keep), leaders)
-            if await self._connection.insist("checking the target", exchange):
+            own_marker = f"{log_id}/members/{self._status['node_id']}"
+            leader_marker = f"{log_id}/members/{leader_id}"
+            exchange = partial(_exchange_markers, own_marker, marker_of(self._settings.keep), leader_marker)
+            sees_leader_marker = await self._connection.insist("checking the target", exchange)
+            if sees_leader_marker:
                 self._leader_with_other_target = ""
                 missing_since = None
-                if own != leaders:
-                    self._outage.note(None)
+                is_follower = own_marker != leader_marker
+                if is_follower:
+                    # Reaching the target ends a follower's outage; a leader's ends only once its backups catch up.
+                    self._outage.update(age_s=None)
             elif missing_since is None:
                 missing_since = time.monotonic()
-            elif time.monotonic() - missing_since >= MARKER_PATIENCE * interval_s:
-                self._leader_with_other_target = leader
+            elif time.monotonic() - missing_since >= patience_s:
+                self._leader_with_other_target = leader_id
 
-            await asyncio.sleep(interval_s * (MARKER_PATIENCE if missing_since is None else 1))
+            await asyncio.sleep(patience_s if sees_leader_marker else interval_s)
 
     def _metrics(self) -> dict[str, float]:
         """Return this member's backup metrics. Only the leader reports progress."""
@@ -132,7 +147,7 @@ class _Member:
         for number, public_key in enumerate(self._settings.recipients, 1):
             figures[f"recipient_{number}"] = fingerprint(public_key)
 
-        leader = self._leader
+        leader = self._backup_loop
         if leader:
             figures["unsaved_s"] = round(leader.unsaved_s(), 3)
             figures["late_after_s"] = self._settings.late_after_s
@@ -146,7 +161,7 @@ class _Member:
         return figures
 
     def _findings(self) -> Iterator[Finding]:
-        """Yield the backup problems that this member knows of."""
+        """Yield the backup problems that this member knows of, for `raftkv doctor`."""
         target = self._settings.target
         for error in self._connection.failures.values():
             remedy = "The service keeps trying, and reads its credentials again each time. Writes are not affected"
@@ -160,29 +175,33 @@ class _Member:
                 remedy = "Give every member the same [service.backup] and endpoint"
             yield Finding("backup_target", "warning", summary, remedy, member=self._leader_with_other_target)
 
-        leader = self._leader
-        if leader is None:
-            return
-        if leader.retention.finding:
-            yield leader.retention.finding
+        if self._backup_loop is not None:
+            yield from self._leader_findings(self._backup_loop)
 
-        if leader.divergence and time.monotonic() - self._leads_since < DIVERGENCE_SHOWN_S:
+    def _leader_findings(self, backups: BackupLoop) -> Iterator[Finding]:
+        """Yield the problems that only the member that takes the backups can know of."""
+        if backups.retention.finding:
+            yield backups.retention.finding
+
+        if backups.divergence and time.monotonic() - self._leads_since < DIVERGENCE_SHOWN_S:
             remedy = (
                 "Machines were reverted to a snapshot, or a clone writes to the target. Both epochs can be restored; "
                 "`raftkv revert --from-backups --epoch ID` brings lost keys back. This warning ends after an hour"
             )
-            yield Finding("backup_diverged", "warning", leader.divergence, remedy)
+            yield Finding("backup_diverged", "warning", backups.divergence, remedy)
 
-        if leader.gap not in ("", leader.divergence):
+        # A divergence is also recorded as a gap, and must not be reported twice.
+        if backups.gap and backups.gap != backups.divergence:
             remedy = (
                 "A full backup closes the gap. If this repeats, the target is too slow, or the history too short "
                 "for the rate of writes: `raftkv settings` shows and changes its length"
             )
-            yield Finding("backup_gap", "warning", f"the backups have a gap: {leader.gap}", remedy)
+            yield Finding("backup_gap", "warning", f"the backups have a gap: {backups.gap}", remedy)
 
-        age_s = leader.unsaved_s()
-        if age_s > self._settings.late_after_s:
-            summary = f"changes of the last {age_s:,.0f} s are not backed up"
+        lag_s = backups.unsaved_s()
+        if lag_s > self._settings.late_after_s:
+            target = self._settings.target
+            summary = f"changes of the last {lag_s:,.0f} s are not backed up"
             remedy = f"Check that {target} is reachable and fast enough. A large first backup just takes its time"
             yield Finding("backup_late", "warning", summary, remedy)
 

@@ -31,7 +31,7 @@ _WANTS_CHECKSUM: Final = re.compile(r"content-?md5|x-amz-checksum", re.IGNORECAS
 _IS_ARCHIVED: Final = re.compile(r"<Code>(InvalidObjectState|BlobArchived|BlobBeingRehydrated)<")
 _RESTART: Final = ", then restart the node if systemd runs it"
 """A hint for error messages: systemd's sandbox exposes only directories that existed when the unit started."""
-_PHRASES: Final = {
+_EXPLANATIONS_BY_PHRASE: Final = {
     "Read-only file system": f"it is read-only; make it writable{_RESTART}",
     "BadScheme": "its endpoint has no TLS; use https, or set AWS_ALLOW_HTTP=true",
     "Received redirect": "the bucket is in another region; set AWS_REGION",
@@ -66,35 +66,40 @@ class Target:
             self._store: ObjectStore = LocalStore(address) if self._folder else open_bucket(address, self._variables)
 
     def put(self, name: str, data: bytes) -> None:
-        """Store an object durably, and check it by reading it back."""
+        """Store an object durably in the backup directory or bucket, and check it by reading it back."""
         with self._translate_errors("write to"):
             if self._folder:
-                free = shutil.disk_usage(self._folder).free
-                if free < len(data) + self.reserve_bytes:
-                    raise TargetError(
-                        f"{self.address} has only {size(free)} left, too little for backups, which must leave "
-                        f"{size(self.reserve_bytes)} free; free some space"
-                    )
+                self._require_free_space(self._folder, len(data))
 
             try:
                 self._store.put(name, data, use_multipart=False)
             except (AlreadyExistsError, PermissionDeniedError):
-                with suppress(TargetError):  # a write-once bucket refuses the retry of an upload that did arrive
+                # A write-once bucket refuses the retry of an upload that did arrive.
+                with suppress(TargetError):
                     if self.get(name) == data:
                         return
                 raise
             except GenericError as error:
                 if not _WANTS_CHECKSUM.search(str(error)):
                     raise
+                # S3 Object Lock requires a checksum. It is off by default, as some S3-compatible stores reject it.
                 self._store = open_bucket(self.address, self._variables | {"AWS_CHECKSUM_ALGORITHM": "sha256"})
                 self._store.put(name, data, use_multipart=False)
 
-            if self._folder:  # obstore syncs nothing
-                for each in (Path(name), *Path(name).parents):
-                    _sync(self._folder / each)
+            if self._folder:
+                _sync_with_parents(self._folder, name)
 
         if self.get(name) != data:
             raise TargetError(f"{self.address} returns other data for {name} than was uploaded")
+
+    def _require_free_space(self, folder: Path, size_bytes: int) -> None:
+        """Raise TargetError if writing `size_bytes` would leave less than `reserve_bytes` free."""
+        free_bytes = shutil.disk_usage(folder).free
+        if free_bytes < size_bytes + self.reserve_bytes:
+            raise TargetError(
+                f"{self.address} has only {size(free_bytes)} left, too little for backups, which must leave "
+                f"{size(self.reserve_bytes)} free; free some space"
+            )
 
     def get(self, name: str) -> bytes | None:
         """Return an object; None if it does not exist. Raises Archived."""
@@ -140,7 +145,8 @@ class Target:
     def delete(self, names: Sequence[str]) -> None:
         """Delete objects in this order, if they exist."""
         with self._translate_errors("delete from"):
-            for name in names:  # not every S3 clone has bulk deletes
+            # Not every S3-compatible store has bulk deletes.
+            for name in names:
                 with suppress(FileNotFoundError):
                     self._store.delete(name)
 
@@ -148,7 +154,8 @@ class Target:
     def _translate_errors(self, action: str) -> Iterator[None]:
         """Check that a folder target exists, and turn any failure of the block into a TargetError."""
         try:
-            if self._folder and not self._folder.is_dir():  # obstore would create it, on the wrong disk
+            # obstore would create a missing directory, possibly on the wrong disk.
+            if self._folder and not self._folder.is_dir():
                 raise TargetError(f"the folder {self.address} does not exist; create or mount it{_RESTART}")
             yield
         except (TargetError, KeyboardInterrupt, SystemExit):
@@ -157,12 +164,19 @@ class Target:
             raise TargetError(f"cannot {action} {self.address}: {_reason(error)}") from None
 
 
+def _sync_with_parents(folder: Path, name: str) -> None:
+    """Fsync an object's file and its directories up to `folder`, because obstore syncs nothing."""
+    for path in (Path(name), *Path(name).parents):
+        _sync(folder / path)
+
+
 def _sync(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     except OSError:
-        if not path.is_dir():  # some network file systems cannot fsync a directory
+        # Some network file systems cannot fsync a directory.
+        if not path.is_dir():
             raise
     finally:
         os.close(descriptor)
@@ -174,16 +188,17 @@ def _reason(error: BaseException) -> str:
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno)
 
-    known = [reason for phrase, reason in _PHRASES.items() if phrase in text]
-    if known:
-        return known[0]
+    for phrase, explanation in _EXPLANATIONS_BY_PHRASE.items():
+        if phrase in text:
+            return explanation
 
-    status = re.search(r"status(?: code)?: (\d{3})\b", text)
-    if status:
-        code = re.search(r"<Code>((?:[A-Z][a-z]+){1,8})</Code>", text)
-        return f"it answers {status[1]} {code[1] if code else ''}".strip()
+    http_status = re.search(r"status(?: code)?: (\d{3})\b", text)
+    if http_status:
+        xml_error_code = re.search(r"<Code>((?:[A-Z][a-z]+){1,8})</Code>", text)
+        return f"it answers {http_status[1]} {xml_error_code[1] if xml_error_code else ''}".strip()
 
-    number = re.search(r"Os \{\s*code: (\d+)", text)
-    if number:
-        return os.strerror(int(number[1]))
+    # The library is written in Rust, which formats an OS error as `Os { code: 13, ... }`.
+    rust_errno = re.search(r"Os \{\s*code: (\d+)", text)
+    if rust_errno:
+        return os.strerror(int(rust_errno[1]))
     return f"{type(error).__name__}; check the endpoint and the credentials"

@@ -80,7 +80,10 @@ def _read_pipe(file: Path, _inode: int) -> bytes:
 
 
 def read_credentials(address: str, file: Path | None) -> dict[str, str]:
-    """Parse a dotenv credentials file for the target's cloud provider. Raises ConfigError."""
+    """Return the non-empty variables of a dotenv credentials file for the bucket at `address`. Raises ConfigError.
+
+    A directory needs no credentials, so its file is not read.
+    """
     from dotenv.parser import parse_stream  # noqa: PLC0415 - every command imports this module
 
     if file is None or is_folder(address):
@@ -91,17 +94,27 @@ def read_credentials(address: str, file: Path | None) -> dict[str, str]:
         raise ConfigError(f"cannot read the credentials file {file}: {error.strerror}") from None
 
     prefix = variable_prefix(address)
-    values = {}
-    for name, value, (source, line), is_bad in parse_stream(StringIO(text, newline=None)):
-        swallows_next = re.search(rf"\n\s*(export +)?{prefix}\w+ *=", value or "")  # two quotes are missing
+    variables = {}
+    for name, value, (source, start_line), has_syntax_error in parse_stream(StringIO(text, newline=None)):
+        # Comments and blank lines have no name.
         is_invalid_pair = name and (value is None or not re.fullmatch(f"{prefix}[A-Z0-9_]+", name))
-        if is_bad or swallows_next or is_invalid_pair:
-            number = line + source.removesuffix(source.lstrip()).count("\n")
+        if has_syntax_error or is_invalid_pair or _swallows_next_assignment(value or "", prefix):
+            line_number = start_line + _count_leading_blank_lines(source)
             raise ConfigError(
-                f"line {number} of {file} must be a comment or {prefix}NAME=VALUE with any quotes closed, such as "
-                f"{prefix}PROXY_URL or {prefix}CA_BUNDLE"
+                f"line {line_number} of {file} must be a comment or {prefix}NAME=VALUE with any quotes closed, such "
+                f"as {prefix}PROXY_URL or {prefix}CA_BUNDLE"
             )
         if name:
-            values[name] = value
+            variables[name] = value
 
-    return {name: value for name, value in values.items() if value}
+    return {name: value for name, value in variables.items() if value}
+
+
+def _swallows_next_assignment(value: str, prefix: str) -> bool:
+    """Return whether a value contains the next line's assignment, as happens if two quotes are missing."""
+    return bool(re.search(rf"\n\s*(export +)?{prefix}\w+ *=", value))
+
+
+def _count_leading_blank_lines(source: str) -> int:
+    leading_whitespace = source.removesuffix(source.lstrip())
+    return leading_whitespace.count("\n")

@@ -12,7 +12,7 @@ from datetime import datetime, timezone
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, BinaryIO, Final
 
 import typer
 
@@ -57,24 +57,26 @@ def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
         )
 
     now = datetime.now(timezone.utc)
-    if abs(now - fetched.time) > now - due and fetched.revision < revision:  # a date far ahead proves nothing
-        with suppress(Compacted):  # then no change is known to be recent
+    # A date far in the future does not prove that the backup is recent.
+    if abs(now - fetched.time) > now - due and fetched.revision < revision:
+        # If the history at that time is compacted, no change is known to be recent.
+        with suppress(Compacted):
             revision = db.revision_at(due)
         if fetched.revision < revision:
             raise BackupError(f"{fetched} lacks the changes up to revision {revision}; `raftkv doctor` may say why")
 
 
 def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
-    """Yield `raftkv doctor` findings if the key file cannot decrypt new or retained backups."""
-    recipients = {}
-    for node_id, status in survey.answers.items():
-        metrics = status.get("figures", {}).get("services", {}).get("backup", {})
-        if "recipient_1" in metrics:
-            recipients[node_id] = {value for name, value in metrics.items() if name.startswith("recipient_")}
+    """Yield `raftkv doctor` findings if the private keys in `key_file` cannot decrypt new or retained backups."""
+    recipients_by_node = _recipient_fingerprints(survey)
+    if not recipients_by_node:
+        # No member runs the backup service.
+        return
 
     try:
-        own_fingerprints = {*map(fingerprint, cli_operations.public_keys(key_file))} if recipients else set()
-    except ConfigError as error:  # the decryption key may be kept offline on purpose
+        own_fingerprints = {*map(fingerprint, cli_operations.public_keys(key_file))}
+    except ConfigError as error:
+        # This is only a note, because the decryption key may be kept offline on purpose.
         yield Finding(
             "backup_key",
             "note",
@@ -84,8 +86,10 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
         )
         return
 
-    address = os.environ.get("RAFTKV_BACKUP_TARGET")
-    unreadable_nodes = ", ".join(node_id for node_id, each in recipients.items() if not each & own_fingerprints)
+    target_address = os.environ.get("RAFTKV_BACKUP_TARGET")
+    unreadable_nodes = ", ".join(
+        node_id for node_id, recipients in recipients_by_node.items() if recipients.isdisjoint(own_fingerprints)
+    )
     if unreadable_nodes:
         summary = f"{key_file} cannot read the backups of {unreadable_nodes}: they are encrypted for other keys"
         remedy = (
@@ -93,8 +97,19 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
             "that to the members"
         )
         yield Finding("backup_key", "critical", None, summary, remedy, "raftkv init FOLDER --backup ADDRESS")
-    elif recipients and address:
-        yield from _kept_findings(survey, address, key_file)
+    elif target_address:
+        # New backups are readable, but retained ones may have been encrypted for an earlier key.
+        yield from _kept_findings(survey, target_address, key_file)
+
+
+def _recipient_fingerprints(survey: Survey) -> dict[str, set[float]]:
+    """Return, by node id, the fingerprints of the public keys for which each member encrypts its backups."""
+    fingerprints = {}
+    for node_id, status in survey.answers.items():
+        metrics = status.get("figures", {}).get("services", {}).get("backup", {})
+        if "recipient_1" in metrics:
+            fingerprints[node_id] = {value for name, value in metrics.items() if name.startswith("recipient_")}
+    return fingerprints
 
 
 def _kept_findings(survey: Survey, address: str, key_file: Path) -> Iterator[Finding]:
@@ -123,14 +138,18 @@ def _credentials_file() -> Path | None:
 
 
 def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> Iterator[Entry]:
-    """Yield the keys under `prefix` in order, from the backup for time `at`. Raises RaftkvError."""
+    """Download the backup for the time `at`, and yield its keys under `prefix` in order, for `raftkv revert`.
+
+    `epoch` selects a backup series by a prefix of its id; None prefers the running cluster's. Raises RaftkvError.
+    """
     address = os.environ.get("RAFTKV_BACKUP_TARGET")
     key_file = os.environ.get("RAFTKV_BACKUP_KEY_FILE")
     if not (address and key_file):
         raise ConfigError("RAFTKV_BACKUP_TARGET or RAFTKV_BACKUP_KEY_FILE is not set; set both, or source admin.env")
 
     status = ask_node(db).own
-    with TemporaryFile() as file:  # it has no name, so even SIGKILL leaves nothing decrypted
+    # The file has no name, so even SIGKILL leaves no decrypted data behind.
+    with TemporaryFile() as file:
         try:
             fetched = cli_operations.fetch(
                 address,
@@ -142,14 +161,22 @@ def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> It
                 choose=partial(choose_own, status["history_id"], at),
             )
         except RaftkvError as error:
-            error.args = (str(error).replace(" --at", " --to"),)  # as `revert` calls that option
+            # The messages suggest the option --at, which `raftkv revert` calls --to.
+            error.args = (str(error).replace(" --at", " --to"),)
             raise
 
         if not epoch and fetched.epoch.cluster != status["cluster_name"]:
             raise ConfigError(f"{fetched} is from another cluster; pass --epoch {fetched.epoch.id[:8]} to use it")
         file.seek(0)
         typer.echo(f"Fetched {fetched}", err=True)
-        for key, record in read_records(iter(partial(file.read, 1 << 20), b""), prefix):
-            name = key.decode(errors="surrogateescape")
-            content_type = (record.attributes or {}).get("content_type", "")
-            yield Entry(name, record.value, record.mod_revision, content_type, lease=str(record.lease or "") or None)
+        yield from _entries_in_file(file, prefix)
+
+
+def _entries_in_file(file: BinaryIO, prefix: bytes) -> Iterator[Entry]:
+    """Yield the records under `prefix` in a backup file, as the client's entries."""
+    chunks = iter(partial(file.read, 1 << 20), b"")
+    for key, record in read_records(chunks, prefix):
+        name = key.decode(errors="surrogateescape")
+        content_type = (record.attributes or {}).get("content_type", "")
+        lease = str(record.lease) if record.lease else None
+        yield Entry(name, record.value, record.mod_revision, content_type, lease=lease)

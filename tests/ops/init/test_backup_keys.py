@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from raftkv_backup import cli_operations, service
-from raftkv_backup.backup_loop import Leader
+from raftkv_backup.backup_loop import BackupLoop
 
 from plugins.backup.tests.rig import Rig
 from tests.ops.init.folders import BACKUP, configuration, contents, init
@@ -240,14 +240,14 @@ def test_key_stays_retired_after_the_cluster_is_renamed(
     """A restore into a new folder renames the cluster. A key that is still in use can be deployed."""
     keys = {name: cli_operations.make_key() for name in ("old", "new")}
 
-    def named_leader(name: str, *args: Any, **options: Any) -> Leader:
-        return Leader(*args, **options | {"cluster": name})
+    def named_leader(name: str, *args: Any, **options: Any) -> BackupLoop:
+        return BackupLoop(*args, **options | {"cluster": name})
 
     async def back_up() -> Rig:
         rig = Rig(tmp_path)
         for step in history.split():
             name, key = step.split(":")
-            monkeypatch.setattr(service, "Leader", partial(named_leader, name))
+            monkeypatch.setattr(service, "BackupLoop", partial(named_leader, name))
             async with rig.service(recipients=(keys[key][1],)):
                 await rig.put(step)
                 await rig.full()
