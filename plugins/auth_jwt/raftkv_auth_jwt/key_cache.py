@@ -30,34 +30,41 @@ class KeyCache:
         self._settings = settings
         self._keys: list[Key] | None = None
         if settings.keys_file:
-            with suppress(ConfigError):  # `refresh` reports it; a restarted worker must still serve others
+            # `refresh` reports this error. A restarted worker must still serve the other users.
+            with suppress(ConfigError):
                 self._keys = read_keys(settings)
         self._wake: asyncio.Future[None] | None = None
         """Resolve this to make `refresh` fetch now. None while it is not sleeping."""
-        self._is_early_fetch = False
+        self._is_fetching_early = False
         """Whether the fetch in progress was triggered by an unknown `kid`."""
         self._early_fetch_at = -inf
 
     def find(self, kid: str | None) -> list[Key]:
-        """Return the issuer's public keys that match a token's key id.
+        """Return the issuer's public keys that match a JWT's key id. A token or key without an id matches any.
 
-        Raises Unavailable while they are being fetched.
+        Raises Unavailable while the keys are being fetched.
         """
         if self._keys is None:
             raise Unavailable("this node has not fetched the issuer's keys yet; retry", code="issuer_keys_missing")
-        found = [key for key in self._keys if kid is None or key.kid in (None, kid)]
-        if found or self._settings.keys_file:
-            return found
+        matching = [key for key in self._keys if kid is None or key.kid in (None, kid)]
+        if matching:
+            return matching
+        if self._settings.keys_file:
+            # A local file is reread every few seconds anyway.
+            return []
 
-        # The issuer may have rotated its keys, so fetch them early, at most once per interval.
-        if self._wake and not self._wake.done() and monotonic() >= self._early_fetch_at + UNKNOWN_KID_INTERVAL_S:
-            self._is_early_fetch = True
-            self._early_fetch_at = monotonic()
-            self._wake.set_result(None)
-
-        if self._is_early_fetch:
+        # The issuer may have rotated its keys since the last fetch.
+        self._request_early_fetch()
+        if self._is_fetching_early:
             raise Unavailable("this node is fetching the JWT issuer's keys; retry", code="issuer_keys_missing")
         return []
+
+    def _request_early_fetch(self) -> None:
+        """Wake `refresh` if it is sleeping, but at most once per `UNKNOWN_KID_INTERVAL_S`."""
+        if self._wake and not self._wake.done() and monotonic() >= self._early_fetch_at + UNKNOWN_KID_INTERVAL_S:
+            self._is_fetching_early = True
+            self._early_fetch_at = monotonic()
+            self._wake.set_result(None)
 
     async def refresh(self) -> None:
         """Reload the issuer's public keys until cancelled. Raises ConfigError if their source fails."""
@@ -66,7 +73,7 @@ class KeyCache:
             try:
                 self._keys = await self._read()
             finally:
-                self._is_early_fetch = False
+                self._is_fetching_early = False
             if not self._keys:
                 raise no_keys(settings)
             self._wake = asyncio.get_running_loop().create_future()

@@ -23,19 +23,23 @@ JWKS_BYTES_MAX: Final = 1 << 20
 
 
 def read_keys(settings: IssuerSettings) -> list[Key]:
-    """Load an issuer's usable public keys; the result may be empty. Raises ConfigError."""
+    """Load a JWT issuer's usable public keys from a file or URL; the result may be empty. Raises ConfigError."""
     try:
         if settings.keys_file:
-            return parse_keys(Path(settings.keys_file).read_bytes(), settings.algorithms)
-        return parse_keys(_fetch(settings, settings.jwks_url or _discover(settings)), settings.algorithms)
+            data = Path(settings.keys_file).read_bytes()
+        else:
+            jwks_url = settings.jwks_url or _discover_jwks_url(settings)
+            data = _fetch(settings, jwks_url)
+        return parse_keys(data, settings.algorithms)
     except http.client.InvalidURL:
         # This error quotes the URL's query, which may be a credential.
         raise ConfigError(f"{_source(settings)} cannot be read: remove spaces and control characters") from None
     except (OSError, ValueError, http.client.HTTPException) as error:
         if isinstance(error, HTTPError):
+            # An HTTPError holds the open response.
             error.close()
-        why = getattr(error, "strerror", None) or error
-        raise ConfigError(f"{_source(settings)} cannot be read: {why}") from None
+        reason = getattr(error, "strerror", None) or error
+        raise ConfigError(f"{_source(settings)} cannot be read: {reason}") from None
 
 
 def no_keys(settings: IssuerSettings) -> ConfigError:
@@ -66,7 +70,7 @@ def _source(settings: IssuerSettings) -> str:
     return f"the JWKS of {issuer}"
 
 
-def _discover(settings: IssuerSettings) -> str:
+def _discover_jwks_url(settings: IssuerSettings) -> str:
     """Find the issuer's JWKS URL by OIDC discovery. Raises ValueError."""
     match json.loads(_fetch(settings, settings.issuer.rstrip("/") + "/.well-known/openid-configuration")):
         case {"issuer": settings.issuer, "jwks_uri": str(url)}:
@@ -85,7 +89,8 @@ def _fetch(settings: IssuerSettings, url: str) -> bytes:
     opener.add_handler(urllib.request.HTTPSHandler(context=_context(settings)))
     opener.add_handler(urllib.request.HTTPErrorProcessor())
     opener.add_handler(urllib.request.HTTPDefaultErrorHandler())
-    headers = {"User-Agent": f"raftkv/{__version__}", **_headers(settings)}  # firewalls block the default one
+    # Some firewalls block urllib's default User-Agent.
+    headers = {"User-Agent": f"raftkv/{__version__}", **_headers(settings)}
     request = urllib.request.Request(url, headers=headers)  # noqa: S310 - checked scheme
     with opener.open(request, timeout=FETCH_TIMEOUT_S) as answer:
         data: bytes = answer.read(JWKS_BYTES_MAX + 1)

@@ -52,16 +52,18 @@ class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     refresh_s: Annotated[float, Meta(description="seconds between two fetches", ge=1, le=86_400)] = 300.0
 
     def check(self) -> None:
-        """Raise ValueError if the issuer's settings are incomplete or contradictory."""
+        """Raise ValueError if a JWT issuer's settings are incomplete or contradictory."""
         if not (self.issuer and self.audience and (self.names or self.match)):
             raise ValueError("each JWT issuer needs the settings `issuer`, `audience`, and `names` or `match`")
-        if any(isinstance(wanted, dict) for match in self.match for wanted in match.claims.values()):
+        # TOML parses an unquoted dotted key as a nested table.
+        if any(isinstance(value, dict) for rule in self.match for value in rule.claims.values()):
             raise ValueError('write the path of a nested claim in quotes, as in "realm_access.roles" = ["ops"]')
         if self.keys_file and self.jwks_url:
             raise ValueError("keys_file and jwks_url are both set; remove one")
         if self.jwks_url:
             check_url(self.jwks_url, "jwks_url")
         elif not self.keys_file:
+            # The keys will be found through OIDC discovery, at the issuer's own URL.
             check_url(self.issuer, "without keys_file or jwks_url, issuer")
 
 

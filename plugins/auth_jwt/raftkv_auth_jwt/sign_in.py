@@ -53,23 +53,24 @@ class JwtSignIn(SignIn):
             self._refreshing.popitem()[1].cancel()
 
     def identify(self, credential: bytes) -> SignedIn | None:
-        """Verify a JWT with the issuer that it names. Return None if it is no JWT of a configured issuer."""
+        """Verify a JWT with the issuer that it names. Return None if it is not a JWT of a configured issuer."""
         try:
             unverified = jwt.decode_complete(credential, options={"verify_signature": False})
         except _MALFORMED:
             return None
 
-        given = unverified["payload"].get("iss")
-        if not isinstance(given, str):
+        claimed_issuer = unverified["payload"].get("iss")
+        if not isinstance(claimed_issuer, str):
             return None
-        if given in self._issuers:
-            return self._issuers[given].identify(credential, unverified["header"])
+        if claimed_issuer in self._issuers:
+            return self._issuers[claimed_issuer].identify(credential, unverified["header"])
 
-        for issuer in self._issuers:  # explain a mismatch that is only a trailing slash
-            if issuer.rstrip("/") == given.rstrip("/"):
+        for issuer in self._issuers:
+            differs_only_by_trailing_slash = issuer.rstrip("/") == claimed_issuer.rstrip("/")
+            if differs_only_by_trailing_slash:
                 raise InvalidRequest(
-                    f"the token's iss is {given!r:.{SHOWN_MAX}}, not {issuer!r}; an admin corrects issuer in "
-                    "[sign_in.jwt]"
+                    f"the token's iss is {claimed_issuer!r:.{SHOWN_MAX}}, not {issuer!r}; an admin corrects issuer "
+                    "in [sign_in.jwt]"
                 )
 
         return None
@@ -80,32 +81,38 @@ class _Issuer:
         self._settings = settings
         self.keys = KeyCache(settings)
         short = (Match(name, {settings.claim: value}) for value, name in settings.names.items())
-        self._matches = [*settings.match, *short]
+        self._rules = [*settings.match, *short]
 
     def identify(self, token: bytes, header: dict[str, Any]) -> SignedIn:
-        """Verify a token and sign in the user of the first matching rule. Raises InvalidRequest if none matches."""
+        """Verify a JWT and sign in the user of the first rule that its claims match. Raises InvalidRequest."""
         settings = self._settings
         claims = self._verify(token, header)
-        # Remove an unverified email from the claims, so that no rule can match it.
-        is_unverified = claims.get("email_verified") in (False, "false") and claims.pop("email", None)
-        for match in self._matches:
-            if all(_values(_find_claim(claims, claim)) & _values(wanted) for claim, wanted in match.claims.items()):
+        unverified_email = None
+        if claims.get("email_verified") in (False, "false"):
+            # The address may belong to somebody else, so no rule may match it.
+            unverified_email = claims.pop("email", None)
+
+        for rule in self._rules:
+            if _satisfies(claims, rule):
                 person = _find_claim(claims, settings.person_claim) or claims.get("sub", "")
                 return SignedIn(
-                    match.name,
+                    rule.name,
                     claims["exp"],
                     person=str(person),
                     exchange_s=settings.exchange_s,
                     issuer=settings.issuer,
                 )
+        raise self._no_match_error(claims, had_unverified_email=bool(unverified_email))
 
-        asked = sorted({claim for match in self._matches for claim in match.claims})
-        if is_unverified and "email" in asked:
-            raise InvalidRequest("the token's email is not verified; verify the address with its issuer")
+    def _no_match_error(self, claims: dict[str, Any], *, had_unverified_email: bool) -> InvalidRequest:
+        """Return the error for a valid token that no rule maps to a user. It quotes the claims that the rules use."""
+        used_claims = sorted({claim for rule in self._rules for claim in rule.claims})
+        if had_unverified_email and "email" in used_claims:
+            return InvalidRequest("the token's email is not verified; verify the address with its issuer")
 
-        shown = " with ".join(f"{claim}, {_find_claim(claims, claim)!r:.{SHOWN_MAX}}," for claim in asked)
-        where = "match" if settings.match else "names"
-        raise InvalidRequest(f"the token's {shown} maps to no user; an admin lists it in sign_in.jwt.{where}")
+        quoted = " with ".join(f"{claim}, {_find_claim(claims, claim)!r:.{SHOWN_MAX}}," for claim in used_claims)
+        setting = "match" if self._settings.match else "names"
+        return InvalidRequest(f"the token's {quoted} maps to no user; an admin lists it in sign_in.jwt.{setting}")
 
     def _verify(self, token: bytes, header: dict[str, Any]) -> dict[str, Any]:
         """Check a token's signature, issuer and audience, and return its claims. Raises InvalidRequest."""
@@ -120,7 +127,7 @@ class _Issuer:
                     token,
                     key.public,
                     key.algorithms,
-                    # RaftKV checks it, allowing for exchanges
+                    # The caller checks the expiry, because a token from an exchange may outlive the JWT.
                     {"require": ["exp", "iss", "aud"], "verify_exp": False},
                     audience=settings.audience,
                     issuer=settings.issuer,
@@ -128,6 +135,7 @@ class _Issuer:
                 )
                 return {**claims, "exp": int(claims["exp"])}
             except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
+                # Another of the issuer's keys may have signed the token.
                 continue
             except jwt.InvalidAudienceError:
                 raise InvalidRequest(f"the token's audience must be {settings.audience!r}") from None
@@ -135,6 +143,11 @@ class _Issuer:
                 raise InvalidRequest(f"the token is not valid: {error!s:.{SHOWN_MAX}}") from None
 
         raise InvalidRequest("the token is not signed by a key of its issuer")
+
+
+def _satisfies(claims: dict[str, Any], rule: Match) -> bool:
+    """Return whether each claim that a rule requires has at least one of the rule's accepted values."""
+    return all(_values(_find_claim(claims, path)) & _values(accepted) for path, accepted in rule.claims.items())
 
 
 def _find_claim(claims: dict[str, Any], path: str) -> object:

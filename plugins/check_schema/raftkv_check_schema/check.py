@@ -29,16 +29,18 @@ class SchemaCheck(WriteCheck):
         self.prefixes = tuple(rules)
 
     async def check(self, caller: str, key: bytes, value: bytes, /) -> str:
-        """Return why a write is refused, or "". A value must fit the schema of every prefix of its key."""
-        if key.startswith(_SCHEMAS):
-            return await self._validator.fault(value, caller=caller)
+        """Return why a write is refused, or "". A value must fit the JSON Schema of every prefix of its key."""
+        is_schema_definition = key.startswith(_SCHEMAS)
+        if is_schema_definition:
+            return await self._validator.fault(schema=value, caller=caller)
 
         for prefix, schema in self._schemas.items():
             if not key.startswith(prefix):
                 continue
-            fault = await self._validator.fault(schema, value, key[len(prefix) :], caller)
-            if fault:
-                return f"{fault} (schema for {prefix.decode(errors='backslashreplace')!r})"
+            key_suffix = key[len(prefix) :]
+            error = await self._validator.fault(schema, value, key_suffix, caller)
+            if error:
+                return f"{error} (schema for {prefix.decode(errors='backslashreplace')!r})"
         return ""
 
     async def close(self) -> None:

@@ -61,26 +61,33 @@ def set_from_model(
 
 
 def _set(connect: Connect, prefix: str, schema: bytes, *, dry_run: bool, as_json: bool) -> None:
-    """Store a schema for a prefix, unless this is a dry run, and list the existing keys that violate it."""
-    why = SCHEMA.why_incomplete()
-    if why:
-        raise InvalidRequest(why)
+    """Store a JSON Schema for a key prefix, unless this is a dry run, and list the existing keys that violate it."""
+    missing_libraries_message = SCHEMA.why_incomplete()
+    if missing_libraries_message:
+        raise InvalidRequest(missing_libraries_message)
     if prefix.endswith("*"):
         raise InvalidRequest(f"a prefix must not end with *; use {prefix.rstrip('*')!r}")
+    asyncio.run(_require_valid_schema(schema))
 
     revision = None
-    asyncio.run(_require_usable(schema))
     with connect() as db:
         if not dry_run:
-            _require_checks(ask_node(db).statuses)
+            _require_check_on_all_members(ask_node(db).statuses)
             revision = db.put(SCHEMAS + prefix, schema, content_type="application/json")
             if not as_json:
                 typer.echo(f"revision {revision}: puts under {printable(repr(prefix))} must fit the schema")
-        broken = asyncio.run(_find_violations(schema, prefix, db.range(prefix)))
+        violations = asyncio.run(_find_violations(schema, prefix, db.range(prefix)))
 
-    lines = [printable(f"{each['key']}: {each['fault']}") for each in broken]
-    lines.append(f"{len(broken) or 'no'} {'key breaks' if len(broken) < 2 else 'keys break'} it")
-    print_result({"prefix": prefix, "revision": revision, "broken": broken}, "\n".join(lines), as_json=as_json)
+    result = {"prefix": prefix, "revision": revision, "broken": violations}
+    print_result(result, _format_violations(violations), as_json=as_json)
+
+
+def _format_violations(violations: list[dict[str, str]]) -> str:
+    """Return a line for each key that violates a schema, and a last line with their number."""
+    lines = [printable(f"{violation['key']}: {violation['fault']}") for violation in violations]
+    count = len(violations)
+    lines.append(f"{count or 'no'} {'key breaks' if count < 2 else 'keys break'} it")
+    return "\n".join(lines)
 
 
 @app.command("get")
@@ -123,8 +130,9 @@ def remove_schema(connect: Connect, prefix: Prefix) -> None:
     """Remove the schema of a prefix. Needs an admin."""
     with connect() as db:
         answers = ask_node(db).answers
-        if any(map(_has_schema_check, answers.values())):  # otherwise the schema is an unused leftover
-            _require_checks(answers)
+        # If no member checks schemas, the schema is an unused leftover, and may be removed.
+        if any(map(_has_schema_check, answers.values())):
+            _require_check_on_all_members(answers)
         if not db.delete(SCHEMAS + prefix):
             raise _missing(prefix)
     typer.echo(f"removed the schema for {printable(repr(prefix))}")
@@ -138,7 +146,7 @@ def _has_schema_check(status: Mapping[str, Any]) -> bool:
     return SCHEMA.name in status.get("write_checks", ())
 
 
-def _require_checks(statuses: Mapping[str, Mapping[str, Any]]) -> None:
+def _require_check_on_all_members(statuses: Mapping[str, Mapping[str, Any]]) -> None:
     """Raise ClientError unless all members run the schema check. Others would store a schema without enforcing it."""
     lacking = [each for each, status in statuses.items() if not _has_schema_check(status)]
     if lacking:
@@ -148,7 +156,7 @@ def _require_checks(statuses: Mapping[str, Mapping[str, Any]]) -> None:
         )
 
 
-async def _require_usable(schema: bytes) -> None:
+async def _require_valid_schema(schema: bytes) -> None:
     validator = Validator()
     try:
         fault = await validator.fault(schema)

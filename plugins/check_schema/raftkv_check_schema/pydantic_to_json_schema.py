@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pkgutil import resolve_name
 from typing import Any, Final
 
@@ -13,10 +14,10 @@ from raftkv_client import InvalidRequest
 
 __all__ = ["import_model", "schema_of", "unchecked"]
 
-_PART: Final = ".part"
+_PARTIAL_SUFFIX: Final = ".part"
 _STRIPPED_KEYWORDS: Final = ("default", "examples", "description", "title", "discriminator")
 """Schema keywords to strip: they validate nothing, and some may contain secrets."""
-_NOT_LINEAR: Final = re.compile(r"\(\?<?[=!]|\\[1-9]")
+_LOOKAROUND_OR_BACKREFERENCE: Final = re.compile(r"\(\?<?[=!]|\\[1-9]")
 
 
 def import_model(name: str) -> Any:
@@ -24,7 +25,8 @@ def import_model(name: str) -> Any:
     sys.path.insert(0, "")
     try:
         model = resolve_name(name)
-    except Exception as error:  # most error messages could reveal setting values
+    except Exception as error:
+        # Most error messages could reveal the values of settings.
         why = error if isinstance(error, ImportError | AttributeError) else type(error).__name__
         raise InvalidRequest(
             f"{name!r} cannot be imported ({why}); give MODULE:CLASS, where the project itself can import it"
@@ -44,14 +46,16 @@ def schema_of(model: Any) -> dict[str, Any]:
     except (TypeError, RuntimeError) as error:
         raise InvalidRequest(f"a model field has no JSON Schema; mark it SkipJsonSchema: {error}") from error
 
-    folds = not model.model_config.get("case_sensitive")
+    ignore_case = not model.model_config.get("case_sensitive")
     definitions = {
-        (name + _PART if is_part else name): _convert(each, is_part=is_part, folds=folds)
+        (name + _PARTIAL_SUFFIX if is_partial else name): _convert(
+            each, is_partial=is_partial, ignore_case=ignore_case
+        )
         for name, each in root.pop("$defs", {}).items()
-        for is_part in (False, True)
+        for is_partial in (False, True)
     }
     root.pop("additionalProperties", None)
-    return {FOLDER: {**_convert(root, is_part=True, folds=folds), "$defs": definitions}}
+    return {FOLDER: {**_convert(root, is_partial=True, ignore_case=ignore_case), "$defs": definitions}}
 
 
 def unchecked(model: Any) -> list[str]:
@@ -62,78 +66,106 @@ def unchecked(model: Any) -> list[str]:
     ]
 
 
-def _convert(schema: Any, *, is_part: bool, folds: bool) -> Any:
-    """Adapt a JSON Schema for validating one key at a time.
+def _convert(schema: Any, *, is_partial: bool, ignore_case: bool) -> Any:
+    """Recursively adapt a pydantic model's JSON Schema for settings that are stored as one key per field.
 
-    With `is_part`, an object may be incomplete, because other keys hold its other fields. Objects in lists must be
-    complete. `folds` makes field names case-insensitive.
+    With `is_partial`, an object may be incomplete, because other keys hold its other fields.
     """
     if isinstance(schema, list):
-        return [_convert(each, is_part=is_part, folds=folds) for each in schema]
+        return [_convert(item, is_partial=is_partial, ignore_case=ignore_case) for item in schema]
     if not isinstance(schema, dict):
         return schema
 
-    found = {word: value for word, value in schema.items() if word not in _STRIPPED_KEYWORDS}
-    if _NOT_LINEAR.search(found.get("pattern", "")):
-        del found["pattern"]
+    result = {keyword: value for keyword, value in schema.items() if keyword not in _STRIPPED_KEYWORDS}
+    if _LOOKAROUND_OR_BACKREFERENCE.search(result.get("pattern", "")):
+        # The validator's linear-time regex engine would reject the whole schema.
+        del result["pattern"]
 
-    for word in found.keys() & {"items", "prefixItems", "propertyNames", "contentSchema"}:
-        found[word] = _convert(found[word], is_part=False, folds=folds)
-    for word in found.keys() & {"anyOf", "oneOf", "allOf", "additionalProperties"}:
-        found[word] = _convert(found[word], is_part=is_part, folds=folds)
+    # These subschemas describe values that are always stored whole, such as the items of a list.
+    for keyword in result.keys() & {"items", "prefixItems", "propertyNames", "contentSchema"}:
+        result[keyword] = _convert(result[keyword], is_partial=False, ignore_case=ignore_case)
+    convert = partial(_convert, is_partial=is_partial, ignore_case=ignore_case)
+    for keyword in result.keys() & {"anyOf", "oneOf", "allOf", "additionalProperties"}:
+        result[keyword] = convert(result[keyword])
+    for keyword in result.keys() & {"properties", "patternProperties"}:
+        result[keyword] = {name: convert(subschema) for name, subschema in result[keyword].items()}
 
-    for word in found.keys() & {"properties", "patternProperties"}:
-        found[word] = {name: _convert(each, is_part=is_part, folds=folds) for name, each in found[word].items()}
-    if is_part:
-        found.pop("required", None)
-        found.pop("minProperties", None)
-        if "$ref" in found:
-            found["$ref"] += _PART
-        if "oneOf" in found:  # an incomplete object may fit several alternatives
-            found["anyOf"] = found.pop("oneOf")
-        if folds and "properties" in found:
-            found["patternProperties"] = {_in_any_case(name): each for name, each in found.pop("properties").items()}
-
-    return found
+    if is_partial:
+        _allow_incomplete_object(result, ignore_case=ignore_case)
+    return result
 
 
-def _in_any_case(name: str) -> str:
+def _allow_incomplete_object(schema: dict[str, Any], *, ignore_case: bool) -> None:
+    """Relax one level of a JSON Schema in place, so that it accepts an object with only some of its fields."""
+    schema.pop("required", None)
+    schema.pop("minProperties", None)
+    if "$ref" in schema:
+        # Each definition has a relaxed copy, whose name has this suffix.
+        schema["$ref"] += _PARTIAL_SUFFIX
+    if "oneOf" in schema:
+        # An incomplete object may fit several alternatives.
+        schema["anyOf"] = schema.pop("oneOf")
+    if ignore_case and "properties" in schema:
+        properties = schema.pop("properties")
+        schema["patternProperties"] = {
+            _case_insensitive_pattern(name): subschema for name, subschema in properties.items()
+        }
+
+
+def _case_insensitive_pattern(name: str) -> str:
     letters = (f"[{each.lower()}{each.upper()}]" if each.isalpha() else re.escape(each) for each in name)
     return f"^{''.join(letters)}$"
 
 
 def _needs_python(node: dict[str, Any]) -> bool:
-    """Return whether pydantic validates this value in ways that its JSON Schema does not express."""
+    """Return whether a node of pydantic's core schema validates in ways that its JSON Schema does not express."""
     kind = str(node.get("type"))
     if kind in ("date", "time", "datetime", "timedelta"):
+        # JSON Schema sees these as strings, and cannot compare them.
         return bool(node.keys() & {"gt", "ge", "lt", "le", "now_op", "tz_constraint"})
     if kind == "dict":
-        return node.get("keys_schema", {}).get("type", "any") not in ("any", "str")
+        # The keys of a JSON object are always strings.
+        key_type = node.get("keys_schema", {}).get("type", "any")
+        return key_type not in ("any", "str")
     if kind == "str":
-        return bool(node.get("strip_whitespace") or _NOT_LINEAR.search(str(node.get("pattern"))))
-    if kind in ("int", "uuid"):  # to a schema, 5.0 is an integer
+        has_unsupported_pattern = _LOOKAROUND_OR_BACKREFERENCE.search(str(node.get("pattern")))
+        return bool(node.get("strip_whitespace") or has_unsupported_pattern)
+    if kind in ("int", "uuid"):
+        # JSON Schema accepts 5.0 as an integer, and a UUID of any version.
         return bool(node.get("strict") or node.get("version"))
-    return kind.startswith("function-") or kind in ("decimal", "json")
+    is_custom_validator = kind.startswith("function-")
+    return is_custom_validator or kind in ("decimal", "json")
 
 
 def _unchecked_constraints(node: Any, path: str) -> Iterator[str]:
-    """Walk pydantic's core schema, and describe each constraint that JSON Schema cannot express."""
-    if isinstance(node, list | tuple):
-        for each in node:
-            yield from _unchecked_constraints(each, path)
-    elif isinstance(node, dict):
-        alias = node.get("validation_alias", "")
-        where = path or "the model"
-        if _needs_python(node):
-            yield f"Python validators in {where}"
-        if not isinstance(alias, str) or "/" in alias:
-            yield f"additional aliases and paths of {where}"
-        if node.get("validate_by_name") or node.get("populate_by_name"):
-            yield f"keys that use a field's name instead of its alias in {where}"
+    """Walk pydantic's core schema, and describe each constraint that JSON Schema cannot express.
 
-        for word, inner in node.items():
-            if word == "fields" and isinstance(inner, dict):
-                for name, field in inner.items():
-                    yield from _unchecked_constraints(field, f"{path}/{name}".lstrip("/"))
-            elif word not in ("default", "metadata", "serialization"):
-                yield from _unchecked_constraints(inner, path)
+    `path` names the field that `node` belongs to, such as `db/port`; it is "" for the model itself.
+    """
+    if isinstance(node, list | tuple):
+        for item in node:
+            yield from _unchecked_constraints(item, path)
+        return
+    if not isinstance(node, dict):
+        return
+
+    yield from _unchecked_in_node(node, path or "the model")
+    keys_without_constraints = ("default", "metadata", "serialization")
+    for key, child in node.items():
+        if key == "fields" and isinstance(child, dict):
+            for field_name, field in child.items():
+                yield from _unchecked_constraints(field, f"{path}/{field_name}".lstrip("/"))
+        elif key not in keys_without_constraints:
+            yield from _unchecked_constraints(child, path)
+
+
+def _unchecked_in_node(node: dict[str, Any], location: str) -> Iterator[str]:
+    """Describe what JSON Schema cannot express in one node of pydantic's core schema, ignoring its children."""
+    if _needs_python(node):
+        yield f"Python validators in {location}"
+    alias = node.get("validation_alias", "")
+    is_plain_alias = isinstance(alias, str) and "/" not in alias
+    if not is_plain_alias:
+        yield f"additional aliases and paths of {location}"
+    if node.get("validate_by_name") or node.get("populate_by_name"):
+        yield f"keys that use a field's name instead of its alias in {location}"

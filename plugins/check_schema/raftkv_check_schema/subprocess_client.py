@@ -36,7 +36,7 @@ class Validator:
     """The client of the validation subprocess, which serves users round-robin. Use it on one event loop only."""
 
     def __init__(self) -> None:
-        self._waiting: dict[str, deque[_Request]] = {}
+        self._queues_by_caller: dict[str, deque[_Request]] = {}
         self._sending: asyncio.Task[None] | None = None
         self._process: asyncio.subprocess.Process | None = None
 
@@ -48,7 +48,7 @@ class Validator:
         limit.
         """
         request = _Request(schema, rest, value, asyncio.get_running_loop().create_future())
-        self._waiting.setdefault(caller, deque()).append(request)
+        self._queues_by_caller.setdefault(caller, deque()).append(request)
         if self._sending is None or self._sending.done():
             self._sending = asyncio.ensure_future(self._send_all())
         return await request.answer
@@ -63,21 +63,24 @@ class Validator:
             await self._process.wait()
 
     async def _send_all(self) -> None:
-        """Validate the waiting values, one batch of each caller in turn, so that no caller delays the others."""
-        while self._waiting:
-            caller, queue = next(iter(self._waiting.items()))
-            batch = self._next_batch(queue)
+        """Validate the queued requests round-robin, one batch per caller, so that no caller delays the others."""
+        while self._queues_by_caller:
+            caller, queue = next(iter(self._queues_by_caller.items()))
+            unanswered = self._next_batch(queue)
             try:
-                if batch:
-                    await self._exchange(batch)
+                if unanswered:
+                    await self._exchange(unanswered)
             except OSError as error:
-                answer = batch.popleft().answer
-                if not answer.done():
-                    answer.set_exception(error)
+                # The subprocess failed. Only the first unanswered request gets the error; the others are retried.
+                failed = unanswered.popleft()
+                if not failed.answer.done():
+                    failed.answer.set_exception(error)
 
-            queue.extendleft(reversed(batch))
-            if self._waiting.pop(caller):  # a caller with more requests goes to the back
-                self._waiting[caller] = queue
+            queue.extendleft(reversed(unanswered))
+            del self._queues_by_caller[caller]
+            if queue:
+                # Inserting the caller again moves it to the end of the dict's order.
+                self._queues_by_caller[caller] = queue
 
     def _next_batch(self, line: deque[_Request]) -> deque[_Request]:
         """Take requests from the front of a caller's queue, up to the size limits of one batch."""
@@ -85,37 +88,46 @@ class Validator:
         size = 0
         while line and size < _BATCH_BYTES and len(batch) < _BATCH_REQUESTS:
             request = line.popleft()
-            if not request.answer.done():  # otherwise its caller has given up
+            # A request that is already done was cancelled by its caller.
+            if not request.answer.done():
                 batch.append(request)
                 size += len(request.schema) + len(request.value or b"")
         return batch
 
     async def _exchange(self, batch: deque[_Request]) -> None:
-        """Send a batch to the subprocess, and resolve and remove each request as its response arrives.
+        """Send a batch to the validation subprocess, and resolve and remove each request as its response arrives.
 
         If the process dies, the first unanswered request is blamed, and the rest stay in the batch.
         """
+        process = await self._ensure_process()
+        assert process.stdin is not None
+        assert process.stdout is not None
+        # If the process has just died, the end of its output reports that below.
+        if not process.stdin.is_closing():
+            encoded = (validation.encode(request.schema, request.rest, request.value) for request in batch)
+            process.stdin.write(b"".join(encoded))
+
+        while batch:
+            line = await process.stdout.readline()
+            if not line:
+                exit_status = await process.wait()
+                hit_resource_limit = exit_status in _ERRORS_BY_EXIT_STATUS
+                if not hit_resource_limit:
+                    raise OSError(f"the schema validation process exited with status {exit_status}")
+                _resolve(batch.popleft(), _ERRORS_BY_EXIT_STATUS[exit_status])
+                return
+            _resolve(batch.popleft(), json.loads(line))
+
+    async def _ensure_process(self) -> asyncio.subprocess.Process:
+        """Return the validation subprocess, starting it first if it is not running."""
         if self._process is None or self._process.returncode is not None:
             pipe = asyncio.subprocess.PIPE
             self._process = await asyncio.create_subprocess_exec(
                 sys.executable, validation.__file__, stdin=pipe, stdout=pipe
             )
-
-        process = self._process
-        assert process.stdin is not None
-        assert process.stdout is not None
-        if not process.stdin.is_closing():
-            process.stdin.write(b"".join(validation.encode(each.schema, each.rest, each.value) for each in batch))
-
-        while batch and (line := await process.stdout.readline()):
-            _answer(batch.popleft(), json.loads(line))
-        if batch:
-            status = await process.wait()
-            if status not in _ERRORS_BY_EXIT_STATUS:
-                raise OSError(f"the schema validation process exited with status {status}")
-            _answer(batch.popleft(), _ERRORS_BY_EXIT_STATUS[status])
+        return self._process
 
 
-def _answer(request: _Request, fault: str) -> None:
+def _resolve(request: _Request, fault: str) -> None:
     if not request.answer.done():
         request.answer.set_result(fault)
