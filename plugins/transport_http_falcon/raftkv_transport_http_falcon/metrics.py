@@ -18,12 +18,12 @@ __all__ = ["BUCKETS_S", "Counters", "WorkerMetrics", "exposition"]
 
 BUCKETS_S: Final = (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.0, 2.5, 5.0, 10.0)
 
-_CLASSES: Final = 6
+_STATUS_CLASSES: Final = 6
 """Counters of responses by status class, 1xx to 5xx; index 0 is for any other status."""
-_PER_ROUTE: Final = _CLASSES + len(BUCKETS_S) + 2
+_COUNTERS_PER_ROUTE: Final = _STATUS_CLASSES + len(BUCKETS_S) + 2
 """Counters per route: status classes, histogram buckets, an overflow bucket, and the latency sum in microseconds."""
-_FIXED: Final = 5
-_CONNECTIONS, _REFUSED, _HTTP_HANDSHAKES, _MANAGEMENT_HANDSHAKES, _SERVER_ERRORS = range(_FIXED)
+_WORKER_COUNTERS: Final = 5
+_CONNECTIONS, _REFUSED, _HTTP_HANDSHAKES, _MANAGEMENT_HANDSHAKES, _SERVER_ERRORS = range(_WORKER_COUNTERS)
 
 
 class Counters:
@@ -32,7 +32,7 @@ class Counters:
     def __init__(self, routes: Sequence[str], workers: int) -> None:
         """Allocate request counters for each worker and each of `routes`. Index 0 counts unrouted requests."""
         self.routes = tuple(routes)
-        size = _FIXED + len(self.routes) * _PER_ROUTE
+        size = _WORKER_COUNTERS + len(self.routes) * _COUNTERS_PER_ROUTE
         # The owner of each array, as gunicorn's serial number `worker.age`. A worker that is being replaced still
         # owns its array.
         self._owners: list[int | None] = [None] * (2 * workers)
@@ -42,7 +42,8 @@ class Counters:
         """Assign a counter array to a new worker and return its number. Called in the master before it forks."""
         try:
             slot = self._owners.index(None)
-        except ValueError:  # a signal to gunicorn added more workers than planned: they share arrays
+        except ValueError:
+            # A signal to gunicorn has added more workers than planned, so some of them share an array.
             return worker % len(self._owners)
         self._owners[slot] = worker
         return slot
@@ -70,11 +71,12 @@ class WorkerMetrics:
     def observe(self, route: int, status: int, seconds: float) -> None:
         """Count a response. `route`: its number in `Counters.routes`."""
         numbers = self._numbers
-        at = _FIXED + route * _PER_ROUTE
+        at = _WORKER_COUNTERS + route * _COUNTERS_PER_ROUTE
         numbers[at + status // 100] += 1
-        at += _CLASSES
+        at += _STATUS_CLASSES
         numbers[at + bisect_left(BUCKETS_S, seconds)] += 1
-        numbers[at + len(BUCKETS_S) + 1] += int(seconds * 1e6) if seconds > 0 else 0  # tests freeze clocks
+        # The duration can be negative under a test's frozen clock.
+        numbers[at + len(BUCKETS_S) + 1] += int(seconds * 1e6) if seconds > 0 else 0
 
     def set_connections(self, count: int) -> None:
         """Set the number of open connections."""
@@ -94,13 +96,10 @@ class WorkerMetrics:
         self._numbers[_SERVER_ERRORS] += 1
 
 
-def _requests(counters: Counters) -> Iterator[Any]:
+def _http_metrics(counters: Counters) -> Iterator[Any]:
     """Yield the metric families of connections and requests, summed over all workers."""
-    from prometheus_client.metrics_core import (  # noqa: PLC0415 - most workers never export metrics
-        CounterMetricFamily,
-        GaugeMetricFamily,
-        HistogramMetricFamily,
-    )
+    # The import is local, because most workers never export metrics.
+    from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily  # noqa: PLC0415
 
     totals = counters.totals()
     yield GaugeMetricFamily("raftkv_http_connections", "Open connections", totals[_CONNECTIONS])
@@ -113,6 +112,15 @@ def _requests(counters: Counters) -> Iterator[Any]:
     handshakes.add_metric(["management"], totals[_MANAGEMENT_HANDSHAKES])
     yield handshakes
     yield CounterMetricFamily("raftkv_http_server_errors", "Failures on the server's side", totals[_SERVER_ERRORS])
+    yield from _route_metrics(counters.routes, totals)
+
+
+def _route_metrics(routes: Sequence[str], totals: Sequence[int]) -> Iterator[Any]:
+    """Yield the response counts and the latency histogram of each route that has served a request.
+
+    In `totals`, each route has one block of counters: status classes, latency buckets, and the sum of latencies.
+    """
+    from prometheus_client.metrics_core import CounterMetricFamily, HistogramMetricFamily  # noqa: PLC0415
 
     responses = CounterMetricFamily(
         "raftkv_http_responses", "Responses by route and status class", labels=["route", "status"]
@@ -120,14 +128,15 @@ def _requests(counters: Counters) -> Iterator[Any]:
     seconds = HistogramMetricFamily(
         "raftkv_http_request_seconds", "From the request's last byte to the response", labels=["route"]
     )
-    for number, route in enumerate(counters.routes):
-        start = _FIXED + number * _PER_ROUTE
-        for status_class, count in enumerate(totals[start : start + _CLASSES]):
+    for route_index, route in enumerate(routes):
+        block_start = _WORKER_COUNTERS + route_index * _COUNTERS_PER_ROUTE
+        block = totals[block_start : block_start + _COUNTERS_PER_ROUTE]
+        for status_class, count in enumerate(block[:_STATUS_CLASSES]):
             if count:
                 responses.add_metric([route, f"{status_class}xx"], count)
-        counts = totals[start + _CLASSES : start + _PER_ROUTE]
-        if any(counts):
-            seconds.add_metric([route], _cumulative(counts[:-1]), counts[-1] / 1e6)
+        *bucket_counts, latency_sum_us = block[_STATUS_CLASSES:]
+        if any(bucket_counts) or latency_sum_us:
+            seconds.add_metric([route], _cumulative(bucket_counts), latency_sum_us / 1e6)
 
     yield responses
     yield seconds
@@ -149,4 +158,4 @@ def exposition(
 
     `status`: None if the node is down. `further`: more families of metrics.
     """
-    return encode_metrics([*_requests(counters), *node_metrics(status), *further], accept)
+    return encode_metrics([*_http_metrics(counters), *node_metrics(status), *further], accept)

@@ -45,12 +45,13 @@ class HttpSettings(ListenerSettings, kw_only=True):
     join_token_file: Annotated[
         str, Meta(description="file with the tokens of the management listener; empty: token_file")
     ] = ""
+    # The URL of a list's page names three keys, each of up to 12 KiB when percent-encoded.
     header_bytes_max: Annotated[
         int,
         Meta(
             description="maximum size of request line and headers; larger ones get status 431", ge=4_096, le=1 << 20
         ),
-    ] = 64 << 10  # a page of a list names three keys, each of up to 12 KiB when percent-encoded
+    ] = 64 << 10
     headers_max: Annotated[
         int, Meta(description="maximum number of header lines; more get status 431", ge=16, le=1_000)
     ] = 100
@@ -96,10 +97,12 @@ class HttpSettings(ListenerSettings, kw_only=True):
     gunicorn_config_file: Annotated[str, Meta(description="a gunicorn.conf.py with server hooks; empty: none")] = ""
 
     def __post_init__(self) -> None:
+        """Raise ValueError if an address is malformed, or if settings contradict each other."""
         super().__post_init__()
         if self.management_bind and self._address("bind").overlaps(self._address("management_bind")):
             raise ValueError(f"management_bind and bind are both {self.bind}; use different ports")
         if self.advertise:
+            # Parsing the address validates it.
             self._address("advertise")
         if self.keepalive_s >= self.graceful_timeout_s:
             raise ValueError(

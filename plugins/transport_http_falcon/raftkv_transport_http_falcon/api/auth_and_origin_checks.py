@@ -38,29 +38,30 @@ class AccessControl:
         `hosts` are names allowed in the Host header, in addition to addresses, `localhost` and this machine's name.
         """
         self._authenticator = authenticator
-        self._open_store = authenticator.enter() if authenticator.is_open else None
+        self._anonymous_store = authenticator.enter() if authenticator.is_open else None
         address = Address.parse(bind)
         self._checks_host = authenticator.is_open and address.is_loopback
         self._hosts = {name.lower() for name in (*hosts, address.host, socket.gethostname(), "localhost")}
-        self._good_hosts: set[bytes] = set()
+        self._accepted_hosts: set[bytes] = set()
 
     def admit(self, fields: Mapping[bytes, bytes], scope: Scope, right: Right, changes: bool) -> LimitedStore | None:
-        """Authenticate a request, and return a store restricted to the caller's permissions.
+        """Authenticate a request by its header `fields`, and return a store restricted to the caller's permissions.
 
-        Returns None if the route needs no credential. `changes`: whether the request may modify state.
-
-        Raises Problem 403 or 421, Unauthorized, Forbidden, or Unavailable if the node cannot verify that its user
-        list is up to date.
+        `right` is the permission that the route requires; an "open" route needs no credential, and may get None.
+        `changes` is whether the request may modify state. Raises Problem 403 or 421, Unauthorized, Forbidden, or
+        Unavailable if the node cannot verify that its user list is up to date.
         """
         if self._checks_host:
+            # A web page could otherwise reach a loopback listener through DNS rebinding.
             host = fields.get(b"host", b"")
-            if host not in self._good_hosts:
+            if host not in self._accepted_hosts:
                 self._check_host(host)
-
         if changes and (b"origin" in fields or b"sec-fetch-site" in fields):
-            self._check_site(fields)
-        if self._open_store is not None:
-            return self._open_store.at(scope[ADDRESS])
+            self._reject_cross_origin(fields)
+
+        if self._anonymous_store is not None:
+            # This listener has no authentication, so usage is attributed to the client's address.
+            return self._anonymous_store.at(scope[ADDRESS])
         if right == "open":
             return None
 
@@ -68,13 +69,16 @@ class AccessControl:
         token = header[7:].strip() if header[:7].lower() == b"bearer " else b""
         if token:
             store = self._authenticator.enter(token, "", scope[ADDRESS])
-        else:  # a header that we cannot read must not fall back on the certificate
-            store = self._without_token("" if b"authorization" in fields else scope[SUBJECT], scope[ADDRESS])
+        else:
+            # An unusable Authorization header must not fall back on the client certificate.
+            certificate_subject = "" if b"authorization" in fields else scope[SUBJECT]
+            store = self._authenticate_without_token(certificate_subject, scope[ADDRESS])
 
         scope[USER] = store.name
         scope[CONNECTION].set_share(store.share)
         if store.is_limited:
             store.begin_request()
+        # The store itself checks read and write permissions, key by key.
         if right in ("admin", "metrics", "backup"):
             store.require(right)
         return store
@@ -83,7 +87,7 @@ class AccessControl:
         """Check only Host and Origin. Raises Problem 403 or 421."""
         self.admit(fields, scope, "open", changes)
 
-    def _without_token(self, subject: str, address: str) -> LimitedStore:
+    def _authenticate_without_token(self, subject: str, address: str) -> LimitedStore:
         try:
             return self._authenticator.enter(b"", subject, address)
         except Unauthorized as error:
@@ -101,10 +105,10 @@ class AccessControl:
                 f"this listener does not serve the host {name!r}; use its address, or add the name to the setting "
                 "`hosts`",
             )
-        if len(self._good_hosts) < _CACHED_HOSTS_MAX:
-            self._good_hosts.add(host)
+        if len(self._accepted_hosts) < _CACHED_HOSTS_MAX:
+            self._accepted_hosts.add(host)
 
-    def _check_site(self, fields: Mapping[bytes, bytes]) -> None:
+    def _reject_cross_origin(self, fields: Mapping[bytes, bytes]) -> None:
         """Raise Problem 403 if Sec-Fetch-Site or Origin shows that another site made the request."""
         site = fields.get(b"sec-fetch-site", b"same-origin")
         origin = fields.get(b"origin")

@@ -24,20 +24,29 @@ _PROBE_PATHS: Final = ("/livez", "/readyz", "/health")
 
 
 def count_failure(node: Store, req: Request, problem: Problem, *, is_early: bool) -> None:
-    """Count an error response, unless its caller is to blame. With `is_early`, the route's handler has not run."""
+    """Count a server-side error response in the metrics, and in the failure streaks that `raftkv doctor` reports.
+
+    `is_early` means that authentication or middleware failed the request before the route's handler ran.
+    """
     if not problem.is_server_error or req.path in _PROBE_PATHS:
         return
-    if not is_early and problem.retryable and _has_short_timeout(req):  # the caller allowed too little time
+    caller_allowed_too_little_time = not is_early and problem.retryable and _has_short_timeout(req)
+    if caller_allowed_too_little_time:
         return
 
     req.scope[CONNECTION].shared.metrics.count_server_error()
 
-    failures = failures_of(node)
+    streaks = failures_of(node)
     if req.path in _WATCH_PATHS:
-        failures.reads.add_watch_error(Unavailable(problem.detail))
-    elif is_early and req.path.startswith(_DATA_PATHS) and req.params.get("level", "linearizable") == "linearizable":
-        streak = failures.reads if req.method in SAFE else failures.writes
+        streaks.reads.add_watch_error(Unavailable(problem.detail))
+    elif is_early and _is_linearizable_data_request(req):
+        # The store counts the reads and writes that reach it, but it never saw this one.
+        streak = streaks.reads if req.method in SAFE else streaks.writes
         streak.add(f"HTTP {problem.status} from authentication or middleware: {problem.detail}")
+
+
+def _is_linearizable_data_request(req: Request) -> bool:
+    return req.path.startswith(_DATA_PATHS) and req.params.get("level", "linearizable") == "linearizable"
 
 
 def count_watch_error(node: Store, req: Request, error: Exception) -> None:

@@ -21,7 +21,7 @@ from raftkv_transport_http_falcon.problems import CONTENT_TYPE, title_of
 
 __all__ = ["ManagementOpenapiResource", "OpenapiResource", "document"]
 
-_NAMED: Final = re.compile(r"\{(\w+)\}")
+_PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")
 """The parameter at the end of a path."""
 _LINK: Final = re.compile(r"\[([^]]+)\]\([^)]*\)")
 """A Markdown link. It is replaced by its text, as its target is a page of the documentation."""
@@ -91,18 +91,11 @@ def document(listener: str, served: Mapping[str, Mapping[str, Operation]]) -> di
 
 def _describe_operation(path: str, method: str, operation: Operation) -> dict[str, Any]:
     """Return OpenAPI's description of one method of a path."""
-    responses = {str(answer.status): _describe_response(answer, method) for answer in operation.answers}
-    for status in sorted(ANY_REQUEST | operation.errors):
-        answer = responses.setdefault(str(status), {"$ref": f"#/components/responses/{status}"})
-        if "content" in answer:  # such as /readyz, whose 503 is plain text or a problem document
-            answer["content"][CONTENT_TYPE] = {"schema": _schema(Problem)}
-
+    responses = _describe_responses(operation, method)
     parameters: list[dict[str, Any]] = [{"$ref": f"#/components/parameters/{name}"} for name in operation.parameters]
-    path_parameter = _NAMED.search(path)
+    path_parameter = _PATH_PARAMETER.search(path)
     if path_parameter:
-        any_text = {"schema": {"type": "string", "minLength": 1}}
-        about = _parameter(path_parameter[1]) if path_parameter[1] in PARAMETERS else any_text
-        parameters.append({**about, "name": path_parameter[1], "in": "path", "required": True})
+        parameters.append(_describe_path_parameter(path_parameter[1]))
 
     described: dict[str, Any] = {
         "summary": _strip_links(operation.what),
@@ -113,6 +106,23 @@ def _describe_operation(path: str, method: str, operation: Operation) -> dict[st
     if operation.body is not None:
         described["requestBody"] = {"required": True, "content": _content(operation.body)}
     return described
+
+
+def _describe_responses(operation: Operation, method: str) -> dict[str, Any]:
+    """Return OpenAPI's description of an operation's own responses and its errors, by status."""
+    responses = {str(answer.status): _describe_response(answer, method) for answer in operation.answers}
+    for status in sorted(ANY_REQUEST | operation.errors):
+        response = responses.setdefault(str(status), {"$ref": f"#/components/responses/{status}"})
+        if "content" in response:
+            # The route also uses this status itself: the 503 of /readyz is plain text or a problem document.
+            response["content"][CONTENT_TYPE] = {"schema": _schema(Problem)}
+    return responses
+
+
+def _describe_path_parameter(name: str) -> dict[str, Any]:
+    any_text = {"schema": {"type": "string", "minLength": 1}}
+    description = _parameter(name) if name in PARAMETERS else any_text
+    return {**description, "name": name, "in": "path", "required": True}
 
 
 def _parameter(name: str) -> dict[str, Any]:
@@ -160,15 +170,17 @@ def _schemas(kinds: tuple[Any, ...]) -> tuple[tuple[dict[str, Any], ...], dict[s
     return schemas
 
 
-def _add_number_formats(part: Any) -> None:
-    """Declare all numbers in a schema as 64 bits wide, because client generators assume 32."""
-    if isinstance(part, dict):
-        if part.get("type") in ("integer", "number"):
-            part.setdefault("format", "int64" if part["type"] == "integer" else "double")
-        part = list(part.values())
-    if isinstance(part, list | tuple):
-        for each in part:
-            _add_number_formats(each)
+def _add_number_formats(schema: Any) -> None:
+    """Declare all numbers in a JSON schema, at any depth, as 64 bits wide, because client generators assume 32."""
+    if isinstance(schema, dict):
+        if schema.get("type") == "integer":
+            schema.setdefault("format", "int64")
+        elif schema.get("type") == "number":
+            schema.setdefault("format", "double")
+        _add_number_formats(list(schema.values()))
+    elif isinstance(schema, list | tuple):
+        for child in schema:
+            _add_number_formats(child)
 
 
 def _strip_links(text: str) -> str:

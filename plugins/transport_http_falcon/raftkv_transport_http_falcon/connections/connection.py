@@ -67,22 +67,25 @@ IDLE, READY, DISCARDING = Phase.IDLE, Phase.READY, Phase.DISCARDING
 class ServerConnection(asyncio.Protocol):
     """One HTTP/1.1 client connection, which handles one request at a time.
 
-    Pipelined requests are queued. Reading pauses while requests are queued or the client leaves responses unread.
+    `_exchange` is the running request, or None. Pipelined requests wait in `_queue`, which may end with an encoded
+    error response. Reading pauses while requests are queued or the client leaves responses unread. A closing
+    connection keeps its reader in the phase DISCARDING. A stale connection, whose client may have given up, refuses
+    writes.
     """
 
     __slots__ = (
         "_application",
-        "_checked_until",
         "_discarded_bytes",
         "_drain_waiter",
         "_exchange",
         "_input",
+        "_is_next_scheduled",
         "_is_stale",
         "_is_tls",
         "_limits",
-        "_next_is_due",
         "_queue",
         "_reader",
+        "_socket_check_valid_until",
         "is_lost",
         "loop",
         "output",
@@ -106,11 +109,11 @@ class ServerConnection(asyncio.Protocol):
         self._limits = shared.limits
         self._exchange: Exchange | None = None
         self._queue: deque[Exchange | bytes] = deque()
-        self._next_is_due = False
+        self._is_next_scheduled = False
         self._drain_waiter: asyncio.Future[None] | None = None
         self._discarded_bytes = 0
         self._is_stale = is_stale
-        self._checked_until = 0.0
+        self._socket_check_valid_until = 0.0
 
     # called by the transport
 
@@ -119,26 +122,13 @@ class ServerConnection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         self._is_tls = transport.get_extra_info("sslcontext") is not None
         self._input = Input(self.transport, self.data_received)
-        self.output = Output(self.transport, self.shared.unread, self._drop)
+        self.output = Output(self.transport, self.shared.unread, self._abort_with_warning)
         self.write: Callable[[bytes], None] = self.output.write if self._is_tls else self.transport.write
         """Sends a response, or the beginning or end of a stream."""
 
         server = transport.get_extra_info("sockname")
         self._application: Application = self.shared.application_at(server)
-        client = (transport.get_extra_info("peername") or ())[:2]  # missing if the connection was reset meanwhile
-        base_scope = {
-            "type": "http",
-            "http_version": "1.1",
-            "server": server[:2],
-            "client": client,
-            "scheme": "https" if self._is_tls else "http",
-            "root_path": "",
-            ADDRESS: client[0] if client else "",
-            SUBJECT: subject_of(transport.get_extra_info("peercert")),
-            ROUTE: 0,
-            CONNECTION: self,
-        }
-        self._reader = Reader(self, self.shared, self.loop, base_scope)
+        self._reader = Reader(self, self.shared, self.loop, self._base_scope(server))
 
         connections = self.shared.connections
         connections.add(self)
@@ -146,6 +136,23 @@ class ServerConnection(asyncio.Protocol):
             self.shared.metrics.count_refused()
             detail = "this worker has reached connections_max; try again"
             self._refuse(Problem(503, "too_many_connections", detail, retryable=True))
+
+    def _base_scope(self, server: tuple[str, int]) -> Scope:
+        """Return the part of the ASGI scope that all requests of this connection have in common."""
+        # The peer's address is missing if the connection has already been reset.
+        client = (self.transport.get_extra_info("peername") or ())[:2]
+        return {
+            "type": "http",
+            "http_version": "1.1",
+            "server": server[:2],
+            "client": client,
+            "scheme": "https" if self._is_tls else "http",
+            "root_path": "",
+            ADDRESS: client[0] if client else "",
+            SUBJECT: subject_of(self.transport.get_extra_info("peercert")),
+            ROUTE: 0,
+            CONNECTION: self,
+        }
 
     def connection_lost(self, _error: Exception | None) -> None:
         """Release the connection's buffers and body budget, and abandon its running and queued requests."""
@@ -162,21 +169,24 @@ class ServerConnection(asyncio.Protocol):
             self.shared.bodies_bytes -= exchange.reserved
             task = exchange.abandon()
             if task is not None:
-                self.shared.tasks.add(task)  # the worker waits for these before it stops
+                # The worker waits for these tasks before it stops.
+                self.shared.tasks.add(task)
                 task.add_done_callback(self.shared.tasks.discard)
 
         self._queue.clear()
         self._reader.close()
 
     def data_received(self, data: bytes) -> None:
-        """Parse received bytes, a large read in several steps. A closing connection discards them, up to a limit."""
+        """Parse received bytes as HTTP requests, or discard them if the connection is closing."""
         if self._reader.phase == DISCARDING:
+            # Closing with unread input could destroy the last response, but a client must not send without end.
             self._discarded_bytes += len(data)
             if self._discarded_bytes > _LINGER_BYTES:
                 self.transport.abort()
             return
 
         if len(data) > STEP_BYTES:
+            # Parsing all of it now would block the event loop, so `_input` passes it back here in slices.
             self._input.feed(data)
             return
 
@@ -211,16 +221,20 @@ class ServerConnection(asyncio.Protocol):
         """Continue once the client has read enough output: with the next queued request, or with reading."""
         self.output.resume()
         if self.output.is_full:
+            # Our own backlog of output has filled the transport's buffer again.
             return
         self._wake_drain()
         if self._reader.phase == IDLE:
+            # The time that the client spent reading must not count towards the keep-alive timeout.
             self._reader.deadline = self.loop.time() + self._limits.keepalive_s
+
+        is_request_running = self._exchange is not None
         if not self._queue:
             self._input.resume()
-        elif self._exchange is None:
+        elif not is_request_running:
             self._start_next_soon()
 
-    def _drop(self, reason: str) -> None:
+    def _abort_with_warning(self, reason: str) -> None:
         _logger.warning("closed the connection of %s: %s", self.transport.get_extra_info("peername"), reason)
         self.output.discard()
         self.transport.abort()
@@ -232,7 +246,8 @@ class ServerConnection(asyncio.Protocol):
     # called by the reader
 
     def send_continue(self) -> None:
-        if self._exchange is None:  # otherwise it would end up in the middle of a response
+        # While a request is running, these bytes could end up in the middle of its response.
+        if self._exchange is None:
             self.write(_CONTINUE)
 
     def admit(self, scope: Scope) -> bool:
@@ -269,9 +284,10 @@ class ServerConnection(asyncio.Protocol):
 
     def take(self, scope: Scope, body: bytes, *, keep_alive: bool, reserved: int) -> None:
         """Start a parsed request at once, or queue it behind earlier ones. Raises Problem for an abandoned write."""
-        if self._is_stale or (scope["method"] not in SAFE and self.loop.time() > self._checked_until):
-            self._check_fresh(scope, reserved)
-            keep_alive &= not self._is_stale  # a stale connection serves this read, and then closes
+        if self._is_stale or (scope["method"] not in SAFE and self.loop.time() > self._socket_check_valid_until):
+            self._reject_abandoned_write(scope, reserved)
+            # A stale connection serves this read, and then closes.
+            keep_alive &= not self._is_stale
 
         scope[BODY] = body
         exchange = Exchange(self, scope, keep_alive=keep_alive, reserved=reserved)
@@ -282,7 +298,7 @@ class ServerConnection(asyncio.Protocol):
             self._queue.append(exchange)
             self._input.pause()
 
-    def _check_fresh(self, scope: Scope, reserved: int) -> None:
+    def _reject_abandoned_write(self, scope: Scope, reserved: int) -> None:
         """Raise Problem for a write that its client may have abandoned: the connection is stale or was reset.
 
         A client that has only half-closed the connection may still wait for the response.
@@ -292,7 +308,7 @@ class ServerConnection(asyncio.Protocol):
             if self._is_stale:
                 raise from_error(PauseDetector.refusal())
             raise Problem(400, "connection_closing", "the client has reset the connection")
-        self._checked_until = self.loop.time() + STATE_CACHE_S
+        self._socket_check_valid_until = self.loop.time() + STATE_CACHE_S
 
     # called by a body that is read while it arrives
 
@@ -339,20 +355,24 @@ class ServerConnection(asyncio.Protocol):
         await self._drain_waiter
 
     def finished(self, exchange: Exchange) -> None:
-        """After a complete response, close the connection, start the next queued request, or become idle."""
+        """After a complete response, close the connection, start the next pipelined request, or become idle."""
         self._exchange = None
         self.shared.bodies_bytes -= exchange.reserved
         if self.renewals is not None:
+            # Lease renewals may be delayed for batching only on a connection that has been silent.
             self.renewals.record_activity()
-        streamed_body = self._reader.streamed_body
-        if streamed_body is not None and exchange.scope.get(STREAMED_BODY) == streamed_body:
-            streamed_body.abort(Problem(400, "malformed_request", "the request was answered"))  # the rest is not read
-            self._send_last(b"")
+
+        unread_body = self._reader.streamed_body
+        if unread_body is not None and exchange.scope.get(STREAMED_BODY) == unread_body:
+            # The response came before the end of the request's body, so the connection cannot be reused.
+            unread_body.abort(Problem(400, "malformed_request", "the request was answered"))
+            self._send_and_close(b"")
         elif not exchange.keep_alive:
             self._close()
         elif self._queue:
             self._start_next_soon()
         elif self._reader.phase == READY:
+            # No further request has begun to arrive, so the keep-alive timeout starts.
             self._reader.phase = IDLE
             self._reader.deadline = self.loop.time() + self._limits.keepalive_s
 
@@ -362,7 +382,8 @@ class ServerConnection(asyncio.Protocol):
             return
         if exchange.state == Exchange.STREAMING:
             if exchange.scope["http_version"] == "1.1":
-                self._close()  # the client gets the written parts, and notices the missing last chunk
+                # The client gets the written chunks, and notices that the last chunk is missing.
+                self._close()
             else:
                 self.transport.abort()
             return
@@ -372,40 +393,45 @@ class ServerConnection(asyncio.Protocol):
         self.shared.metrics.count_server_error()
         self.shared.log.record_refusal(exchange.scope, problem)
         self.shared.bodies_bytes -= exchange.reserved
-        self._send_last(closing_response(problem, self.shared.common_headers(), exchange.scope["method"]))
+        self._send_and_close(closing_response(problem, self.shared.common_headers(), exchange.scope["method"]))
 
     # request queue and closing
 
     def _start_next_soon(self) -> None:
         """Start the next request in a new loop iteration. An exchange may finish before `begin` returns, so a long
         queue would recurse deeply."""
-        if not self._next_is_due:
-            self._next_is_due = True
+        if not self._is_next_scheduled:
+            self._is_next_scheduled = True
             self.loop.call_soon(self._start_next)
 
     def _start_next(self) -> None:
         """Start the next pipelined request, unless one is running or the client is not reading."""
-        self._next_is_due = False
+        self._is_next_scheduled = False
         if self.is_lost or self.output.is_full:
             return
         if self._exchange is not None or not self._queue:
             return
 
-        following = self._queue.popleft()
-        if isinstance(following, bytes):  # an error response that `_refuse` has queued
-            self._send_last(following)
+        queued = self._queue.popleft()
+        if isinstance(queued, bytes):
+            # This is the error response to an invalid request, which had to wait for the earlier responses.
+            self._send_and_close(queued)
             return
 
-        if following.age_s > PAUSE_MIN_S and state_of(self.transport) != ESTABLISHED:
-            self._is_stale = True  # the client may have given up, also on the requests that are still unread
-        if self._is_stale and following.scope["method"] not in SAFE:
-            self._refuse_queued(following)
+        client_may_have_given_up = queued.age_s > PAUSE_MIN_S and state_of(self.transport) != ESTABLISHED
+        if client_may_have_given_up:
+            self._is_stale = True
+        is_write = queued.scope["method"] not in SAFE
+        if self._is_stale and is_write:
+            # A write must not be applied long after its client has given up on it.
+            self._refuse_queued(queued)
             return
 
+        # Reading was paused while requests were queued.
         if not self._queue and self._reader.phase != DISCARDING:
             self._input.resume()
-        self._exchange = following
-        following.task = begin(self._application(following), loop=self.loop)
+        self._exchange = queued
+        queued.task = begin(self._application(queued), loop=self.loop)
 
     def _refuse_queued(self, write: Exchange) -> None:
         """Reject a queued write that its client may have abandoned, and drop the requests behind it."""
@@ -414,13 +440,14 @@ class ServerConnection(asyncio.Protocol):
         problem = from_error(PauseDetector.refusal())
         self.shared.metrics.observe(0, problem.status, 0.0)
         self.shared.log.record_refusal(write.scope, problem)
-        self._send_last(closing_response(problem, self.shared.common_headers(), write.scope["method"]))
+        self._send_and_close(closing_response(problem, self.shared.common_headers(), write.scope["method"]))
 
     def _refuse(self, problem: Problem) -> None:
         """Stop reading requests, and send an error after the responses to all earlier requests."""
         if self._reader.phase == DISCARDING:
             return
-        if self._reader.streamed_body is not None:  # the handler responds, and reports how much was written
+        # The handler that reads this body sends the error itself, and reports how much was written.
+        if self._reader.streamed_body is not None:
             self._reader.streamed_body.abort(problem)
             self._discard_input()
             return
@@ -431,11 +458,11 @@ class ServerConnection(asyncio.Protocol):
         self._reader.drop_body()
         self._discard_input()
         if self._exchange is None and not self._queue:
-            self._send_last(response)
+            self._send_and_close(response)
         else:
             self._queue.append(response)
 
-    def _send_last(self, response: bytes) -> None:
+    def _send_and_close(self, response: bytes) -> None:
         """Send the last response, and close the connection once the client has had time to read it. Closing with
         unread input would reset the connection, and the client might never see the response."""
         self._exchange = None
@@ -465,55 +492,70 @@ class ServerConnection(asyncio.Protocol):
 
     def expire(self, now: float) -> None:
         """Enforce the connection's read, write and idle timeouts. Called periodically."""
-        reader = self._reader
-        if self.output.is_full or self.transport.is_closing():
+        is_waiting_for_client_to_read = self.output.is_full or self.transport.is_closing()
+        if is_waiting_for_client_to_read:
             if self.output.stalled_s(now) >= self._limits.write_timeout_s:
                 self.transport.abort()
-        elif not reader.deadline or now < reader.deadline:
             return
-        elif reader.phase == IDLE:
+
+        reader = self._reader
+        is_read_overdue = reader.deadline and now >= reader.deadline
+        if not is_read_overdue:
+            return
+        if reader.phase == IDLE:
             self._close()
         elif reader.phase == DISCARDING:
-            self._expire_discarding()
+            self._probe_or_close()
         else:
             self._refuse(reader.too_slow())
 
-    def _expire_discarding(self) -> None:
+    def _probe_or_close(self) -> None:
         """Probe a half-closed client, or close a connection that has sent its last response."""
         exchange = self._exchange
         if exchange is None:
             self._close()
         elif exchange.state == Exchange.WAITING:
-            self.write(_CONTINUE)  # a live client ignores it; if there is none, the connection breaks
+            # A live client ignores this interim response. If the client is gone, the connection breaks.
+            self.write(_CONTINUE)
             self._discard_input(_PROBE_INTERVAL_S)
         elif exchange.is_endless:
             self.transport.abort()
         else:
-            self._discard_input()  # sending the rest shows whether the client is there
+            # Sending the rest of the response will show whether the client is still there.
+            self._discard_input()
 
     def shutdown(self) -> None:
-        """Shut down gracefully: close if idle, watching or awaiting a lock; else finish the request first."""
+        """Close gracefully as the server stops: let an ordinary request finish, but end those of unbounded length."""
         exchange = self._exchange
-        problem = from_error(node_stopping())
+        stopping_error = from_error(node_stopping())
         if exchange is None:
-            if self._reader.phase == Phase.BODY and not self._queue:
-                self._reader.make_last(self._limits.graceful_timeout_s / 2)  # the other half is for the response
-            elif self._reader.phase == Phase.HEAD:
-                self._refuse(problem)
-            else:
-                self._close()
-        elif exchange.is_endless:
+            self._shut_down_without_running_request(stopping_error)
+            return
+        if exchange.is_endless:
             exchange.abandon()
             self._close()
+            return
+
+        exchange.keep_alive = False
+        is_still_uploading = self._reader.streamed_body is not None
+        waits_for_lock_or_change = LONG_POLL in exchange.scope or WATCHING in exchange.scope
+        if is_still_uploading:
+            self._refuse(stopping_error)
+        elif waits_for_lock_or_change:
+            exchange.scope[STOPPING] = True
+            exchange.abandon()
+            self.write(closing_response(stopping_error, self.shared.common_headers(), exchange.scope["method"]))
+            self._close()
+
+    def _shut_down_without_running_request(self, stopping_error: Problem) -> None:
+        """Let a request whose body is arriving complete, refuse one whose headers are arriving, or else close."""
+        if self._reader.phase == Phase.BODY and not self._queue:
+            # The other half of the grace period is for the response.
+            self._reader.make_last(self._limits.graceful_timeout_s / 2)
+        elif self._reader.phase == Phase.HEAD:
+            self._refuse(stopping_error)
         else:
-            exchange.keep_alive = False
-            if self._reader.streamed_body is not None:
-                self._refuse(problem)
-            elif LONG_POLL in exchange.scope or WATCHING in exchange.scope:
-                exchange.scope[STOPPING] = True
-                exchange.abandon()
-                self.write(closing_response(problem, self.shared.common_headers(), exchange.scope["method"]))
-                self._close()
+            self._close()
 
 
 Connection = ServerConnection

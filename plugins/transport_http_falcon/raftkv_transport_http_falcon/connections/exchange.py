@@ -83,10 +83,11 @@ WRITES: Final = "raftkv.writes"
 SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 """Methods that change nothing."""
 
-_BODYLESS: Final = frozenset({204, 304})
+_BODYLESS_STATUSES: Final = frozenset({204, 304})
 
 if sys.version_info >= (3, 12):
-    begin = partial(asyncio.Task, eager_start=True)  # a request that need not wait completes before this returns
+    # A request that need not wait completes before `begin` returns.
+    begin = partial(asyncio.Task, eager_start=True)
 else:
     begin = asyncio.Task
 
@@ -146,7 +147,7 @@ class Channel(Protocol):
 class Exchange:
     """One HTTP request-response cycle, from the parsed request until `answer` or `stream` has sent the response."""
 
-    __slots__ = ("_began", "_connection", "keep_alive", "reserved", "scope", "state", "task")
+    __slots__ = ("_connection", "_started_at", "keep_alive", "reserved", "scope", "state", "task")
 
     WAITING = 0
     STREAMING = 1
@@ -161,12 +162,12 @@ class Exchange:
         self._connection = connection
         self.task: asyncio.Task[None] | None = None
         """The task that runs the application, once it has started."""
-        self._began = perf_counter()
+        self._started_at = perf_counter()
 
     @property
     def age_s(self) -> float:
         """The time since the request was read."""
-        return perf_counter() - self._began
+        return perf_counter() - self._started_at
 
     @property
     def is_cancellable(self) -> bool:
@@ -199,7 +200,8 @@ class Exchange:
 
     def fail(self, error: Exception) -> None:
         """Handle an exception that the application raised before it completed the response."""
-        if isinstance(error, Problem):  # in the middle of a stream, which has reported it to the client
+        # A stream raises a Problem only after it has reported the error to the client.
+        if isinstance(error, Problem):
             _logger.warning("%s %s was aborted: %s", self.scope["method"], self.scope["path"], error.detail)
         else:
             _logger.error(
@@ -209,47 +211,51 @@ class Exchange:
             self._connection.fail(self)
 
     def answer(self, status: int, headers: dict[str, str], body: bytes, *, is_stream: bool = False) -> None:  # noqa: PLR0912
-        """Send a response, or with `is_stream` only its headers.
-
-        A HEAD request gets the body's length but no body.
-        """
+        """Encode, send and log an HTTP response. With `is_stream`, send only the headers of a streamed body."""
         connection = self._connection
         scope = self.scope
-        shared = connection.shared
+        worker = connection.shared
         if connection.is_lost:
+            # In any other state, the request has already been logged.
             if self.state == self.WAITING:
-                shared.log.record(scope, status, self.age_s)
+                worker.log.record(scope, status, self.age_s)
             self.state = self.FINISHED
             return
 
-        if shared.log.logs_all:
-            shared.log.assign_id(scope, headers)
+        if worker.log.logs_all:
+            worker.log.assign_id(scope, headers)
         if STREAMED_BODY in scope and not scope[STREAMED_BODY].is_whole:
+            # The rest of the request's body will not be read, so no further request can follow it.
             self.keep_alive = False
 
-        length = headers.pop("content-length", None)  # Falcon states it for OPTIONS and for a plugin's HEAD
-        lines = "\r\n".join([*map(": ".join, headers.items()), ""])
-        if lines.count("\n") != len(headers):
+        # Falcon declares the length itself for OPTIONS and for a plugin's HEAD.
+        declared_length = headers.pop("content-length", None)
+        header_lines = "\r\n".join([*map(": ".join, headers.items()), ""])
+        if header_lines.count("\n") != len(headers):
             raise ValueError("a response header contains a line break")
 
-        if status in _BODYLESS:
+        if status in _BODYLESS_STATUSES:
             body = b""
         elif not is_stream:
-            lines += f"content-length: {length or len(body)}\r\n"
+            header_lines += f"content-length: {declared_length or len(body)}\r\n"
         elif scope["http_version"] == "1.1":
-            lines += "transfer-encoding: chunked\r\n"
+            header_lines += "transfer-encoding: chunked\r\n"
         else:
+            # HTTP/1.0 has no chunks, so closing the connection marks the end of the stream.
             self.keep_alive = False
-
         if scope["method"] == "HEAD":
             body = b""
-        end = b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n"
-        common = shared.cached_headers if shared.fixed.keys().isdisjoint(headers) else shared.common_headers(headers)
-        connection.write(b"".join((_STATUS_LINES[status], common, lines.encode("latin-1"), end, body)))
-        duration_s = perf_counter() - self._began
-        if duration_s >= shared.log.threshold_s:
-            shared.log.record(scope, status, duration_s)
 
+        end_of_head = b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n"
+        overrides_no_default = worker.fixed.keys().isdisjoint(headers)
+        defaults = worker.cached_headers if overrides_no_default else worker.common_headers(headers)
+        connection.write(
+            b"".join((_STATUS_LINES[status], defaults, header_lines.encode("latin-1"), end_of_head, body))
+        )
+
+        duration_s = perf_counter() - self._started_at
+        if duration_s >= worker.log.threshold_s:
+            worker.log.record(scope, status, duration_s)
         if is_stream:
             self.state = self.STREAMING
         else:
@@ -259,11 +265,14 @@ class Exchange:
         """Stream a response chunk by chunk, waiting whenever the client reads too slowly."""
         connection = self._connection
         async with aclosing(parts):
-            if self.begin_stream(status, headers):
+            body_follows = self.begin_stream(status, headers)
+            if body_follows:
                 async for part in parts:
-                    if not self.write_part(part):
+                    is_connected = self.write_part(part)
+                    if not is_connected:
                         break
-                    del part  # free the memory while a slow client reads
+                    # Do not keep the chunk in memory while waiting for a slow client.
+                    del part
                     if connection.output.is_full:
                         await connection.drained()
         self.end_stream(status)
@@ -280,7 +289,8 @@ class Exchange:
         connection = self._connection
         if connection.is_lost:
             return False
-        if part:  # an empty chunk would end the body
+        # An empty chunk would end the body.
+        if part:
             is_chunked = self.scope["http_version"] == "1.1"
             connection.output.write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
         return True
@@ -303,13 +313,14 @@ class Exchange:
         self._finish(status, self.age_s)
 
     def _has_body(self, status: int) -> bool:
-        return self.scope["method"] != "HEAD" and status not in _BODYLESS
+        return self.scope["method"] != "HEAD" and status not in _BODYLESS_STATUSES
 
     def _finish(self, status: int, duration_s: float) -> None:
         self.state = self.FINISHED
         connection = self._connection
         try:
             connection.shared.metrics.observe(self.scope[ROUTE], status, duration_s)
-        except Exception:  # the connection must get to its next request
+        except Exception:
+            # The connection must still get to its next request.
             _logger.exception("cannot record the metrics of a response")
         connection.finished(self)

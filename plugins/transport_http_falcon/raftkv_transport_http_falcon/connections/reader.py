@@ -36,7 +36,7 @@ __all__ = ["KEY_PATH", "Phase", "Reader", "Receiver"]
 KEY_PATH: Final = b"/v1/kv/"
 """The prefix of the path of a single key."""
 
-_IMPORT: Final = (b"POST", b"/v1/import")
+_STREAMED_REQUEST: Final = (b"POST", b"/v1/import")
 """Method and path of the only request with a body of any length, which is passed on while it arrives."""
 
 _ASCII: Final = bytes(range(128))
@@ -48,9 +48,9 @@ _WIRE_FACTOR: Final = 8
 _NOT_ASCII: Final = re.compile(rb"[^\x00-\x7f]")
 _LINES_MAX: Final = 100
 """How many lines with non-ASCII bytes to try when looking for the request line."""
-_SMALL_BYTES: Final = 16 << 10
+_SMALL_BODY_BYTES: Final = 16 << 10
 """Bodies up to this size do not count towards `bodies_bytes_max`. For longer ones, the token is checked first."""
-_SPECIAL: Final = frozenset({b"host", b"content-length", b"transfer-encoding", b"expect"})
+_INTERPRETED_HEADERS: Final = frozenset({b"host", b"content-length", b"transfer-encoding", b"expect"})
 
 _logger = SafeLogger("raftkv.http")
 
@@ -94,26 +94,26 @@ class Reader:
     __slots__ = (
         "_base_scope",
         "_body",
-        "_chunked",
+        "_body_wire_bytes",
         "_content_length",
-        "_expect",
+        "_expects_continue",
         "_fields",
         "_head_bytes",
-        "_hosts",
+        "_host_header_count",
+        "_is_chunked",
         "_is_stopping",
         "_keep_alive",
         "_limits",
-        "_line",
         "_loop",
         "_parser",
-        "_phase_before",
+        "_partial_request_line",
+        "_phase_before_feed",
         "_read_bytes",
         "_receiver",
         "_scope",
         "_shared",
         "_target",
-        "_upgrading",
-        "_wire_bytes",
+        "_wants_upgrade",
         "deadline",
         "phase",
         "reserved",
@@ -130,7 +130,7 @@ class Reader:
         self._loop = loop
         self._base_scope = base_scope
         self._parser: Any = httptools.HttpRequestParser(self)
-        self._line = b""
+        self._partial_request_line = b""
         """The beginning of a request line that has to be percent-encoded."""
         self._is_stopping = False
         self.phase = IDLE
@@ -152,39 +152,43 @@ class Reader:
             self.streamed_body = None
 
     def feed(self, data: bytes) -> None:
-        """Parse received data. Raises Problem for an invalid request; then the connection cannot be read any
-        further."""
+        """Parse received data, and enforce the size and time limits on a request that remains incomplete.
+
+        Raises Problem for an invalid request; then the connection cannot be read any further.
+        """
         while True:
             self._read_bytes = len(data)
-            self._phase_before = self.phase
+            self._phase_before_feed = self.phase
             try:
-                self._parser.feed_data(data)  # calls the `on_` methods
+                self._parser.feed_data(data)
                 break
             except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
-                data = self._rewritten(error, data)
-
-            # Parse outside the `except` block: within it, Python would replace the cause of the parser's next error.
+                # Some requests are acceptable once rewritten, but a parser that has failed cannot be reused.
+                data = self._recover_from_parser_error(error, data)
             if not data:
                 return
             self._parser = httptools.HttpRequestParser(self)
 
         if self.phase == HEAD:
             self._head_bytes += self._read_bytes
+            # The count may include earlier requests from the same read, so allow the size of one read on top.
             if self._head_bytes > self._limits.header_bytes_max + _READ_BYTES:
                 raise self._header_too_large()
             if not self.deadline:
                 self.deadline = self._loop.time() + self._limits.header_timeout_s
         elif self.phase == BODY and self.streamed_body is None:
-            # Check access once, before a large body is buffered. If it is not needed, start the request without it.
-            if not self._wire_bytes and (self.reserved or self._chunked) and not self._receiver.admit(self._scope):
+            begins_large_body = not self._body_wire_bytes and (self.reserved or self._is_chunked)
+            if begins_large_body and not self._receiver.admit(self._scope):
+                # The handler will not read this body, so start the request now instead of buffering it.
                 self.drop_body()
                 self._stream_body()
                 return
 
-            if self._chunked:
+            if self._is_chunked:
+                # The length is not known in advance, so memory is reserved as the body grows.
                 self._reserve(len(self._body) - self.reserved)
-            self._wire_bytes += len(data)
-            if self._wire_bytes > _WIRE_FACTOR * self._limits.body_bytes_max:
+            self._body_wire_bytes += len(data)
+            if self._body_wire_bytes > _WIRE_FACTOR * self._limits.body_bytes_max:
                 raise self._body_too_large()
             if not self.deadline:
                 self.deadline = self._loop.time() + self._limits.body_timeout_s
@@ -215,103 +219,93 @@ class Reader:
             seconds = self._limits.body_timeout_s
         return Problem(408, code, f"the request did not arrive within {seconds:g} s", retryable=True)
 
-    def _rewritten(self, error: Exception, data: bytes) -> bytes:
-        """Handle an error of the parser. Returns the request in a form that a new parser accepts, with the data after
-        it, or b"" if there is nothing to parse now. Raises Problem if the request is invalid."""
+    def _recover_from_parser_error(self, error: Exception, data: bytes) -> bytes:
+        """Rewrite `data`, which the parser refused, so that a new parser accepts it. Raises Problem if it is invalid.
+
+        Returns b"" if there is nothing to parse now. Parse the result outside the `except` block of `error`: within
+        it, Python would replace the `__context__` of the parser's next error.
+        """
         if isinstance(error, httptools.HttpParserUpgrade):
+            # Protocol upgrades are not supported, so serve the request as if it had not asked for one.
             head = head_without_upgrade(self.method.encode(), self._target, self._scope["http_version"], self._fields)
             end_of_head = error.args[0]
             return head + data[end_of_head:]
 
         if isinstance(error, httptools.HttpParserCallbackError):
-            cause = error.__context__
-            if isinstance(cause, Problem):
-                raise cause from None
-            _logger.error("cannot process a request", exc_info=cause)
-            raise Problem(500, "internal_error", "the request could not be processed; see the node's log") from cause
+            callback_error = error.__context__
+            if isinstance(callback_error, Problem):
+                raise callback_error from None
+            _logger.error("cannot process a request", exc_info=callback_error)
+            detail = "the request could not be processed; see the node's log"
+            raise Problem(500, "internal_error", detail) from callback_error
 
         if isinstance(error, httptools.HttpParserInvalidURLError):
-            line = self._refused_line(data)
-            if line:
-                return self._encode_target(line)
+            # Clients such as curl send non-ASCII characters in a query without percent-encoding them.
+            request = self._from_refused_request_line(data)
+            if request:
+                return self._encode_target(request)
 
-        if self.phase != DISCARDING:  # data after the last request is ignored
-            raise Problem(400, "malformed_request", f"this is not a valid HTTP/1.1 request: {error}") from error
-        return b""
-
-    def _refused_line(self, data: bytes) -> bytes:
-        """Return `data` from the start of the request line whose target the parser refused; b"" if it is not
-        found."""
-        if self._line:  # the parser repeats its error for any further data
-            return self._line + data
-        if self._target:  # the line began in earlier data
-            return b"%b %b%b" % (self._parser.get_method(), self._target, data)
-        if self._phase_before not in (IDLE, READY):
+        if self.phase == DISCARDING:
+            # Data after the connection's last request is ignored.
             return b""
+        raise Problem(400, "malformed_request", f"this is not a valid HTTP/1.1 request: {error}") from error
 
-        # Bodies of earlier requests may contain such lines, so a second parser has to find the right one.
-        parser = httptools.HttpRequestParser(object())
-        end = 0
-        for _ in range(_LINES_MAX):
-            found = _NOT_ASCII.search(data, end)
-            if found is None:
-                break
-
-            # Feed all that precedes the line with this byte, and then the line itself: data[start:end].
-            start = data.rfind(b"\n", end, found.start()) + 1 or end
-            try:
-                parser.feed_data(data[end:start])
-                end = data.find(b"\n", start) + 1 or len(data)
-                parser.feed_data(data[start:end])
-            except httptools.HttpParserInvalidURLError:
-                return data[start:]
-            except httptools.HttpParserError:
-                break
-
-        return b""
+    def _from_refused_request_line(self, data: bytes) -> bytes:
+        """Return the input from the start of the request line whose URL the parser refused; b"" if not found."""
+        if self._partial_request_line:
+            # The line was refused in an earlier read, and the parser repeats its error for any further data.
+            return self._partial_request_line + data
+        if self._target:
+            # The line began in an earlier read, so rebuild its start from what the parser has reported.
+            return b"%b %b%b" % (self._parser.get_method(), self._target, data)
+        data_starts_with_request = self._phase_before_feed in (IDLE, READY)
+        return _from_first_invalid_request_line(data) if data_starts_with_request else b""
 
     def _encode_target(self, data: bytes) -> bytes:
-        """Percent-encode the target in the first line: curl and others encode the path, but not the query. Returns
-        b"" until the line is complete. Raises Problem."""
-        line, end, rest = data.partition(b"\r\n")
+        """Percent-encode the UTF-8 characters in the request line with which `data` starts, and return all of `data`.
+
+        An incomplete line is kept for the next read, and b"" is returned. Raises Problem if encoding cannot help.
+        """
+        line, line_break, rest = data.partition(b"\r\n")
         if len(line) > self._limits.header_bytes_max:
             raise self._header_too_large()
 
-        if not end and not line.isascii():
-            self._line = data
+        if not line_break and not line.isascii():
+            self._partial_request_line = data
             if not self.deadline:
                 self.deadline = self._loop.time() + self._limits.header_timeout_s
             return b""
 
         try:
-            encoded = quote(line.decode(), safe=_ASCII).encode()
+            encoded_line = quote(line.decode(), safe=_ASCII).encode()
         except UnicodeDecodeError:
-            encoded = line
-
-        if line.isascii() or encoded == line:
+            encoded_line = line
+        if line.isascii() or encoded_line == line:
+            # Encoding changes nothing, so the parser would refuse the line again.
             raise Problem(
                 400, "malformed_request", "a request target must be ASCII or UTF-8, without control characters"
             )
 
-        self._line = b""
-        return encoded + end + rest
+        self._partial_request_line = b""
+        return encoded_line + line_break + rest
 
     # called by the parser
 
     def on_message_begin(self) -> None:
-        if self.phase == DISCARDING:  # the owner ignores this error, as it already has the last request
+        # The connection ignores this error, as it already has its last request.
+        if self.phase == DISCARDING:
             raise Problem(400, "connection_closing", "request not processed: the connection is closing")
         self.phase = HEAD
         self.deadline = 0.0
         self._head_bytes = 0
-        self._wire_bytes = 0
-        self._hosts = 0
+        self._body_wire_bytes = 0
+        self._host_header_count = 0
         self._target = b""
         self._fields: list[tuple[bytes, bytes]] = []
         self._content_length = 0
-        self._chunked = False
-        self._expect = False
-        self._upgrading = False
+        self._is_chunked = False
+        self._expects_continue = False
+        self._wants_upgrade = False
         self._body = b""
 
     def on_url(self, part: bytes) -> None:
@@ -320,30 +314,33 @@ class Reader:
     def on_header(self, name: bytes, value: bytes) -> None:
         """Record a header, and interpret those that affect parsing: Host, the body's framing, and Expect."""
         if self.phase != HEAD:
-            return  # a trailer; its size counts as part of the body
+            # This is a trailer after a chunked body. It is ignored, and its size counts as part of the body.
+            return
         name = name.lower()
         self._fields.append((name, value))
-        if name not in _SPECIAL:
+        if name not in _INTERPRETED_HEADERS:
             return
 
         if name == b"host":
-            self._hosts += 1
+            self._host_header_count += 1
         elif name == b"content-length":
             self._content_length = int(value)
         elif name == b"transfer-encoding":
             if value.rstrip(b" ").lower() != b"chunked":
                 raise Problem(501, "transfer_encoding", "the only supported Transfer-Encoding is chunked")
-            self._chunked = True
-        elif value.strip(b" \t").lower() == b"100-continue":  # the remaining special header is Expect
-            self._expect = self._parser.get_http_version() == "1.1"
+            self._is_chunked = True
+        elif value.strip(b" \t").lower() == b"100-continue":
+            # Only Expect is left here. An HTTP/1.0 client would not understand an interim response.
+            self._expects_continue = self._parser.get_http_version() == "1.1"
         else:
             raise Problem(417, "expectation_failed", "the Expect header supports only 100-continue")
 
     def on_headers_complete(self) -> None:
         """Validate the request's head, build its ASGI scope, and prepare for its body. Raises Problem."""
         limits = self._limits
+        # The bytes read so far are a cheap upper bound on the size of the head.
         if len(self._fields) > limits.headers_max or self._head_bytes + self._read_bytes > limits.header_bytes_max:
-            self._check_head()
+            self._check_exact_head_size()
 
         parser = self._parser
         method = parser.get_method()
@@ -357,9 +354,10 @@ class Reader:
                 "CONNECT is not supported: this server is not a proxy",
                 headers={"allow": "GET, PUT, DELETE, POST"},
             )
-        if self._hosts != 1 and (self._hosts or version == "1.1"):  # HTTP/1.0 may omit it
+        # Only HTTP/1.0 may omit the Host header.
+        if self._host_header_count != 1 and (self._host_header_count or version == "1.1"):
             raise Problem(400, "bad_host", "a request must have exactly one Host header")
-        if self._chunked and version == "1.0":
+        if self._is_chunked and version == "1.0":
             raise Problem(400, "malformed_request", "Transfer-Encoding is not allowed in HTTP/1.0")
 
         self._keep_alive = parser.should_keep_alive() and version == "1.1"
@@ -378,29 +376,30 @@ class Reader:
             "query_string": query,
             "headers": self._fields,
         }
-        self._upgrading = parser.should_upgrade()
+        self._wants_upgrade = parser.should_upgrade()
         self.phase = BODY
         self.deadline = 0.0
-        if self._upgrading:
+        if self._wants_upgrade:
+            # The request will be parsed again without its Upgrade header.
             return
-
-        if (method, raw_path) == _IMPORT:
+        if (method, raw_path) == _STREAMED_REQUEST:
             self._stream_body()
-        elif self._content_length or self._chunked:
-            if self._content_length > _SMALL_BYTES:
+        elif self._content_length or self._is_chunked:
+            if self._content_length > _SMALL_BODY_BYTES:
                 self._reserve(self._content_length)
-            if self._expect:
-                self._answer_expectation()
+            if self._expects_continue:
+                self._send_continue_or_refuse()
 
-    def _answer_expectation(self) -> None:
+    def _send_continue_or_refuse(self) -> None:
         self._receiver.admit(self._scope)
-        if REFUSAL in self._scope:  # the application sends it, without the body
+        # The application sends the refusal, and does not need the body for that.
+        if REFUSAL in self._scope:
             self.drop_body()
             self._stream_body()
         else:
             self._receiver.send_continue()
 
-    def _check_head(self) -> None:
+    def _check_exact_head_size(self) -> None:
         """Enforce the exact header size and count limits. Called only if a cheap estimate exceeds them."""
         size = len(self._target) + sum(len(name) + len(value) + 4 for name, value in self._fields)
         if len(self._fields) > self._limits.headers_max or size > self._limits.header_bytes_max:
@@ -409,12 +408,15 @@ class Reader:
     def _stream_body(self) -> None:
         """Start the request now, and pass its body on while it arrives."""
         timeout_s = self._limits.body_timeout_s
-        self.streamed_body = StreamedBody(self._receiver, self._loop, timeout_s=timeout_s, expected=self._expect)
+        self.streamed_body = StreamedBody(
+            self._receiver, self._loop, timeout_s=timeout_s, expected=self._expects_continue
+        )
         self._scope[STREAMED_BODY] = self.streamed_body
         try:
             self._receiver.take(self._scope, b"", keep_alive=self._keep_alive, reserved=0)
         except Problem:
-            self.streamed_body = None  # no handler reads it, so the connection must respond
+            # No handler reads the body, so the connection itself must respond.
+            self.streamed_body = None
             raise
 
     def on_body(self, part: bytes) -> None:
@@ -449,27 +451,32 @@ class Reader:
         self.reserved += size
 
     def on_message_complete(self) -> None:
-        """End a streamed body, or hand the complete request and its memory reservation to the receiver."""
-        if self._upgrading:
-            return  # it is parsed again without the Upgrade header
+        """At the end of a request, hand it to the receiver, together with the memory reserved for its body."""
+        if self._wants_upgrade:
+            # The request will be parsed again without its Upgrade header.
+            return
         if self.streamed_body is not None:
+            # The handler is already running, and only needs to learn that the body has ended.
             streamed_body = self.streamed_body
             self.streamed_body = None
+            # A connection that has begun to close must not accept requests again.
             if self.phase != DISCARDING:
                 self.phase = READY if self._keep_alive else DISCARDING
                 self.deadline = 0.0
             streamed_body.end()
             return
 
-        if self._chunked:
+        if self._is_chunked:
+            # The chunks of the last read have no reservation yet.
             self._reserve(len(self._body) - self.reserved)
         self.phase = READY if self._keep_alive else DISCARDING
         self.deadline = 0.0
+
+        # Keep no reference to the request, so that its memory is freed as soon as it is handled.
         body = self._body
         self._body = b""
         reserved = self.reserved
         self.reserved = 0
-        # drop the scope, so that its body is freed with the request
         scope = self._scope
         self._scope = self._base_scope
         self._receiver.take(scope, bytes(body), keep_alive=self._keep_alive, reserved=reserved)
@@ -487,12 +494,41 @@ class Reader:
         return Problem(413, "body_too_large", f"a request body must have at most {self._limits.body_bytes_max} bytes")
 
 
+def _from_first_invalid_request_line(data: bytes) -> bytes:
+    """Return pipelined requests from the first request line with a non-ASCII URL on; b"" if none is found.
+
+    A line with non-ASCII bytes may also be a header or part of a body, so a scratch parser tests each candidate.
+    """
+    parser = httptools.HttpRequestParser(object())
+    parsed_until = 0
+    for _ in range(_LINES_MAX):
+        non_ascii = _NOT_ASCII.search(data, parsed_until)
+        if non_ascii is None:
+            break
+
+        previous_newline = data.rfind(b"\n", parsed_until, non_ascii.start())
+        line_start = previous_newline + 1 if previous_newline >= 0 else parsed_until
+        next_newline = data.find(b"\n", line_start)
+        line_end = next_newline + 1 if next_newline >= 0 else len(data)
+        try:
+            parser.feed_data(data[parsed_until:line_start])
+            parser.feed_data(data[line_start:line_end])
+        except httptools.HttpParserInvalidURLError:
+            return data[line_start:]
+        except httptools.HttpParserError:
+            break
+        parsed_until = line_end
+
+    return b""
+
+
 def _path_of(target: bytes) -> bytes:
     """The path and query of a whole URL, whose authority is ignored. Raises Problem 400."""
     scheme, separator, rest = target.partition(b"://")
     if separator and scheme.lower() in (b"http", b"https"):
         slash = rest.find(b"/")
         return b"/" if slash < 0 else rest[slash:]
-    if target == b"*":  # for OPTIONS
+    # An OPTIONS request may address the whole server.
+    if target == b"*":
         return target
     raise Problem(400, "bad_target", "the request target must be a path that begins with /")

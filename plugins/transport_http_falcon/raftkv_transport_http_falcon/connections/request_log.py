@@ -42,7 +42,7 @@ class RequestLog:
         self.logs_all = settings.access_log
         self.threshold_s = -inf if self.logs_all else slow_requests.threshold_s
         """Requests faster than this many seconds need not be passed to `record`."""
-        self._proxies = [ip_network(proxy) for proxy in settings.trusted_proxies]
+        self._trusted_proxies = [ip_network(proxy) for proxy in settings.trusted_proxies]
 
     def assign_id(self, scope: dict[str, Any], headers: dict[str, str]) -> None:
         """Add `X-Request-ID` to the headers of a response, unless middleware has set it."""
@@ -84,21 +84,23 @@ class RequestLog:
             slow_requests.log(**fields)
 
     def client_of(self, scope: dict[str, Any]) -> str:
-        """Return the client's address: the last X-Forwarded-For hop that is not a trusted proxy.
+        """Return the client's address, following X-Forwarded-For backwards while the sender is a trusted proxy.
 
-        A client can forge all earlier hops.
+        The hops before the first untrusted one are ignored, because a client can forge them.
         """
         peer: str = scope["client"][0] if scope["client"] else ""
-        client = _parse_address(peer) if self._proxies else None
+        if not self._trusted_proxies:
+            return peer
+        client = _parse_address(peer)
         if client is None:
             return peer
 
         hops = b",".join(_header_values(scope, b"x-forwarded-for")).decode("latin-1").split(",")
-        while hops and any(client in network for network in self._proxies):
-            forwarded = _parse_address(hops.pop().strip())
-            if forwarded is None:
+        while hops and any(client in network for network in self._trusted_proxies):
+            previous_hop = _parse_address(hops.pop().strip())
+            if previous_hop is None:
                 break
-            client = forwarded
+            client = previous_hop
 
         return str(client)
 
@@ -129,7 +131,8 @@ def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
     if with_port:
         text = with_port[1] or with_port[2]
     try:
-        address = ip_address(text.partition("%")[0])  # a zone may be any text
+        # The zone, after the %, is dropped because it may be any text.
+        address = ip_address(text.partition("%")[0])
     except ValueError:
         return None
     return getattr(address, "ipv4_mapped", None) or address

@@ -61,25 +61,25 @@ class StreamedBody:
         self._source = source
         self._loop = loop
         self._timeout_s = timeout_s
-        self._expected = expected
+        self._client_expects_continue = expected
         self._parts: list[bytes] = []
-        self._size = 0
-        self._paced = 0
+        self._buffered_bytes = 0
+        self._bytes_since_timeout_reset = 0
         self._time_left_s = timeout_s
         self._problem: Problem | None = None
-        self._reader: asyncio.Future[None] | None = None
+        self._data_waiter: asyncio.Future[None] | None = None
 
     def feed(self, part: bytes) -> None:
         """Buffer received data. Enough progress restarts the timeout, and a full buffer pauses reading."""
         if self.is_over:
             return
         self._parts.append(part)
-        self._size += len(part)
-        self._paced += len(part)
-        if self._paced >= _PACE_BYTES:
-            self._paced = 0
+        self._buffered_bytes += len(part)
+        self._bytes_since_timeout_reset += len(part)
+        if self._bytes_since_timeout_reset >= _PACE_BYTES:
+            self._bytes_since_timeout_reset = 0
             self._time_left_s = self._timeout_s
-        if self._size >= _WAITING_BYTES_MAX:
+        if self._buffered_bytes >= _WAITING_BYTES_MAX:
             self._source.pause_reading()
         self._wake()
 
@@ -99,29 +99,34 @@ class StreamedBody:
     async def read(self) -> bytes:
         """Return the data that has arrived, waiting if there is none; b"" at the end.
 
-        Raises Problem if it was aborted.
+        If the body was aborted, raises its Problem once all data before that has been returned.
         """
         if not self._parts and not self.is_over:
-            self._reader = self._loop.create_future()
-            began = self._loop.time()
-            self._source.set_deadline(began + self._time_left_s)
-            self._source.resume_reading(expected=self._expected)
-            self._expected = False
-            await self._reader
-            if not self.is_over:  # otherwise the deadline is already that of the next request
-                self._source.set_deadline(0.0)
-            self._time_left_s = max(0.001, self._time_left_s - (self._loop.time() - began))
+            await self._wait_for_data()
 
         if self._parts:
             parts = self._parts
             self._parts = []
-            self._size = 0
+            self._buffered_bytes = 0
             return b"".join(parts)
 
         if self._problem is not None:
             raise self._problem
         return b""
 
+    async def _wait_for_data(self) -> None:
+        """Resume reading until data arrives or the body ends. Only this wait counts towards the body's timeout."""
+        self._data_waiter = self._loop.create_future()
+        started_at = self._loop.time()
+        self._source.set_deadline(started_at + self._time_left_s)
+        self._source.resume_reading(expected=self._client_expects_continue)
+        self._client_expects_continue = False
+        await self._data_waiter
+        # Once the body is over, the connection's deadline belongs to the next request, and must not be cleared.
+        if not self.is_over:
+            self._source.set_deadline(0.0)
+        self._time_left_s = max(0.001, self._time_left_s - (self._loop.time() - started_at))
+
     def _wake(self) -> None:
-        if self._reader is not None and not self._reader.done():
-            self._reader.set_result(None)
+        if self._data_waiter is not None and not self._data_waiter.done():
+            self._data_waiter.set_result(None)

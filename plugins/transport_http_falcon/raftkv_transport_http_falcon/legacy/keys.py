@@ -45,6 +45,10 @@ class InsertResource(Resource):
         changes=True,
     )
     async def on_post(self, req: Request, resp: Response) -> None:
+        """Apply the legacy API's SET or DELETE, and respond as it did: with status 200 and the text `ok` or `error`.
+
+        A wrong content type gets 404. Only authentication, permission and rate limit errors have their own status.
+        """
         media_type = req.text_field(b"content-type").partition(";")[0].strip().lower()
         if media_type != MSGPACK:
             await not_found(req, resp)
@@ -52,20 +56,19 @@ class InsertResource(Resource):
 
         resp.content_type = TEXT
         try:
-            outcome = await req.store.propose(_command(req.body()))
+            outcome = await req.store.propose(_decode_command(req.body()))
         except (Unauthorized, Forbidden, RateLimited):
             raise
         except (RequestError, Problem):
             resp.data = b"error"
         else:
-            resp.data = b"error" if outcome.status else b"ok"
+            resp.data = b"ok" if outcome.status == commands.Status.OK else b"error"
 
 
-def _command(body: bytes) -> bytes:
-    """Decode the body to a command. Raises InvalidRequest."""
+def _decode_command(body: bytes) -> bytes:
+    """Decode a legacy request body, a msgpack map of `op`, `key` and `value`, to a command. Raises InvalidRequest."""
     try:
-        # Valid bodies contain no lists or extension types, and few fields. msgpack ignores announced lengths that
-        # exceed the body.
+        # A valid body has no lists and few fields, so these limits keep a hostile one cheap to decode.
         fields = decode_msgpack(body, max_array_len=0, max_map_len=_FIELDS_MAX)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
         raise InvalidRequest(f"the body is not a msgpack map of op, key and value: {error}") from error
@@ -79,7 +82,8 @@ def _command(body: bytes) -> bytes:
         raise InvalidRequest("key is not a string")
     if op == "SET" and value is not None:
         return commands.put(key, value)
-    if op == "DELETE" and (value is not None or "value" not in fields):
+    value_is_string_or_absent = value is not None or "value" not in fields
+    if op == "DELETE" and value_is_string_or_absent:
         return commands.delete(key)
     raise InvalidRequest("op is not SET or DELETE, or value is not a string")
 
@@ -103,7 +107,8 @@ class GetResource(Resource):
         try:
             commands.check_key(key)
         except InvalidRequest:
-            return  # such a key cannot exist
+            # An invalid key cannot exist.
+            return
 
         record, _ = await req.store.get(key, level=level)
         if record is not None:

@@ -29,6 +29,8 @@ from raftkv_transport_http_falcon.api.route_decorators import Answer, Operation,
 __all__ = ["HealthResource", "JoinResource", "RemoveResource", "StatusResource", "method_not_allowed"]
 
 CLUSTER_ID: Final = "raftkv-cluster-id"
+_CURRENT_ROLE_OR_VOTER: Final = ""
+"""With this role, a member keeps its own, a replacement inherits its predecessor's, and any other node votes."""
 _FORM: Final = "application/x-www-form-urlencoded"
 
 
@@ -78,7 +80,7 @@ class JoinResource(_ChangeResource):
     )
 
     async def _change(self, req: Request, query: Query, resp: Response) -> None:
-        """Check the joining node's cluster and size limits, then add it as a voter or an observer."""
+        """Check the joining node's cluster and size limits, then add it as a voter or a non-voting observer."""
         observer_id = query.text("observerID")
         address = query.text("peerAddress")
         node_id = observer_id or query.text("peerID")
@@ -87,20 +89,17 @@ class JoinResource(_ChangeResource):
 
         check_member("peerID", node_id, "peerAddress", address)
         cluster_id = await self._check_cluster(req.store, query.text("clusterID"))
-        # Nodes always send clusterID, and try their next address after a failure. A script that joins on a node's
-        # behalf cannot know the node's storage limits, and may ask only once.
-        if "clusterID" in query:
+        is_sent_by_node = "clusterID" in query
+        if is_sent_by_node:
+            # A script that joins on a node's behalf cannot state the node's limits, and may not retry after an error.
             await _check_sizes(req, node_id)
             await wait_for_leader(req.store)
 
-        role = "observer" if observer_id else ""
-        members = await req.store.members() if observer_id else ()
-        for each in members:
-            if each.role != "learner" and (each.node_id == node_id or each.address == address):
-                role = ""  # this member or its predecessor may have been promoted since it was configured
-
-        admit = take_address if query.flag("replace") else add_member
-        await admit(req.store, node_id, address, role, timeout_s=ADD_S)
+        # An existing member may have been promoted since it was configured as an observer, so it keeps its role.
+        is_new_observer = observer_id and not await _has_member_with(req.store, node_id, address)
+        role = "observer" if is_new_observer else _CURRENT_ROLE_OR_VOTER
+        join = take_address if query.flag("replace") else add_member
+        await join(req.store, node_id, address, role, timeout_s=ADD_S)
         resp.data = b"Joined successfully"
         resp.set_header(CLUSTER_ID, cluster_id)
 
@@ -113,6 +112,14 @@ class JoinResource(_ChangeResource):
                 "or JOIN_ADDR to a member of its own cluster"
             )
         return mine
+
+
+async def _has_member_with(store: Store, node_id: str, address: str) -> bool:
+    """Return whether a voter or an observer has this id or this address."""
+    return any(
+        member.role != "learner" and (member.node_id == node_id or member.address == address)
+        for member in await store.members()
+    )
 
 
 async def _check_sizes(req: Request, node_id: str) -> None:

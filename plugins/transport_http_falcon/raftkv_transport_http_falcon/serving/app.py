@@ -57,7 +57,10 @@ class App(falcon.asgi.App[Request, Response]):
         self._has_middleware = bool(middleware)
 
     async def __call__(self, exchange: Exchange) -> None:  # type: ignore[override]
-        """Route a request, run its handler and send the response."""
+        """Route a request, run its handler and send the response, bypassing Falcon's slower request loop.
+
+        Only middleware and the routes of plugins need that loop, so their requests are passed to it.
+        """
         if self._has_middleware:
             await serve_exchange(self.falcon_loop, exchange)
             return
@@ -74,6 +77,7 @@ class App(falcon.asgi.App[Request, Response]):
                         handler, parameters = self.router.find(request, scope["raw_path"])
                         break
                     except SignInPending as pending:
+                        # Routing also authenticates, and the credential is still being verified in the background.
                         await pending.wait()
 
                 if handler.is_plugin:
@@ -81,17 +85,19 @@ class App(falcon.asgi.App[Request, Response]):
                     return
                 await handler.responder(request, response, **parameters)
             except Exception as error:
-                if not await self._handle_exception(request, response, error, parameters):
+                became_error_response = await self._handle_exception(request, response, error, parameters)
+                if not became_error_response:
                     raise
-                if isinstance(error, RateLimited) and error.hold_s:  # delay the refusal, to slow the client down
+                if isinstance(error, RateLimited) and error.hold_s:
+                    # Delay the refusal to slow the client down, without holding the request's body meanwhile.
                     exchange.free_body()
                     await asyncio.sleep(error.hold_s)
 
+            # Most handlers set an integer status and raw bytes, which need none of Falcon's conversions.
             status = response.status
             body = response.data
             if not isinstance(status, int):
                 status = response.status_code
-
             if body is None and status not in (204, 304):
                 body = await response.render_body()
                 response.content_type = response.content_type or self.resp_options.default_media_type
@@ -115,13 +121,15 @@ class App(falcon.asgi.App[Request, Response]):
             if not self._has_middleware:
                 self.router.count_failure(request, problem, is_early=True)
                 raise
-            scope[REFUSAL] = problem.with_traceback(None)  # raised later, so that middleware sees the refusal
+            # The refusal is raised later, so that middleware sees it.
+            scope[REFUSAL] = problem.with_traceback(None)
             return False
 
     async def _on_error(self, req: Request, resp: Response, error: Exception, _parameters: Any) -> None:
         problem = to_problem(req, error)
         if problem.status in (401, 403):
-            resp.fields.clear()  # they may describe data
+            # The headers set so far may describe data that the caller must not see.
+            resp.fields.clear()
         self.router.count_failure(req, problem, is_early=not hasattr(req, "store"))
         set_problem(req, resp, problem)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, Literal
 
 from raftkv_core.errors import PluginError
@@ -32,7 +32,8 @@ async def serve_exchange(app: Application, exchange: Exchange) -> None:
     except Exception as error:  # noqa: BLE001 - the connection must survive
         exchange.fail(error)
     finally:
-        del exchange.scope[FREE_BODY]  # a cycle would keep the body
+        # This reference cycle would keep the request's body in memory.
+        del exchange.scope[FREE_BODY]
         channel.has_ended.set()
 
 
@@ -67,33 +68,47 @@ class _Channel:
 
     async def send(self, message: Message) -> None:
         """Pass an ASGI message on to the exchange: the head, a whole body, or one chunk of a stream."""
-        exchange = self._exchange
         if message["type"] == "http.response.start":
-            self._start(message)
-        elif not self._is_stream:
-            exchange.answer(self.status, self._headers, message.get("body", b""))
-        elif not exchange.write_part(message.get("body", b"")):
+            self._start_response(message)
+            return
+
+        exchange = self._exchange
+        body = message.get("body", b"")
+        if not self._is_stream:
+            exchange.answer(self.status, self._headers, body)
+            return
+
+        is_connected = exchange.write_part(body)
+        if not is_connected:
             raise _StreamAborted
-        elif message.get("more_body"):
+        if message.get("more_body"):
             await exchange.drain()
         else:
             exchange.end_stream(self.status)
 
-    def _start(self, message: Message) -> None:
+    def _start_response(self, message: Message) -> None:
         """Keep the response's status and headers. A stream sends them now, any other response with its body."""
-        headers = self._headers
         self.status = message["status"]
-        for raw_name, value in message["headers"]:
-            if b"\r" in raw_name or b"\r" in value:  # some clients end a line there; the exchange finds line feeds
+        self._keep_headers(message["headers"])
+        # `is_stream` is our extension of ASGI, so that a stream's headers need not wait for its first chunk.
+        self._is_stream = message["is_stream"]
+        if self._is_stream:
+            body_follows = self._exchange.begin_stream(self.status, self._headers)
+            if not body_follows:
+                raise _StreamAborted
+
+    def _keep_headers(self, raw_headers: Iterable[tuple[bytes, bytes]]) -> None:
+        """Decode the headers of an ASGI response into the dictionary that the exchange will send."""
+        for raw_name, value in raw_headers:
+            # The exchange rejects line feeds, but some clients also end a line at a carriage return.
+            if b"\r" in raw_name or b"\r" in value:
                 raise ValueError("a response header contains a line break")
             name = raw_name.decode("latin-1")
             # The exchange computes the length itself, except for HEAD, whose body it never sees.
-            if name != "content-length" or self._exchange.scope["method"] == "HEAD":
-                headers[_RepeatedHeaderName(name) if name in headers else name] = value.decode("latin-1")
-
-        self._is_stream = message["is_stream"]  # our addition: a stream's head must not wait for its first part
-        if self._is_stream and not self._exchange.begin_stream(self.status, headers):
-            raise _StreamAborted
+            if name == "content-length" and self._exchange.scope["method"] != "HEAD":
+                continue
+            unique_name = _RepeatedHeaderName(name) if name in self._headers else name
+            self._headers[unique_name] = value.decode("latin-1")
 
 
 class Lifespan:

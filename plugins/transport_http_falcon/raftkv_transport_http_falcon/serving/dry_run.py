@@ -71,13 +71,18 @@ def _check_routes(service: Service, registry: Registry) -> list[str]:
             warnings.append(describe_failure(entry, error))
             continue
 
-        resource = resolve_name(route.load) if isinstance(route, HttpRoute) else None
-        if inspect.isclass(resource):
-            responders = map_http_methods(resource).values()
-            if not (responders and all(map(inspect.iscoroutinefunction, responders))):
-                warnings.append(f"the route {route.path} of {entry.label} needs responders like `async def on_get`")
+        if isinstance(route, HttpRoute) and _lacks_async_responders(resolve_name(route.load)):
+            warnings.append(f"the route {route.path} of {entry.label} needs responders like `async def on_get`")
 
     return warnings
+
+
+def _lacks_async_responders(resource: object) -> bool:
+    """Return whether a resource class has no responder, or a synchronous one. Only classes are checked."""
+    if not inspect.isclass(resource):
+        return False
+    responders = map_http_methods(resource).values()
+    return not responders or not all(map(inspect.iscoroutinefunction, responders))
 
 
 def _find_typos(owner: str, names: Iterable[str], hooks: Collection[str]) -> Iterator[str]:

@@ -25,7 +25,8 @@ _logger = SafeLogger("raftkv.http")
 def answer_errors(app: falcon.asgi.App[Request, Response], handler: Callable[..., Awaitable[None]]) -> None:
     """Register `handler` for all exceptions of a Falcon application."""
     app.add_error_handler(Exception, handler)
-    app.add_error_handler(falcon.HTTPError, handler)  # otherwise Falcon's own handler would be used
+    # Without this, Falcon would use its own handler for its HTTP errors.
+    app.add_error_handler(falcon.HTTPError, handler)
 
 
 def set_problem(req: Request, resp: Response, problem: Problem) -> None:
@@ -49,7 +50,8 @@ async def add_unknown_outcome(req: Request, resp: Response) -> None:
     problem = to_problem(req, falcon.HTTPError(resp.status_code))
     if problem.status in (408, 429, 502, 503, 504) and b'"outcome"' not in body:
         req.scope[FAILURE] = problem.code, "unknown"
-        return  # clients treat it like a proxy's page: the outcome is unknown, and a retry returns the result
+        # Clients treat this response like a proxy's page: the outcome is unknown, and a retry returns the result.
+        return
 
     problem.outcome = "unknown"
     problem.headers = {}
@@ -65,31 +67,36 @@ async def add_unknown_outcome(req: Request, resp: Response) -> None:
 def to_problem(req: Request, error: Exception) -> Problem:
     """Convert an exception to a `Problem` for the client, and log it if it is unexpected."""
     problem = _problem(req, error)
-    error.__traceback__ = None  # a frame that keeps the error would form a cycle with it, and keep the body
+    # A frame that keeps the error would form a reference cycle with it, and keep the request's body in memory.
+    error.__traceback__ = None
     return problem
 
 
 def _problem(req: Request, error: Exception) -> Problem:
-    """Convert any exception of a handler to its response. Unexpected ones are logged."""
+    """Convert any exception of a handler to its error response. Unexpected ones are logged."""
     if isinstance(error, Problem):
         return error
     if isinstance(error, RequestError):
         return from_error(error)
-
-    if isinstance(error, falcon.HTTPError):  # raised by Falcon itself, for example for a missing method
-        status = error.status_code
-        code = title_of(status).lower().replace(" ", "_").replace("-", "_")
-        detail = error.description or error.title or code
-        if status == 405:
-            detail = f"{req.method} is not allowed on this path"
-        headers = {name.lower(): text for name, text in dict(error.headers or {}).items()}
-        return Problem(status, code, detail, headers=headers)
-
+    if isinstance(error, falcon.HTTPError):
+        return _from_falcon_error(req, error)
     if isinstance(error, StorageDamaged):
         return from_error(to_request_error(error))
-    if isinstance(error, StorageError):  # only reads touch storage in this process, so nothing was applied
+    if isinstance(error, StorageError):
+        # This process only reads the storage, so the error cannot have come from a write.
         _logger.error("%s %s failed: %s", req.method, req.path, error)
         return Problem(500, "storage_failed", "reading the storage failed; see the node's log")
 
     _logger.error("%s %s failed", req.method, req.path, exc_info=error)
     return internal_error(req.scope)
+
+
+def _from_falcon_error(req: Request, error: falcon.HTTPError) -> Problem:
+    """Convert one of Falcon's HTTP errors, with the title of its status in snake case as the error code."""
+    status = error.status_code
+    code = title_of(status).lower().replace(" ", "_").replace("-", "_")
+    detail = error.description or error.title or code
+    if status == 405:
+        detail = f"{req.method} is not allowed on this path"
+    headers = {name.lower(): text for name, text in dict(error.headers or {}).items()}
+    return Problem(status, code, detail, headers=headers)

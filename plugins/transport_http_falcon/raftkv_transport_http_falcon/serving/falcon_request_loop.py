@@ -35,6 +35,7 @@ __all__ = ["FalconLoop"]
 
 _CALL: Final = "raftkv.call"
 """Scope key for the `_Call`."""
+_ACCESS_DENIED_CODES: Final = ("unauthorized", "forbidden", "names_unconfirmed")
 _PREFLIGHT_HEADERS: Final = ("access-control-", "allow", "vary")
 """Prefixes of the headers that a preflight's response keeps. Others may describe cached data."""
 
@@ -62,7 +63,8 @@ class FalconLoop(falcon.asgi.App[Request, Response]):
             await super().__call__(scope, receive, cast("Any", call.send))
         finally:
             CURRENT_SCOPE.reset(token)
-            del scope[_CALL]  # a cycle would keep the body
+            # This reference cycle would keep the request's body in memory.
+            del scope[_CALL]
             await call.close_streams()
 
     def _get_responder(self, req: Request) -> Any:
@@ -99,7 +101,7 @@ async def _on_error(req: Request, resp: Response, error: Exception, _parameters:
         problem.retryable = False
 
     set_problem(req, resp, problem)
-    call.note_rate_limit(error)
+    call.record_rate_limit_delay(error)
 
 
 class _Call:
@@ -122,14 +124,15 @@ class _Call:
         self._original_path = scope["path"]
         self._send = send
         self._store: LimitedStore | None = None
-        self._streams: list[object] = []
-        self._hold_s = 0.0
+        self._streams_to_close: list[object] = []
+        self._rate_limit_delay_s = 0.0
         self._is_cancelled = self._is_response_authorized = self._has_api_written = False
 
     async def authorize(self, req: Request, resp: Response) -> None:
         """Find the route for the final method and path, and check the caller's access. Raises if it is denied."""
         scope = req.scope
-        if _is_preflight(req):  # its response is the same for every path
+        # The response to a preflight is the same for every path.
+        if _is_preflight(req):
             resp.set_header("allow", "GET, HEAD")
             resp.complete = True
             return
@@ -149,22 +152,31 @@ class _Call:
         self.handler = handler
 
     async def _find_route(self, req: Request) -> tuple[Handler, dict[str, Any]]:
-        """Route and authorize the current path, waiting for any sign-in; make `req.store` count writes."""
-        raw_path = req.scope["raw_path"] if req.path == self._original_path else _encode_rewritten(req.path)
+        """Route and authorize the request by its current path, which middleware may have rewritten.
+
+        Also wraps `req.store` to count writes, so that a later error is not reported as "nothing was applied".
+        """
+        is_rewritten = req.path != self._original_path
+        raw_path = _encode_rewritten(req.path) if is_rewritten else req.scope["raw_path"]
         while True:
             try:
-                found = self._router.find(req, raw_path)
+                handler, parameters = self._router.find(req, raw_path)
                 break
             except SignInPending as pending:
+                # The credential is still being verified in the background.
                 await pending.wait()
 
+        # The router sets no store for a route that needs no authentication.
         self._store = getattr(req, "store", None)
         if self._store is not None:
             req.store = track_writes(self._store)
-        return found
+        return handler, parameters
 
     async def respond(self, req: Request, resp: Response, /, **parameters: Any) -> None:
-        """Run the route's responder, and record whether it produced a success, which needs no further check."""
+        """Run the route's responder. If it succeeds, mark the response as authorized.
+
+        A responder checks permissions itself, whereas a response that middleware supplies must still be checked.
+        """
         assert self.handler is not None
         self.has_responder_run = True
         headers_before = dict(resp.fields)
@@ -173,17 +185,20 @@ class _Call:
             await respond(self.handler, req, resp, parameters)
             self._is_response_authorized = _is_success(resp.status_code)
         except falcon.HTTPStatus as status:
+            # Falcon lets a responder raise its response, even a successful one.
             self._is_response_authorized = _is_success(status.status_code)
             raise
-        except asyncio.CancelledError:  # middleware relies on `process_response`; `send` then raises this again
+        except asyncio.CancelledError:
+            # Cancellation would skip the middleware's `process_response`, so it is postponed until `send`.
             self._is_cancelled = True
             raise falcon.HTTPStatus(CLIENT_CLOSED) from None
         except (Problem, RequestError) as error:
-            if error.code in ("unauthorized", "forbidden", "names_unconfirmed"):  # its headers may describe data
+            if error.code in _ACCESS_DENIED_CODES:
+                # The responder's headers may describe data that the caller must not see.
                 _reset_headers(resp, headers_before)
             raise
         finally:
-            self._streams += resp.stream, resp.sse
+            self._streams_to_close += resp.stream, resp.sse
 
     async def _respond_for_api(self, handler: Handler, req: Request, resp: Response, parameters: Any) -> None:
         """Run a built-in handler. It reports its own write outcome, so it gets the store without write tracking."""
@@ -195,7 +210,7 @@ class _Call:
             await handler.responder(req, resp, **parameters)
             self._has_api_written = handler.changes and _is_success(resp.status_code)
         except Exception as error:  # noqa: BLE001 - `to_problem` logs a defect
-            self.note_rate_limit(error)
+            self.record_rate_limit_delay(error)
             self.own_problem = to_problem(req, error)
             raise self.own_problem from None
         finally:
@@ -205,7 +220,8 @@ class _Call:
     async def _respond_for_plugin(self, handler: Handler, req: Request, resp: Response, parameters: Any) -> None:
         try:
             await handler.responder(req, resp, **parameters)
-        except Exception:  # errors may reveal data, too
+        except Exception:
+            # An error may reveal data, too.
             self._authorize_again(req)
             raise
         self._authorize_again(req)
@@ -227,60 +243,78 @@ class _Call:
         self._resp = resp
 
     async def check_response(self, req: Request, resp: Response) -> None:
-        """Authorize a response that middleware has supplied. Raises if the caller may not have it."""
-        if self._has_api_written and resp.status_code >= 400 and FAILURE not in req.scope:
-            await add_unknown_outcome(req, resp)  # clients would take middleware's error to mean "not applied"
+        """Check a response that middleware may have supplied or replaced. Raises if the caller may not have it."""
+        middleware_failed_after_write = self._has_api_written and resp.status_code >= 400 and FAILURE not in req.scope
+        if middleware_failed_after_write:
+            # Clients would take a plain error to mean that the write was not applied.
+            await add_unknown_outcome(req, resp)
         if self._is_response_authorized:
             return
 
-        self._streams += resp.stream, resp.sse
+        self._streams_to_close += resp.stream, resp.sse
         is_success = _is_success(resp.status_code)
         try:
-            if self.handler is None:
-                self._router.access_control.check_browser(req.fields, req.scope, changes=req.method not in SAFE)
-            if is_success and _is_preflight(req):
-                resp.data = resp.text = resp.media = resp.stream = resp.sse = None
-                kept = {name: value for name, value in resp.fields.items() if name.startswith(_PREFLIGHT_HEADERS)}
-                _reset_headers(resp, kept)
-            elif is_success and not resp.context.get("raftkv_authorized"):
-                _require_keys(req, *await self._find_route(req))
-                self._is_response_authorized = True
+            await self._authorize_middleware_response(req, resp, is_success=is_success)
         except (Problem, RequestError):
             if is_success:
+                # The headers of the refused response may describe data that the caller must not see.
                 _reset_headers(resp, {})
             raise
 
-    def note_rate_limit(self, error: Exception) -> None:
+    async def _authorize_middleware_response(self, req: Request, resp: Response, *, is_success: bool) -> None:
+        """Raise unless the caller may have a response that no responder produced, such as one from a cache.
+
+        Middleware that has authorized the caller itself sets `resp.context.raftkv_authorized`.
+        """
+        if self.handler is None:
+            # The request did not get through routing, which would have checked its Host and Origin.
+            self._router.access_control.check_browser(req.fields, req.scope, changes=req.method not in SAFE)
+        if not is_success:
+            return
+
+        if _is_preflight(req):
+            # A CORS preflight has no credentials, so its response must not contain data.
+            resp.data = resp.text = resp.media = resp.stream = resp.sse = None
+            cors_headers = {name: value for name, value in resp.fields.items() if name.startswith(_PREFLIGHT_HEADERS)}
+            _reset_headers(resp, cors_headers)
+        elif not resp.context.get("raftkv_authorized"):
+            handler, parameters = await self._find_route(req)
+            _require_key_permissions(req, handler, parameters)
+            self._is_response_authorized = True
+
+    def record_rate_limit_delay(self, error: Exception) -> None:
         if isinstance(error, RateLimited):
-            self._hold_s = error.hold_s
+            self._rate_limit_delay_s = error.hold_s
 
     async def send(self, message: Message) -> None:
-        """Pass on an ASGI message. Before the head, count failures and delay a rate-limited response.
-
-        Before each chunk of a stream, check again that the caller still has access.
-        """
+        """Pass on an ASGI response message. Before each chunk of a stream, check that the caller still has access."""
         if self._is_cancelled:
+            # The cancellation was postponed until the middleware had seen the response.
             raise asyncio.CancelledError
         if message["type"] == "http.response.start":
-            if message["status"] >= 400:
-                problem = self.problem or Problem(message["status"], "", "middleware supplied the response")
-                self._router.count_failure(self._req, problem, is_early=not self.has_responder_run)
-            if self._hold_s:
-                self._req.scope[FREE_BODY]()
-                await asyncio.sleep(self._hold_s)
-            self._streams += self._resp.stream, self._resp.sse
-            message["is_stream"] = bool(self._resp.stream or self._resp.sse)
+            await self._prepare_response_start(message)
         elif message.get("more_body"):
             self._authorize_again(self._req)
 
         await self._send(message)
+
+    async def _prepare_response_start(self, message: Message) -> None:
+        """Count a failure, delay a rate-limited response, and mark in `message` whether a stream follows."""
+        if message["status"] >= 400:
+            problem = self.problem or Problem(message["status"], "", "middleware supplied the response")
+            self._router.count_failure(self._req, problem, is_early=not self.has_responder_run)
+        if self._rate_limit_delay_s:
+            self._req.scope[FREE_BODY]()
+            await asyncio.sleep(self._rate_limit_delay_s)
+        self._streams_to_close += self._resp.stream, self._resp.sse
+        message["is_stream"] = bool(self._resp.stream or self._resp.sse)
 
     async def close_streams(self) -> None:
         """Close the response's generators, which may hold a watch or snapshot.
 
         Falcon would leave them to the garbage collector.
         """
-        for stream in reversed(self._streams):
+        for stream in reversed(self._streams_to_close):
             if isinstance(stream, AsyncGenerator):
                 await stream.aclose()
 
@@ -294,7 +328,7 @@ def _is_success(status: int) -> bool:
     return status < 300 or status == 304
 
 
-def _require_keys(req: Request, handler: Handler, parameters: dict[str, Any]) -> None:
+def _require_key_permissions(req: Request, handler: Handler, parameters: dict[str, Any]) -> None:
     """Check key permissions for a response that middleware supplied in place of the responder.
 
     Unless the path names a key, only that responder knows which keys a response covers, so the caller needs
@@ -313,6 +347,7 @@ def _reset_headers(resp: Response, headers: dict[str, str]) -> None:
 
 
 def _encode_rewritten(path: str) -> bytes:
-    if "\ufffd" in path:  # decoding has replaced bytes, so two keys could become one
+    # Decoding has replaced invalid bytes, so two different keys could become one.
+    if "\ufffd" in path:
         raise Problem(400, "bad_target", "middleware cannot rewrite a path that is not UTF-8; use the final path")
     return quote(path).encode()

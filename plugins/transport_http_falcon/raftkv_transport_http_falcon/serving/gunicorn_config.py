@@ -64,7 +64,7 @@ def find_ignored_settings(from_file: Mapping[str, Any]) -> list[str]:
 def read_gunicorn_config(path: str) -> dict[str, Any]:
     """Execute the gunicorn configuration file, if there is one, and return its hooks and settings.
 
-    Raises ConfigError.
+    Raises ConfigError if the file fails, or has a setting that is invalid or that our own worker class would ignore.
     """
     if not path:
         return {}
@@ -73,24 +73,35 @@ def read_gunicorn_config(path: str) -> dict[str, Any]:
 
     where = f"[transport.http] gunicorn_config_file {path}"
     try:
-        names = _run_file(path)
+        variables = _run_file(path)
     except (Exception, SystemExit) as error:
         raise ConfigError(f"{where}: {reason_of(error, path)}") from error
+    return _validate_settings(variables, Config(), where)
 
-    config = Config()
+
+def _validate_settings(variables: Mapping[str, Any], config: Any, where: str) -> dict[str, Any]:
+    """Return the supported settings among a file's variables, as gunicorn's `config` converts them.
+
+    Raises ConfigError, which begins with `where`, for an invalid or unsupported setting.
+    """
     honoured = {}
     refused = []
-    for name, value in names.items():
-        if name not in config.settings or isinstance(value, ModuleType):  # such as `import syslog`
+    for name, value in variables.items():
+        # An imported module can have the name of a setting, as with `import syslog`.
+        is_setting = name in config.settings and not isinstance(value, ModuleType)
+        if not is_setting:
             continue
-        if name in _HONOURED:
-            try:
-                config.set(name, value)
-            except (TypeError, ValueError) as error:
-                raise ConfigError(f"{where}: {name} is invalid: {error}") from error
-            honoured[name] = config.settings[name].get()
-        elif value or config.settings[name].default:  # otherwise it leaves a feature off, as we do
-            refused.append(f"{name} ({_REMEDY_OF.get(name, 'no equivalent')})")
+        if name not in _HONOURED:
+            only_leaves_feature_off = not value and not config.settings[name].default
+            if not only_leaves_feature_off:
+                refused.append(f"{name} ({_REMEDY_OF.get(name, 'no equivalent')})")
+            continue
+
+        try:
+            config.set(name, value)
+        except (TypeError, ValueError) as error:
+            raise ConfigError(f"{where}: {name} is invalid: {error}") from error
+        honoured[name] = config.settings[name].get()
 
     if refused:
         raise ConfigError(f"{where}: RaftKV's worker cannot honour these settings; remove {', '.join(refused)}")
@@ -98,7 +109,8 @@ def read_gunicorn_config(path: str) -> dict[str, Any]:
 
 
 def _run_file(path: str) -> dict[str, Any]:
-    module = sys.modules["__config__"] = ModuleType("__config__")  # gunicorn's name for it
+    # The module gets the name that gunicorn would give it.
+    module = sys.modules["__config__"] = ModuleType("__config__")
     module.__file__ = path
     exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(module))  # noqa: S102
     return vars(module)
@@ -111,7 +123,8 @@ def merge_settings(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[s
 
 
 def _chain(first: Callable[..., None], second: Callable[..., None]) -> Callable[..., None]:
-    @wraps(first)  # gunicorn checks the signature
+    # The wrapper keeps the signature, because gunicorn checks it.
+    @wraps(first)
     def hook(*arguments: Any) -> None:
         first(*arguments)
         second(*arguments)

@@ -33,10 +33,12 @@ class _AdoptedConnection(ServerConnection):
 
     def __init__(self, manager: ConnectionManager, loop: asyncio.AbstractEventLoop, sock: socket.socket) -> None:
         super().__init__(manager, loop)
-        self._copy = sock.dup()  # uvloop's transports offer no shutdown
+        # The copy is needed because uvloop's transports offer no shutdown.
+        self._copy = sock.dup()
 
     def connection_lost(self, error: Exception | None) -> None:
-        with self._copy, suppress(OSError):  # the client has disconnected
+        # The shutdown fails if the client has already disconnected.
+        with self._copy, suppress(OSError):
             self._copy.shutdown(socket.SHUT_RDWR)
         super().connection_lost(error)
 
@@ -67,28 +69,39 @@ class InProcessHttp(InProcessTransport):
         self._is_serving = False
 
     async def start(self) -> None:
-        """Set up the routes and the connection manager, and with `listens` start accepting connections."""
+        """Set up the routes and the connection manager, and accept connections on the configured ports, if any."""
         site = self._site
         service = self._site.service
         await site.open()
         if self._listens:
             add_routes(site.data.router, service)
+            sockets = listen(service.settings)
         else:
-            for route in ROUTES:
-                if route.path not in service.paths["http"]:
-                    site.data.router.add(route, route.resource(service), route.methods)
+            self._add_management_routes()
+            sockets = []
 
-        sockets = listen(service.settings) if self._listens else []
-        management = None if site.management is None else (site.management, sockets[-1].getsockname()[:2])
+        management = None
+        if site.management is not None:
+            # `listen` returns the management socket last.
+            management_address = sockets[-1].getsockname()[:2]
+            management = (site.management, management_address)
         self._manager = ConnectionManager(
             site.data, management, service.settings, service.counters.of(0), node_id=service.config.node.id
         )
-        self._manager.start(())  # the manager's own accept loop needs Linux
+        # The manager's own accept loop needs Linux, so it gets no sockets, and asyncio accepts instead.
+        self._manager.start(())
         self._connection = partial(ServerConnection, self._manager, self._loop)
-        for each in sockets:
-            each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # its connections inherit the option
-            self._servers.append(await self._loop.create_server(self._connection, sock=each))
+        for listener in sockets:
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._servers.append(await self._loop.create_server(self._connection, sock=listener))
         self._is_serving = True
+
+    def _add_management_routes(self) -> None:
+        """Serve the management routes on the clients' router too, as an embedding program has no second listener."""
+        service = self._site.service
+        for route in ROUTES:
+            if route.path not in service.paths["http"]:
+                self._site.data.router.add(route, route.resource(service), route.methods)
 
     def adopt(self, sock: socket.socket) -> None:
         """Serve HTTP on an already connected socket, and close the socket when done."""
@@ -102,12 +115,14 @@ class InProcessHttp(InProcessTransport):
 
     async def _open(self, sock: socket.socket) -> None:
         try:
-            if sock.family in (socket.AF_INET, socket.AF_INET6):  # on Windows, a socket pair uses TCP too
+            # On Windows, a socket pair uses TCP too.
+            if sock.family in (socket.AF_INET, socket.AF_INET6):
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await self._loop.connect_accepted_socket(
                 partial(_AdoptedConnection, self._manager, self._loop, sock), sock
             )
-        except OSError:  # the client has disconnected
+        except OSError:
+            # The client has disconnected.
             sock.close()
 
     async def stop(self, deadline_s: float) -> None:

@@ -175,7 +175,7 @@ class _Methods(dict[str, Handler]):
         return self.otherwise
 
 
-def _without_conditions(responder: Responder) -> Responder:
+def _rejecting_etag_conditions(responder: Responder) -> Responder:
     """Wrap `responder` so that requests with If-Match or If-None-Match raise Problem 400."""
 
     async def respond(req: Request, resp: Response, **parameters: Any) -> None:
@@ -197,6 +197,16 @@ def _checking_accept_first(responder: Responder) -> Responder:
     return respond
 
 
+def _with_header_checks(responder: Responder, write: Operation) -> Responder:
+    """Wrap the responder of a write, so that headers that it cannot honour are refused before anything is written."""
+    negotiates_content_type = any(MSGPACK in answer.content for answer in write.answers)
+    if negotiates_content_type:
+        responder = _checking_accept_first(responder)
+    if "If-Match" not in write.parameters:
+        responder = _rejecting_etag_conditions(responder)
+    return responder
+
+
 class Router:
     """Routes the requests of one listener to their handlers, and enforces access control."""
 
@@ -205,13 +215,15 @@ class Router:
 
     def __init__(self, service: Service, listener: str) -> None:
         self._service = service
-        self._counted = service.counters.routes
+        self._metric_labels = service.counters.routes
         self._paths = service.paths[listener] = {}
-        self._exact: dict[bytes, _Methods] = {}
-        self._with_rest: dict[bytes, tuple[str, _Methods]] = {}
+        self._by_path: dict[bytes, _Methods] = {}
+        self._by_prefix: dict[bytes, tuple[str, _Methods]] = {}
         """Routes with a parameter, by the path before it. `/v1/kv/` comes first, because it gets nearly all
         requests."""
-        self._unknown = _Methods({method: Handler(self._missing, "any", changes=False, limits={}) for method in SAFE})
+        self._unknown = _Methods(
+            {method: Handler(self._respond_not_found, "any", changes=False, limits={}) for method in SAFE}
+        )
         self._unknown.otherwise = replace(self._unknown["GET"], changes=True)
         self._home = self._unknown
         """The page that a browser gets at `/`."""
@@ -220,50 +232,57 @@ class Router:
                 self.add(route, route.resource(service), route.methods)
 
     def add(self, route: Route, resource: object, operations: Mapping[str, Operation]) -> None:
-        """Add a route, with the description of each method. Raises ValueError if its path is taken."""
-        before, brace, parameter = route.path.partition("{")
-        if before.encode() in (self._with_rest if brace else self._exact):
+        """Add a route, with the description of each HTTP method. Raises ValueError if its path is taken.
+
+        A path that ends with a parameter, such as `/v1/kv/{key}`, matches every path with the prefix before it.
+        """
+        prefix, has_parameter, parameter = route.path.partition("{")
+        if prefix.encode() in (self._by_prefix if has_parameter else self._by_path):
             raise ValueError(f"the URL path {route.path} is already used by another route")
 
-        route_fields = self._number(f"{route.listener}:{route.path}"), route.path, resource
+        methods = self._build_handlers(route, resource, operations)
+        self._paths[route.path] = operations
+        if has_parameter:
+            parameter_name = parameter[: -len("}")]
+            self._by_prefix[prefix.encode()] = (parameter_name, methods)
+        else:
+            self._by_path[prefix.encode()] = methods
+
+    def _build_handlers(self, route: Route, resource: object, operations: Mapping[str, Operation]) -> _Methods:
+        """Return a route's handler for every HTTP method, including those that it does not declare."""
+        route_fields = self._metrics_index(f"{route.listener}:{route.path}"), route.path, resource
         responders = cast("dict[str, Responder]", map_http_methods(resource))
         set_default_responders(responders, asgi=True)  # type: ignore[arg-type]
 
-        # First the handlers for undeclared methods. No resource supports CONNECT, so its responder returns 405.
+        # No resource supports CONNECT, so Falcon's default responder for it is the one that returns 405.
         refuse = route.otherwise or responders["CONNECT"]
         options = route.otherwise or responders["OPTIONS"]
-        right: Right = "open" if all(each.right == "open" for each in operations.values()) else "any"
+        needs_no_credential = all(operation.right == "open" for operation in operations.values())
+        right: Right = "open" if needs_no_credential else "any"
         methods = _Methods({method: Handler(refuse, right, False, {}, *route_fields) for method in SAFE})
         methods.otherwise = replace(methods["GET"], changes=True)
         methods["OPTIONS"] = replace(methods["GET"], responder=options)
 
-        is_own = route in ROUTES  # as opposed to another plugin's
+        is_plugin = route not in ROUTES
         for method, operation in operations.items():
             responder = responders[method]
-            if is_own and operation.changes and any(MSGPACK in answer.content for answer in operation.answers):
-                responder = _checking_accept_first(responder)
-            if is_own and operation.changes and "If-Match" not in operation.parameters:
-                responder = _without_conditions(responder)
+            if operation.changes and not is_plugin:
+                responder = _with_header_checks(responder, operation)
             methods[method] = Handler(
-                responder, operation.right, operation.changes, operation.limits, *route_fields, is_plugin=not is_own
+                responder, operation.right, operation.changes, operation.limits, *route_fields, is_plugin=is_plugin
             )
-
-        self._paths[route.path] = operations
-        if brace:
-            self._with_rest[before.encode()] = (parameter[:-1], methods)
-        else:
-            self._exact[before.encode()] = methods
+        return methods
 
     def add_files(self, files: HttpFiles) -> None:
         """Serve a plugin's files, and the redirects to them. Raises OSError, or ValueError if their path is taken."""
         path = files.path.encode()
-        taken = (*self._exact, *self._with_rest)
+        taken = (*self._by_path, *self._by_prefix)
         would_hide_route = any((other + b"/").startswith(path) for other in taken)
-        is_below_route = path.startswith((*self._with_rest,))
+        is_below_route = path.startswith((*self._by_prefix,))
         if would_hide_route or is_below_route:
             raise ValueError(f"the URL path {files.path} is already used by another route")
 
-        number = self._number(f"http:{files.path}")
+        number = self._metrics_index(f"http:{files.path}")
 
         def open_to_all(resource: FilesResource | RedirectResource) -> _Methods:
             handler = Handler(resource.on_get, "open", False, {}, number, files.path, resource)
@@ -271,40 +290,44 @@ class Router:
             methods.otherwise = self._unknown.otherwise
             return methods
 
-        self._with_rest[path] = ("file", open_to_all(FilesResource(files.folder)))
+        self._by_prefix[path] = ("file", open_to_all(FilesResource(files.folder)))
         # The locations are relative, so that they also work behind a proxy that adds a prefix.
-        self._exact[path[:-1]] = open_to_all(RedirectResource(files.path.split("/")[-2] + "/"))
+        self._by_path[path[:-1]] = open_to_all(RedirectResource(files.path.split("/")[-2] + "/"))
         if files.is_home and self._home is self._unknown:
             self._home = open_to_all(RedirectResource(files.path[1:]))
 
-    def _number(self, name: str) -> int:
+    def _metrics_index(self, name: str) -> int:
         """Return the route's index in the metrics; 0 if its plugin was installed after startup."""
-        return self._counted.index(name) if name in self._counted else 0
+        return self._metric_labels.index(name) if name in self._metric_labels else 0
 
     def find(self, req: Request, raw_path: bytes) -> tuple[Handler, dict[str, Any]]:
-        """Return the handler and its parameters. Raises Problem or RequestError if access is denied or the path
-        cannot be decoded."""
+        """Route and authorize a request; return its handler and path parameters, and set `req.store`.
+
+        Raises Problem or RequestError if access is denied or the path cannot be decoded.
+        """
         scope = req.scope
         parameters: dict[str, Any] = {}
-        methods = self._exact.get(raw_path)
+        methods = self._by_path.get(raw_path)
         if methods is None:
-            for before, (parameter, each) in self._with_rest.items():
-                if raw_path.startswith(before):
-                    methods = each
-                    parameters[parameter] = raw_path[len(before) :]
+            for prefix, (parameter, prefix_methods) in self._by_prefix.items():
+                if raw_path.startswith(prefix):
+                    methods = prefix_methods
+                    parameters[parameter] = raw_path[len(prefix) :]
                     break
             else:
-                is_home = raw_path == b"/" and b"text/html" in req.fields.get(b"accept", b"")
-                methods = self._home if is_home else self._unknown
+                is_browser_at_root = raw_path == b"/" and b"text/html" in req.fields.get(b"accept", b"")
+                methods = self._home if is_browser_at_root else self._unknown
 
         handler = methods[req.method]
         req.limits = handler.limits
         req.uri_template = handler.template
         scope[ROUTE] = handler.number
         if REFUSED_EPOCHS in req.fields:
+            # The client lists former incarnations of the cluster, whose outdated nodes must not serve it.
             check_epoch(self._service.node, req.fields[REFUSED_EPOCHS])
 
         store = self.access_control.admit(req.fields, scope, handler.right, handler.changes)
+        # A route that needs no credential may get no store.
         if store is not None:
             req.store = store
         if b"%" in raw_path:
@@ -326,9 +349,9 @@ class Router:
             raise from_error(error) from None
         if isinstance(handler.resource, FilesResource | RedirectResource):
             return False
-        return self._exact.get(req.scope["raw_path"], self._unknown)[req.method].right != "open"
+        return self._by_path.get(req.scope["raw_path"], self._unknown)[req.method].right != "open"
 
-    async def _missing(self, req: Request, resp: Response, **_parameters: Any) -> None:
+    async def _respond_not_found(self, req: Request, resp: Response, **_parameters: Any) -> None:
         """The responder for unknown paths, and for methods that files do not have."""
         if not req.path.startswith("/v1/"):
             await legacy_keys.not_found(req, resp)

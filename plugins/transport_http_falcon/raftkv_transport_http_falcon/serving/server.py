@@ -94,7 +94,8 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
             "workers": settings.worker_count,
             "worker_class": HttpWorker,
             "worker_tmp_dir": next(iter(self._temporary_directories()), None),
-            "timeout": 0,  # the supervisor kills hung workers; gunicorn would also kill slow ones
+            # The supervisor kills hung workers. gunicorn's timeout would also kill slow ones.
+            "timeout": 0,
             "graceful_timeout": math.ceil(settings.graceful_timeout_s),
             "forwarded_allow_ips": "",
             "preload_app": False,
@@ -145,7 +146,9 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
 
     def _after_exit(self, arbiter: Arbiter, worker: HttpWorker) -> None:
         self.counters.release(worker.slot)
-        if arbiter.LISTENERS and len(arbiter.WORKERS) < arbiter.num_workers:  # neither a stop nor a reload
+        # A stop closes the listeners first, and a reload starts the new workers first.
+        is_unexpected = arbiter.LISTENERS and len(arbiter.WORKERS) < arbiter.num_workers
+        if is_unexpected:
             _logger.error("an HTTP worker exited", extra={"check": "crashes"})
 
 
@@ -202,10 +205,9 @@ def _after_fork(arbiter: Arbiter, worker: HttpWorker) -> None:
 
 
 def serve(config: Config, connect: Connect) -> int:
-    """Wait for the node, then serve until stopped. Returns the exit status. Raises ConfigError before binding
-    anything.
+    """Wait for the node, then run gunicorn until it is stopped, and return the exit status.
 
-    `connect` is called in each worker.
+    `connect` is called in each worker. Raises ConfigError before binding anything.
     """
     remove_inheritance_variables()
     keep_logging()
@@ -223,15 +225,23 @@ def serve(config: Config, connect: Connect) -> int:
     settings.connections_max = allow_files(settings.connections_max)
     sockets = listen(settings)
     server = HttpServer(config, settings, connect, sockets, from_file)
-    master = _Master(server, refresh)
+    return _run_master(_Master(server, refresh), settings)
+
+
+def _run_master(master: _Master, settings: HttpSettings) -> int:
+    """Run gunicorn, and return the exit status. Its forked workers also end here, by raising SystemExit."""
     master_pid = os.getpid()
     try:
         master.run()
-    except SystemExit as end:
-        code = end.code if isinstance(end.code, int) else 1
-        if code in _BOOT_FAILURES and os.getpid() != master_pid:  # a worker exits here too
+    except SystemExit as system_exit:
+        code = system_exit.code if isinstance(system_exit.code, int) else 1
+        if code not in _BOOT_FAILURES:
+            return code
+        is_worker = os.getpid() != master_pid
+        if is_worker:
             _exit_failed_worker(code, is_replacement=master.worker_age > settings.worker_count)
-        return 1 if code in _BOOT_FAILURES else code  # for the supervisor, 3 means a refused data directory
+        # The node's supervisor would mistake gunicorn's status 3 for a refused data directory.
+        return 1
 
     return 0
 
@@ -244,5 +254,7 @@ def _exit_failed_worker(code: int, *, is_replacement: bool) -> NoReturn:
     """
     if is_replacement:
         time.sleep(_BOOT_RETRY_S)
-    atexit._run_exitfuncs()  # writes the queued log lines, which name the cause
-    os._exit(1 if is_replacement else code)  # a normal exit would wait for threads that plugins have started
+    # The exit handlers write the queued log lines, which name the cause.
+    atexit._run_exitfuncs()
+    # A normal exit would wait for threads that plugins have started.
+    os._exit(1 if is_replacement else code)

@@ -14,7 +14,8 @@ import asyncio
 import re
 from codecs import BOM_UTF8
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from itertools import chain
 from typing import Any, Final
 
@@ -47,6 +48,7 @@ _IMPORTS_MAX: Final = 8
 """Concurrent imports in one worker; each takes a few MiB."""
 _LIMITED_IMPORTS_MAX: Final = 2
 """Concurrent imports per rate-limited user. These may wait a long time, so they must not use other users' slots."""
+_SHARED_POOL: Final = ""
 _ETCD_ORDER: Final = ("key", "create_revision", "mod_revision", "version")
 """The first fields of etcd's rows. Ours have the same names, but the value comes second."""
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/]+={0,2}")
@@ -66,7 +68,7 @@ class ImportResource(Resource):
 
     def __init__(self, service: Service) -> None:
         super().__init__(service)
-        self._running: Counter[str] = Counter()
+        self._slots_in_use: Counter[str] = Counter()
 
     @writes(
         "import an export's lines",
@@ -75,44 +77,69 @@ class ImportResource(Resource):
         body={NDJSON: None},
     )
     async def on_post(self, req: Request, resp: Response) -> None:
-        """Import the body. Raises Problem with `line` and `written`."""
-        if req.text_field(b"content-type").partition(";")[0].strip().lower() != NDJSON:
-            raise Problem(415, "content_type", f"Content-Type must be {NDJSON}, with one key per line")
-        req.check_encoding()
-        if b"idempotency-key" in req.fields:
-            detail = "an import takes no Idempotency-Key; repeating it writes the same values again"
-            raise Problem(400, "bad_precondition", detail)
+        """Write the keys of an NDJSON body, and respond with how many were written, skipped and unchanged.
 
-        only_changes = req.fields.get(b"raftkv-only-changes")
-        if only_changes not in (None, b"true"):
-            raise Problem(400, "bad_parameter", "Raftkv-Only-Changes must be true, or be left out")
-
+        Raises Problem with the failed `line` and the number of keys `written` before it.
+        """
+        _check_headers(req)
+        only_changes = b"raftkv-only-changes" in req.fields
         timeout_s = req.timeout_s
-        # Each rate-limited user has its own slots. All others share the slots named "".
-        name, most = (req.store.name, _LIMITED_IMPORTS_MAX) if req.store.is_limited else ("", _IMPORTS_MAX)
-        if self._running[name] >= most:
-            raise Problem(429, "overloaded", f"{most} imports are already running here; try again", retryable=True)
-
-        self._running[name] += 1
-        try:
-            load = _Import(req.store, timeout_s, only_changes=bool(only_changes))
+        with self._import_slot(req.store):
+            importer = _Import(req.store, timeout_s, only_changes=only_changes)
             body = req.scope.get(STREAMED_BODY) or WholeBody(req.body())
-            await load.run(_puts(body, self._service.settings.body_bytes_max))
-        finally:
-            self._running -= Counter([name])  # also drops the name when its count reaches 0
+            await importer.run(_parse_lines(body, self._service.settings.body_bytes_max))
 
-        if not load.written:  # no write has given a revision, so read the current one
+        if not importer.written:
+            # No write has returned a revision, so an empty read provides the current one.
             await req.store.wait_for_rate("reads")
             _records, info = await req.store.get_many([])
-            load.revision = info.revision
+            importer.revision = info.revision
 
-        resp.set_header("raftkv-revision", str(load.revision))
-        others = {name: count for name, count in (("skipped", load.skipped), ("unchanged", load.unchanged)) if count}
-        respond(req, resp, {"revision": load.revision, "written": load.written, **others})
+        result = {"revision": importer.revision, "written": importer.written}
+        if importer.skipped:
+            result["skipped"] = importer.skipped
+        if importer.unchanged:
+            result["unchanged"] = importer.unchanged
+        resp.set_header("raftkv-revision", str(importer.revision))
+        respond(req, resp, result)
+
+    @contextmanager
+    def _import_slot(self, store: LimitedStore) -> Iterator[None]:
+        """Hold one of this worker's slots for concurrent imports. Raises Problem 429 if none is free.
+
+        Each rate-limited user has its own pool of slots. All other users share one pool.
+        """
+        pool = store.name if store.is_limited else _SHARED_POOL
+        slots = _LIMITED_IMPORTS_MAX if store.is_limited else _IMPORTS_MAX
+        if self._slots_in_use[pool] >= slots:
+            raise Problem(429, "overloaded", f"{slots} imports are already running here; try again", retryable=True)
+
+        self._slots_in_use[pool] += 1
+        try:
+            yield
+        finally:
+            # Subtracting a Counter also drops the pool when its count reaches 0.
+            self._slots_in_use -= Counter([pool])
+
+
+def _check_headers(req: Request) -> None:
+    """Raise Problem if the request's headers are not valid for an import."""
+    media_type = req.text_field(b"content-type").partition(";")[0].strip().lower()
+    if media_type != NDJSON:
+        raise Problem(415, "content_type", f"Content-Type must be {NDJSON}, with one key per line")
+    req.check_encoding()
+    if b"idempotency-key" in req.fields:
+        detail = "an import takes no Idempotency-Key; repeating it writes the same values again"
+        raise Problem(400, "bad_precondition", detail)
+    if req.fields.get(b"raftkv-only-changes") not in (None, b"true"):
+        raise Problem(400, "bad_parameter", "Raftkv-Only-Changes must be true, or be left out")
 
 
 class _Import:
-    """Writes one import's lines in batches. After a failure, all lines before the reported one are written."""
+    """Writes one import's lines in batches. After a failure, all lines before the reported one are written.
+
+    Lines collect in `_batch`, while `_write_task` writes the previous batch; it is None before the first one.
+    """
 
     def __init__(self, store: LimitedStore, timeout_s: float | None, *, only_changes: bool) -> None:
         self.written = 0
@@ -122,103 +149,109 @@ class _Import:
         self._only_changes = only_changes
         self._store = store
         self._timeout_s = timeout_s
-        self._waiting: list[tuple[int, Operation]] = []
-        self._running: asyncio.Task[None] | None = None
+        self._batch: list[tuple[int, Operation]] = []
+        self._write_task: asyncio.Task[None] | None = None
 
-    async def run(self, puts: AsyncIterator[tuple[int, int, Operation | _Leased | Problem]]) -> None:
-        """Collect the parsed lines into batches, and write them. Raises Problem at the first line that fails."""
-        waiting_bytes = 0
-        async for line, line_bytes, put in puts:
-            if isinstance(put, Problem):
-                await self._finish()
-                raise self._problem_at_line(put, line)
-
-            if isinstance(put, _Leased):
+    async def run(self, lines: AsyncIterator[tuple[int, int, Operation | _Leased | Problem]]) -> None:
+        """Write the parsed lines in batches. Raises Problem at the first bad line, after writing those before it."""
+        batch_bytes = 0
+        async for line_number, line_bytes, parsed in lines:
+            if isinstance(parsed, Problem):
+                await self._flush()
+                raise self._problem_at_line(parsed, line_number)
+            if isinstance(parsed, _Leased):
+                # A leased key belongs to the client that renews the lease.
                 self.skipped += 1
                 continue
 
-            _op, key, *_ = put
+            _op, key, *_ = parsed
             try:
-                self._store.require("write", key)  # so that the error names this line, not its transaction
+                # The store checks this too, but its error would not identify the line.
+                self._store.require("write", key)
             except RequestError as error:
-                await self._finish()
-                raise self._problem_at_line(from_error(error), line) from None
+                await self._flush()
+                raise self._problem_at_line(from_error(error), line_number) from None
 
-            self._waiting.append((line, put))
-            waiting_bytes += line_bytes
-            if self._may_be_one_transaction(waiting_bytes):
-                continue
+            self._batch.append((line_number, parsed))
+            batch_bytes += line_bytes
+            is_batch_full = len(self._batch) >= _BATCH_PUTS or batch_bytes >= _BATCH_BYTES
+            if is_batch_full and not self._is_collecting_atomic_import(batch_bytes):
+                await self._start_writing_batch(_BATCH_PUTS)
+                batch_bytes = 0
 
-            if len(self._waiting) >= _BATCH_PUTS or waiting_bytes >= _BATCH_BYTES:
-                await self._begin(_BATCH_PUTS)
-                waiting_bytes = 0
+        await self._flush()
 
-        await self._finish()
-
-    def _may_be_one_transaction(self, size: int) -> bool:
+    def _is_collecting_atomic_import(self, size: int) -> bool:
         """Return whether to keep collecting lines: an import of only changes is atomic if it fits."""
-        fits = len(self._waiting) <= TXN_OPERATIONS_MAX and size <= COMMAND_BYTES_MAX
-        return self._only_changes and self._running is None and fits
+        fits = len(self._batch) <= TXN_OPERATIONS_MAX and size <= COMMAND_BYTES_MAX
+        return self._only_changes and self._write_task is None and fits
 
-    async def _begin(self, maximum: int) -> None:
+    async def _start_writing_batch(self, maximum: int) -> None:
         """Wait for the previous batch, then write the buffered lines in the background while reading continues."""
-        if self._running is not None:
-            await self._running
-        waiting = self._waiting
-        self._waiting = []
-        self._running = asyncio.ensure_future(self._write(waiting, maximum))
+        if self._write_task is not None:
+            await self._write_task
+        waiting = self._batch
+        self._batch = []
+        self._write_task = asyncio.ensure_future(self._write(waiting, maximum))
 
-    async def _finish(self) -> None:
-        await self._begin(TXN_OPERATIONS_MAX)
-        assert self._running is not None
-        await self._running
+    async def _flush(self) -> None:
+        await self._start_writing_batch(TXN_OPERATIONS_MAX)
+        assert self._write_task is not None
+        await self._write_task
 
-    async def _write(self, waiting: list[tuple[int, Operation]], maximum: int) -> None:
-        """Write up to `maximum` lines in each transaction, and fewer if the store refuses them as too large."""
-        while waiting:
-            part = waiting[:maximum]
-            puts = [put for _line, put in part]
+    async def _write(self, numbered_puts: list[tuple[int, Operation]], txn_puts_max: int) -> None:
+        """Write (line number, put) pairs in transactions. Raises Problem with the first line that failed."""
+        while numbered_puts:
+            chunk = numbered_puts[:txn_puts_max]
+            puts = [put for _line_number, put in chunk]
             try:
                 if self._only_changes:
                     await self._store.wait_for_rate("reads")
-                    puts = await self._changes(puts)
+                    puts = await self._drop_unchanged(puts)
                 if puts:
                     await self._store.wait_for_rate("writes")
                     outcome = await self._store.propose(commands.txn([], puts), timeout_s=self._timeout_s)
                     self.revision = raise_for_status(outcome).revision
             except RequestError as error:
-                if error.code.endswith(("too_large", "check_refused")) and len(part) > 1:  # find the line
-                    maximum = len(part) // 2
+                smaller_chunk_may_pass = error.code.endswith(("too_large", "check_refused"))
+                if smaller_chunk_may_pass and len(chunk) > 1:
+                    # Halve the chunk until it is accepted, or only the offending line is left.
+                    txn_puts_max = len(chunk) // 2
                     continue
-                raise self._problem_at_line(from_error(error), part[0][0]) from error
+                first_line_number, _put = chunk[0]
+                raise self._problem_at_line(from_error(error), first_line_number) from error
 
-            del waiting[:maximum]
+            del numbered_puts[:txn_puts_max]
             self.written += len(puts)
-            self.unchanged += len(part) - len(puts)
+            self.unchanged += len(chunk) - len(puts)
 
-    async def _changes(self, puts: list[Operation]) -> list[Operation]:
-        """Return those of `puts` that would change the stored data.
-
-        The keys are read with a read-only transaction, which unlike `get_many` limits the size of its result.
-        """
-        query = commands.txn([], [commands.op_get(key) for key in {key for _op, key, *_ in puts}])
-        _succeeded, results = raise_for_status(await self._store.query(query, timeout_s=self._timeout_s)).payload
-        current: dict[bytes, Operation] = {}  # each key's current state, as the put that would produce it
-        for key, row in chain.from_iterable(results):
-            record = decode_record(row)
-            content_type = (record.attributes or {}).get(CONTENT_TYPE)
-            attributes = {CONTENT_TYPE: content_type} if content_type else None
-            if not record.lease:  # a put would detach the lease
-                current[key] = commands.op_put(key, record.value, attributes=attributes)
-
+    async def _drop_unchanged(self, puts: list[Operation]) -> list[Operation]:
+        """Return those of `puts` that would change the stored data, if they are applied in order."""
+        current = await self._read_as_puts({key for _op, key, *_ in puts})
         changes = []
         for put in puts:
             _op, key, *_ = put
             if current.get(key) != put:
                 current[key] = put
                 changes.append(put)
-
         return changes
+
+    async def _read_as_puts(self, keys: set[bytes]) -> dict[bytes, Operation]:
+        """Return, for each existing key, the put that would leave it unchanged.
+
+        Leased keys are left out, because any put of an import would detach the lease.
+        """
+        # Unlike `get_many`, a read-only transaction limits the size of its result.
+        query = commands.txn([], [commands.op_get(key) for key in keys])
+        _succeeded, results = raise_for_status(await self._store.query(query, timeout_s=self._timeout_s)).payload
+        puts: dict[bytes, Operation] = {}
+        for key, row in chain.from_iterable(results):
+            record = decode_record(row)
+            content_type = (record.attributes or {}).get(CONTENT_TYPE)
+            attributes = {CONTENT_TYPE: content_type} if content_type else None
+            if not record.lease:
+                puts[key] = commands.op_put(key, record.value, attributes=attributes)
+        return puts
 
     def _problem_at_line(self, problem: Problem, line: int) -> Problem:
         problem.detail = f"line {line}: {problem.detail}"
@@ -226,54 +259,65 @@ class _Import:
         return problem
 
 
-async def _puts(
-    streamed_body: StreamedBody | WholeBody, line_bytes_max: int
+async def _parse_lines(
+    body: StreamedBody | WholeBody, line_bytes_max: int
 ) -> AsyncIterator[tuple[int, int, Operation | _Leased | Problem]]:
-    """Parse the NDJSON body, yielding (line number, size, put) for each key. Stops after yielding a Problem."""
-    number = 0
-    rest = b""
-    is_whole = False
-    while not is_whole:
+    """Parse an NDJSON body as it arrives, yielding (line number, size, parsed line) for each line with a key.
+
+    An error is yielded as a last Problem, not raised, so that the caller can first write the lines before it.
+    """
+    line_number = 0
+    partial_line = b""
+    is_at_end = False
+    while not is_at_end:
         try:
-            part = await streamed_body.read()
+            chunk = await body.read()
         except Problem as problem:
-            yield number + 1, 0, problem
+            yield line_number + 1, 0, problem
             return
 
-        is_whole = not part
-        if is_whole:
-            lines = [rest]
-            rest = b""
+        is_at_end = not chunk
+        if is_at_end:
+            lines = [partial_line]
+            partial_line = b""
         else:
-            *lines, rest = (rest + part).split(b"\n")
+            *lines, partial_line = (partial_line + chunk).split(b"\n")
 
         for line in lines:
-            number += 1
-            if number % _BATCH_PUTS == 0:
-                await asyncio.sleep(0)  # lines without a put would otherwise block the event loop
-            put = _put(line.removeprefix(BOM_UTF8))  # in any line, as files may have been joined
-            if put is not None:
-                yield number, len(line), put
-            if isinstance(put, Problem):
+            line_number += 1
+            if line_number % _BATCH_PUTS == 0:
+                # A long run of lines without a put would otherwise block the event loop.
+                await asyncio.sleep(0)
+            # Any line may start with a byte order mark, as files may have been concatenated.
+            parsed = _parse_line(line.removeprefix(BOM_UTF8))
+            if parsed is not None:
+                yield line_number, len(line), parsed
+            if isinstance(parsed, Problem):
                 return
 
-        if len(rest) > line_bytes_max:
-            yield number + 1, 0, Problem(413, "line_too_large", f"a line must have at most {line_bytes_max} bytes")
+        if len(partial_line) > line_bytes_max:
+            too_large = Problem(413, "line_too_large", f"a line must have at most {line_bytes_max} bytes")
+            yield line_number + 1, 0, too_large
             return
 
 
-def _put(line: bytes) -> Operation | _Leased | Problem | None:
-    """Decode a line. Returns None for an empty line and the end line of an export."""
+def _parse_line(line: bytes) -> Operation | _Leased | Problem | None:
+    """Decode one line of an export into a put, into `_Leased` for a key with a lease, or into a Problem if invalid.
+
+    Returns None for a blank line, and for the trailer that marks a complete export.
+    """
     if not line or line.isspace():
         return None
     try:
         row = decode_json(line)
         fields = row if isinstance(row, dict) else {}
-        if "error" in fields:
+        is_trailer_of_failed_export = "error" in fields
+        if is_trailer_of_failed_export:
             raise Problem(400, "malformed_body", "the export is truncated at this line; export again")
-        if "end" in fields:
+        is_trailer_of_complete_export = "end" in fields
+        if is_trailer_of_complete_export:
             return None
-        _check_text(fields)
+        _reject_common_mistakes(fields)
         return _Leased() if "lease" in fields else put_of_row(row, "the row")
     except Problem as problem:
         return problem
@@ -283,11 +327,13 @@ def _put(line: bytes) -> Operation | _Leased | Problem | None:
         return Problem(400, "malformed_body", f"the line is not valid JSON: {error}; send one JSON object per line")
 
 
-def _check_text(fields: dict[str, Any]) -> None:
+def _reject_common_mistakes(fields: dict[str, Any]) -> None:
     """Raise Problem for common input mistakes: a base64 row from etcd, or an unquoted key or value."""
-    if tuple(fields)[:4] == _ETCD_ORDER:
+    has_etcd_field_order = tuple(fields)[: len(_ETCD_ORDER)] == _ETCD_ORDER
+    if has_etcd_field_order:
         key = fields["key"]
-        if isinstance(key, str) and len(key) % 4 == 0 and _BASE64.fullmatch(key):
+        looks_like_base64 = isinstance(key, str) and len(key) % 4 == 0 and _BASE64.fullmatch(key)
+        if looks_like_base64:
             detail = (
                 "this is a row in etcd's format, whose key and value are base64; use `raftkv import --format etcd`, "
                 "or rename them to key_base64 and value_base64"

@@ -55,15 +55,18 @@ class ExportResource(Resource):
         query = req.query()
         options = read_options(query)
         start, end = read_range(query)
-        req.store.require_range("read", start, end)  # all of it, not only the part after `after`
+        # The permission must cover the whole range, not only the part that follows `after`.
+        req.store.require_range("read", start, end)
         after = query.get("after")
         if after is not None:
-            start, end = continued(start, end, after, reverse=False) or (after, after)  # else an empty range
+            empty_range = (after, after)
+            start, end = continued(start, end, after, reverse=False) or empty_range
 
         read = partial(read_page, req.store.range, bytes_max=self._service.settings.page_bytes_max)
         first = await read_newest(read, start, end, limit=_PAGE_ROWS, **options)
         options.setdefault("revision", first.info.revision)
-        options.update(level="stale", min_revision=options["revision"])  # the first page was fresh enough
+        # The first page had the requested freshness, so later pages only need to see its revision.
+        options.update(level="stale", min_revision=options["revision"])
         resp.set_headers(read_headers(first.info))
         resp.content_type = NDJSON
         req.scope[FINITE] = True
@@ -78,30 +81,29 @@ class ExportResource(Resource):
 async def _lines(
     page: Range, read: Callable[..., Awaitable[Range]], end: bytes | None, *, revision: int
 ) -> AsyncIterator[bytes]:
-    """Yield the NDJSON response body page by page.
-
-    The next page is read when the client has received the previous one.
-    """
-    count = 0
+    """Yield an export as NDJSON: the rows of `page` and of the later pages up to the key `end`, then a trailer."""
+    row_count = 0
     while page.rows:
         lines = (_line(key, record) for key, record in page.rows)
-        async for part in in_parts(lines):
-            yield part
+        async for chunk in in_parts(lines):
+            yield chunk
 
-        count += len(page.rows)
+        row_count += len(page.rows)
         if not page.more:
             break
 
-        start = above(page.rows[-1][0])
-        assert start is not None, "more keys follow"
+        last_key = page.rows[-1][0]
+        next_start = above(last_key)
+        assert next_start is not None, "more keys follow"
         try:
-            page = await read(start, end)
+            page = await read(next_start, end)
         except (RequestError, StorageError) as error:
+            # Status 200 is already sent, so the error goes into the body, and raising cuts the response short.
             problem = _problem(error)
             yield b'{"error":%b}\n' % problem.body()
             raise problem from error
 
-    yield msgspec.json.encode({"end": True, "revision": revision, "rows": count}) + b"\n"
+    yield msgspec.json.encode({"end": True, "revision": revision, "rows": row_count}) + b"\n"
 
 
 def _line(key: bytes, record: Record) -> bytes:

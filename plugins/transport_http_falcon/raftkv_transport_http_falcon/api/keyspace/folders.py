@@ -9,7 +9,8 @@ To skip a folder, the next read begins after its last possible key, so the cost 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftkv_core.interfaces.transport import Range, ReadInfo, Record
@@ -22,6 +23,21 @@ __all__ = ["Folders"]
 
 _ROWS_MAX: Final = 32
 """Rows to request at a time. With values of the maximum size, this is that many MiB."""
+
+
+@dataclass
+class _Listing:
+    """A page of keys and folders that is being collected, and its remaining capacity."""
+
+    entries_left: int
+    bytes_left: int
+    rows: list[tuple[bytes, Record]] = field(default_factory=list)
+    folders: list[bytes] = field(default_factory=list)
+    last_entry: bytes | None = None
+
+    @property
+    def is_full(self) -> bool:
+        return self.entries_left <= 0 or self.bytes_left <= 0
 
 
 class Folders:
@@ -78,56 +94,63 @@ class Folders:
         reverse: bool,
         **options: Any,
     ) -> tuple[Range, list[bytes]]:
-        """List one page of a range; return the keys outside any folder, and the folders (common prefixes).
+        """List one page of a range; return the keys outside any folder, and the folders (as S3's common prefixes).
 
-        Both are sorted and of one revision, up to `limit` in total. The page ends with the row that reaches
-        `bytes_max` bytes. `read` is `Store.range`.
+        Both are sorted and of one revision, up to `limit` entries and about `bytes_max` bytes in total.
+        `read` is `Store.range`.
         """
-        rows: list[tuple[bytes, Record]] = []
-        folders: list[bytes] = []
-        last: bytes | None = None
-        info: ReadInfo | None = None  # from the first read, which is the one with the requested freshness
-        wanted = 1  # rows for the next read: doubles while keys are outside folders, and restarts after a folder
-
+        listing = _Listing(entries_left=limit, bytes_left=bytes_max)
+        first_info: ReadInfo | None = None
+        batch_size = 1
         while True:
-            is_full = len(rows) + len(folders) >= limit or bytes_max <= 0
-            only_peeks = is_full or wanted == 1  # read no value yet: the key may be in a folder
-            page = await read(
+            # A peek reads one key without its value, to learn whether it is in a folder or follows a full page.
+            is_peek = batch_size == 1 or listing.is_full
+            batch = await read(
                 start,
                 end,
-                limit=1 if only_peeks else min(wanted, limit - len(rows) - len(folders)),
-                keys_only=keys_only or only_peeks,
+                limit=1 if is_peek else min(batch_size, listing.entries_left),
+                keys_only=keys_only or is_peek,
                 reverse=reverse,
                 **options,
             )
-            if info is None:  # make all later reads see the revision of the first
-                info = page.info
-                options.setdefault("revision", info.revision)
-                options.update(level="stale", min_revision=info.revision)
+            if first_info is None:
+                # The first read has the requested freshness. Later reads only need to see the same revision.
+                first_info = batch.info
+                options.setdefault("revision", first_info.revision)
+                options.update(level="stale", min_revision=first_info.revision)
+            if listing.is_full or not batch.rows:
+                has_more = bool(batch.rows)
+                return Range(listing.rows, has_more, None, first_info), listing.folders
 
-            if is_full or not page.rows:  # a full page has peeked once more, to learn whether more keys follow
-                return Range(rows, bool(page.rows), None, info), folders
+            reached_folder = self._add_until_folder(listing, batch.rows, lacks_values=is_peek and not keys_only)
+            # Keys outside folders are often neighbours, so batches grow until one reaches a folder.
+            batch_size = 1 if reached_folder else min(2 * batch_size, _ROWS_MAX)
+            if listing.last_entry is not None:
+                remaining_range = self.continued(start, end, listing.last_entry, reverse=reverse)
+                if remaining_range is None:
+                    return Range(listing.rows, False, None, first_info), listing.folders
+                start, end = remaining_range
 
-            wanted = min(2 * wanted, _ROWS_MAX)  # keys directly below the prefix are often neighbours
-            for key, record in page.rows:
-                folder = self.of(key)
-                if folder is not None:
-                    folders.append(folder)
-                    last = folder
-                    wanted = 1
-                    bytes_max -= len(folder)
-                    break  # the next read skips the rest of the folder
+    def _add_until_folder(
+        self, listing: _Listing, rows: Sequence[tuple[bytes, Record]], *, lacks_values: bool
+    ) -> bool:
+        """Add rows to `listing` until a key is inside a folder; then add that folder instead, and return True."""
+        for key, record in rows:
+            folder = self.of(key)
+            if folder is not None:
+                listing.folders.append(folder)
+                listing.last_entry = folder
+                listing.entries_left -= 1
+                listing.bytes_left -= len(folder)
+                return True
+            if lacks_values:
+                # The caller will read this key again, with its value.
+                break
 
-                if only_peeks and not keys_only:
-                    break  # read it again, with its value
-                rows.append((key, record))
-                last = key
-                bytes_max -= len(key) + len(record.value)
-                if bytes_max <= 0:
-                    break
-
-            if last is not None:
-                rest = self.continued(start, end, last, reverse=reverse)
-                if rest is None:
-                    return Range(rows, False, None, info), folders
-                start, end = rest
+            listing.rows.append((key, record))
+            listing.last_entry = key
+            listing.entries_left -= 1
+            listing.bytes_left -= len(key) + len(record.value)
+            if listing.bytes_left <= 0:
+                break
+        return False

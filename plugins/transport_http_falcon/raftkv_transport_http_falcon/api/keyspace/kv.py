@@ -60,12 +60,15 @@ class KeyResource(Resource):
         errors={404, 412},
     )
     async def on_get(self, req: Request, resp: Response, key: bytes) -> None:
-        """Respond with a key's value as the body and its metadata as headers, honouring ETag conditions."""
+        """Respond with a key's value as the body and its metadata as headers; `?left` adds its remaining TTL.
+
+        The ETag is the key's modification revision: a failed If-Match gives 412, and a matching If-None-Match 304.
+        """
         query = req.scope["query_string"]
-        options, wants_left = _get_options(query) if query else (_NO_OPTIONS, False)
-        left_ms = None
-        if wants_left:
-            record, info, left_ms = await self._get_with_ttl(req, key, options)
+        options, wants_ttl = _parse_get_query(query) if query else (_NO_OPTIONS, False)
+        ttl_left_ms = None
+        if wants_ttl:
+            record, info, ttl_left_ms = await self._get_with_ttl(req, key, options)
         else:
             record, info = await req.store.get(key, **options)
 
@@ -80,18 +83,19 @@ class KeyResource(Resource):
         if b"if-match" in fields and not {etag, "*"}.intersection(_etags(req.text_field(b"if-match"))):
             raise _precondition_failed(req, record)
 
-        if b"if-none-match" in fields and _etag_matches(etag, req.text_field(b"if-none-match")):
+        if b"if-none-match" in fields and _etag_matches_weakly(etag, req.text_field(b"if-none-match")):
             resp.status = 304
             return
 
         resp.status = 200
         resp.fields["content-type"] = content_type_of(record.attributes) if record.attributes else OCTETS
+        # The name of the user who wrote the key is left out if it would not be a valid header.
         if record.attributes and is_header_text(record.writer):
             resp.fields["raftkv-writer"] = record.writer
         if record.lease:
             resp.fields["raftkv-lease"] = lease_id(record.lease)
-        if left_ms is not None:
-            resp.fields["raftkv-left"] = str(left_ms / 1_000)
+        if ttl_left_ms is not None:
+            resp.fields["raftkv-left"] = str(ttl_left_ms / 1_000)
         resp.data = record.value
 
     on_head = on_get
@@ -99,21 +103,26 @@ class KeyResource(Resource):
     async def _get_with_ttl(
         self, req: Request, key: bytes, options: Mapping[str, Any]
     ) -> tuple[Record | None, ReadInfo, int | None]:
-        """Read a key and its lease's remaining TTL in milliseconds. The reader need not own the lease."""
-        missing_lease = 0
+        """Read a key and its lease's remaining TTL in milliseconds, which is None if it has no lease.
+
+        The key and the lease are two reads, so they are repeated if the lease disappears in between.
+        """
+        vanished_lease = None
         for _ in range(_TTL_READ_ATTEMPTS):
             record, info = await req.store.get(key, **options)
             if record is None or not record.lease:
                 return record, info, None
-            if record.lease == missing_lease:  # the key still has the lease that was not found, so it is expiring
+            if record.lease == vanished_lease:
+                # No put has given the key a new lease, so the key is expiring with the old one.
                 return record, info, 0
 
-            found, _info = await self._service.node.leases(
+            # This lists leases from the given id on. It uses the node's store, as the reader need not own the lease.
+            leases, _info = await self._service.node.leases(
                 record.lease, limit=1, level=options.get("level", "linearizable"), timeout_s=options.get("timeout_s")
             )
-            if found and found[0].lease == record.lease:
-                return record, info, found[0].left_ms
-            missing_lease = record.lease  # a put between the two reads may have given the key a new one
+            if leases and leases[0].lease == record.lease:
+                return record, info, leases[0].left_ms
+            vanished_lease = record.lease
 
         raise Unavailable("the key's lease kept changing while its TTL was read; try again")
 
@@ -125,15 +134,18 @@ class KeyResource(Resource):
         errors={412},
     )
     async def on_put(self, req: Request, resp: Response, key: bytes) -> None:
-        """Set a key to the request's body, with any lease or TTL, and only if any ETag conditions hold."""
+        """Set a key to the request's body, with any lease or TTL, and only if any ETag conditions hold.
+
+        A retry with the same Idempotency-Key is not applied again: it gets the first outcome, marked as replayed.
+        """
         fields = req.fields
-        timeout_s, lease_options = _put_options(req) if req.scope["query_string"] else (None, _NO_OPTIONS)
+        timeout_s, lease_options = _parse_put_query(req) if req.scope["query_string"] else (None, _NO_OPTIONS)
         value = req.body()
-        attributes = _attributes(fields[b"content-type"]) if b"content-type" in fields else None
+        attributes = _content_type_attributes(fields[b"content-type"]) if b"content-type" in fields else None
         idempotency_key = fields.get(b"idempotency-key")
         if b"if-match" in fields or b"if-none-match" in fields:
             operation = commands.op_put(key, value, attributes=attributes, **lease_options)
-            outcome, _ = await self._propose_if(req, key, operation, timeout_s)
+            outcome, _ = await self._propose_conditionally(req, key, operation, timeout_s)
         else:
             command = commands.put(
                 key, value, attributes=attributes, idempotency_key=idempotency_key, **lease_options
@@ -155,30 +167,39 @@ class KeyResource(Resource):
         errors={412},
     )
     async def on_delete(self, req: Request, resp: Response, key: bytes) -> None:
-        """Delete a key, only if any ETag conditions hold."""
+        """Delete a key, only if any ETag conditions hold.
+
+        A retry with the same Idempotency-Key is not applied again: it gets the first outcome, marked as replayed.
+        """
         timeout_s = req.timeout_s
-        if b"if-match" in req.fields or b"if-none-match" in req.fields:
-            outcome, results = await self._propose_if(req, key, commands.op_delete(key), timeout_s)
-            payload = results[0] if results else None
+        is_conditional = b"if-match" in req.fields or b"if-none-match" in req.fields
+        if is_conditional:
+            outcome, results = await self._propose_conditionally(req, key, commands.op_delete(key), timeout_s)
+            delete_result = results[0] if results else None
         else:
             command = commands.delete(key, idempotency_key=req.fields.get(b"idempotency-key"))
             outcome = await req.propose(command, timeout_s=timeout_s)
-            payload = outcome.payload
+            delete_result = outcome.payload
 
         resp.status = 204
         resp.set_header("raftkv-revision", str(outcome.revision))
-        if payload is not None:
-            resp.set_header("raftkv-deleted", str(payload[0]))
+        # The store may not have kept the result for a replay.
+        if delete_result is not None:
+            deleted_count = delete_result[0]
+            resp.set_header("raftkv-deleted", str(deleted_count))
         if outcome.replayed:
             resp.set_header("raftkv-replayed", "true")
 
-    async def _propose_if(
+    async def _propose_conditionally(
         self, req: Request, key: bytes, operation: Operation, timeout_s: float | None
     ) -> tuple[Outcome, Sequence[Any]]:
-        """Apply an operation if the request's conditions hold. Returns the outcome and results. Raises Problem
-        412."""
+        """Apply `operation` in a transaction that checks If-Match and If-None-Match; return its outcome and results.
+
+        Raises Problem 412, which describes the key's current state, if a condition fails.
+        """
         compares = _conditions(req, key)
-        if compares is None:  # the condition can never hold
+        if compares is None:
+            # The condition can never hold. Nothing is proposed, so the store would not check the permission.
             req.store.require("write", key)
             raise _precondition_failed(req, await _read_current(req, key))
 
@@ -192,13 +213,15 @@ class KeyResource(Resource):
             )
 
         succeeded, results = outcome.payload
-        if not succeeded and outcome.replayed:  # its revision is that of the first attempt
-            raise _precondition_failed(req, await _read_current(req, key))
-        if not succeeded:
-            raise _precondition_failed(
-                req, await _read_current(req, key, level="stale", min_revision=outcome.revision)
-            )
-        return outcome, results
+        if succeeded:
+            return outcome, results
+
+        if outcome.replayed:
+            # A retry gets the revision of its first attempt, which is too old to make a stale read current.
+            current = await _read_current(req, key)
+        else:
+            current = await _read_current(req, key, level="stale", min_revision=outcome.revision)
+        raise _precondition_failed(req, current)
 
 
 async def _read_current(req: Request, key: bytes, **options: Any) -> Record | RequestError | None:
@@ -212,7 +235,7 @@ async def _read_current(req: Request, key: bytes, **options: Any) -> Record | Re
 
 
 @lru_cache(maxsize=256)
-def _get_options(text: bytes) -> tuple[Mapping[str, Any], bool]:
+def _parse_get_query(text: bytes) -> tuple[Mapping[str, Any], bool]:
     """Parse a GET's query into the arguments of `Store.get`, and whether `?left` requests the key's remaining TTL.
 
     Cached, because clients repeat the same few queries.
@@ -223,7 +246,7 @@ def _get_options(text: bytes) -> tuple[Mapping[str, Any], bool]:
     return read_options(query), query.flag("left")
 
 
-def _put_options(req: Request) -> tuple[float | None, dict[str, Any]]:
+def _parse_put_query(req: Request) -> tuple[float | None, dict[str, Any]]:
     """Parse a PUT's timeout and lease arguments: an existing `lease`, or a new one for `ttl_s`."""
     query = req.query()
     timeout_s = query.seconds("timeout_s")
@@ -235,7 +258,7 @@ def _put_options(req: Request) -> tuple[float | None, dict[str, Any]]:
     return timeout_s, ({"lease": read_lease(query.text("lease"))} if "lease" in query else {})
 
 
-def _attributes(content_type: bytes) -> dict[str, str] | None:
+def _content_type_attributes(content_type: bytes) -> dict[str, str] | None:
     text = content_type.decode("latin-1").strip(" \t")
     if text in _DEFAULT_TYPES:
         return None
@@ -250,30 +273,37 @@ def _etags(header: str) -> list[str]:
     return [tag.strip() for tag in header.split(",")]
 
 
-def _etag_matches(etag: str, header: str) -> bool:
+def _etag_matches_weakly(etag: str, header: str) -> bool:
     """Whether an If-None-Match header contains `etag`. The comparison is weak: `W/"7"` equals `"7"`."""
     return any(tag.removeprefix("W/") in (etag, "*") for tag in _etags(header))
 
 
 def _conditions(req: Request, key: bytes) -> Sequence[Compare] | None:
-    """Convert If-Match and If-None-Match to conditions of a transaction. None for a tag that no key can have."""
+    """Convert If-Match and If-None-Match to a transaction's comparisons; None if they can never hold.
+
+    A key's ETag is its modification revision, which compares as 0 if the key does not exist.
+    """
     compares = []
     if b"if-match" in req.fields:
-        tag = _single_etag(req.text_field(b"if-match"))
-        if tag == "*":
+        etag = _single_etag(req.text_field(b"if-match"))
+        if etag == "*":
             compares.append(commands.compare(key, Target.MOD, Operator.GREATER, 0))
         else:
-            revision = _revision(tag)
-            if not revision:  # in a condition, 0 would match a key that does not exist
+            revision = _revision_in_etag(etag)
+            if not revision:
+                # No key can have this ETag.
                 return None
             compares.append(commands.compare(key, Target.MOD, Operator.EQUAL, revision))
 
     if b"if-none-match" in req.fields:
-        tag = _single_etag(req.text_field(b"if-none-match"))
-        if tag == "*":
+        etag = _single_etag(req.text_field(b"if-none-match"))
+        if etag == "*":
             compares.append(commands.compare(key, Target.MOD, Operator.EQUAL, 0))
-        elif revision := _revision(tag.removeprefix("W/")):
-            compares.append(commands.compare(key, Target.MOD, Operator.NOT_EQUAL, revision))
+        else:
+            revision = _revision_in_etag(etag.removeprefix("W/"))
+            # An ETag that no key can have never matches, so it needs no comparison.
+            if revision:
+                compares.append(commands.compare(key, Target.MOD, Operator.NOT_EQUAL, revision))
 
     return compares
 
@@ -285,30 +315,31 @@ def _single_etag(header: str) -> str:
     return tags[0]
 
 
-def _revision(tag: str) -> int:
+def _revision_in_etag(tag: str) -> int:
     """Return the revision in an ETag, or 0 if RaftKV cannot have issued the ETag."""
     matched = _ETAG.fullmatch(tag)
     revision = int(matched[1]) if matched else 0
     return revision if revision < 1 << 63 else 0
 
 
-def _precondition_failed(req: Request, present: Record | RequestError | None) -> Problem:
-    """Build the 412 error for a failed precondition.
+def _precondition_failed(req: Request, current: Record | RequestError | None) -> Problem:
+    """Build the 412 error that explains why If-Match or If-None-Match failed.
 
-    `present` is the current record, or the error from reading it.
+    `current` is the key's current record, None if the key does not exist, or the error if it could not be read.
     """
     if req.text_field(b"if-none-match") == "*":
         detail = "the key exists"
-    elif isinstance(present, RequestError):
+    elif isinstance(current, RequestError):
         detail = "the key is not at the requested revision; read it again"
-    elif present is None:
+    elif current is None:
         detail = "the key does not exist"
     elif req.text_field(b"if-match").startswith("W/"):
         detail = "If-Match never matches a weak ETag; a proxy that compresses responses adds the W/, so remove it"
     elif b"if-match" in req.fields:
-        detail = f"the key is at revision {present.mod_revision}, not at the requested one"
+        detail = f"the key is at revision {current.mod_revision}, not at the requested one"
     else:
-        detail = f"the key is still at revision {present.mod_revision}"
+        # If-None-Match named the key's current ETag.
+        detail = f"the key is still at revision {current.mod_revision}"
 
-    headers = {"etag": f'"{present.mod_revision}"'} if isinstance(present, Record) else None
+    headers = {"etag": f'"{current.mod_revision}"'} if isinstance(current, Record) else None
     return Problem(412, "precondition_failed", detail, headers=headers)

@@ -41,7 +41,10 @@ class LocksResource(Resource):
         *("prefix.name", "after", "limit.names"),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
-        """List a page of locks. Each is a folder of keys, so list the folders first, then read each one's claims."""
+        """Respond with one page of the locks in use, and a link to the next page.
+
+        Each lock is a folder (a key prefix) that contains one key, a claim, for each holder and waiter.
+        """
         query = req.query()
         root = self.ONE.KIND + b"/"
         start = root + escape_name(query.get("prefix") or b"")
@@ -50,59 +53,74 @@ class LocksResource(Resource):
 
         folders = Folders(root, b"/")
         after = query.get("after")
-        rest = (start, end) if after is None else folders.continued(start, end, root + after, reverse=False)
-        if rest is None:
+        remaining_range = (
+            (start, end) if after is None else folders.continued(start, end, root + after, reverse=False)
+        )
+        if remaining_range is None:
             respond(req, resp, {"names": []})
             return
 
-        bytes_max = self._service.settings.page_bytes_max
         page, lock_folders = await read_newest(
             folders.read,
             req.store.range,
-            *rest,
+            *remaining_range,
             limit=query.number("limit") or _LIMIT,
-            bytes_max=bytes_max,
+            bytes_max=self._service.settings.page_bytes_max,
             keys_only=True,
             reverse=False,
         )
+        last_listed = max([key for key, _record in page.rows[-1:]] + lock_folders[-1:], default=root)
+        locks, ended_early_at = await self._read_locks(
+            req, lock_folders, last_listed, min_revision=page.info.revision
+        )
 
-        names: list[tuple[str, bytes, Range]] = []
-        rows_left = _CLAIMS_MAX
-        bytes_left = bytes_max
-        more = page.more
-        last_keys = [key for key, _record in page.rows[-1:]]
-        last = max(last_keys + lock_folders[-1:], default=root)
-        read = partial(req.store.range, level="stale", min_revision=page.info.revision, bytes_max=PIECE_BYTES)
-        for folder in lock_folders:
-            name = name_of(self.ONE.KIND, folder)
-            if name is None:
-                continue
-
-            claims = await read(folder, above_prefix(folder), limit=QUICK_ROWS)  # most locks have few claims
-            if claims.more:
-                claims = await read(folder, above_prefix(folder), limit=CLAIMS_MAX)
-
-            names.append((name, folder, claims))
-            rows_left -= len(claims.rows)
-            bytes_left -= sum(len(key) + len(record.value) for key, record in claims.rows)
-            is_full = rows_left <= 0 or bytes_left <= 0
-            if is_full and folder != last:  # end the page early; the next one continues after this lock
-                last = folder
-                more = True
-                break
-            await asyncio.sleep(0)  # a fast read does not yield to other requests
-
-        next_query = urlencode({**dict(query), "after": last[len(root) :]}, quote_via=quote)
-        link = {"next": f"/v1/{self.ONE.KIND.decode()}?{next_query}"} if more else {}
-        held = [(name, folder, claims) for name, folder, claims in names if claims.rows]
-        await respond_with(req, resp, held, lambda: {"names": [self._describe(*each) for each in held], **link})
+        continue_after = ended_early_at or last_listed
+        has_more = page.more or ended_early_at is not None
+        next_query = urlencode({**dict(query), "after": continue_after[len(root) :]}, quote_via=quote)
+        link = {"next": f"/v1/{self.ONE.KIND.decode()}?{next_query}"} if has_more else {}
+        await respond_with(req, resp, locks, lambda: {"names": [self._describe(*lock) for lock in locks], **link})
 
     on_head = on_get
+
+    async def _read_locks(
+        self, req: Request, folders: list[bytes], last_listed: bytes, *, min_revision: int
+    ) -> tuple[list[tuple[str, bytes, Range]], bytes | None]:
+        """Read the claims (holders and waiters) in each lock's folder, until they fill a page.
+
+        Returns (name, folder, claims) for each lock in use, and the folder at which the page ended early, which is
+        None if the page reaches `last_listed`.
+        """
+        locks: list[tuple[str, bytes, Range]] = []
+        claims_left = _CLAIMS_MAX
+        bytes_left = self._service.settings.page_bytes_max
+        read = partial(req.store.range, level="stale", min_revision=min_revision, bytes_max=PIECE_BYTES)
+        for folder in folders:
+            name = name_of(self.ONE.KIND, folder)
+            if name is None:
+                # Ordinary keys can form a folder whose name no lock can have.
+                continue
+
+            # Most locks have few claims, so try a small read first.
+            claims = await read(folder, above_prefix(folder), limit=QUICK_ROWS)
+            if claims.more:
+                claims = await read(folder, above_prefix(folder), limit=CLAIMS_MAX)
+            if claims.rows:
+                locks.append((name, folder, claims))
+
+            claims_left -= len(claims.rows)
+            bytes_left -= sum(len(key) + len(record.value) for key, record in claims.rows)
+            is_page_full = claims_left <= 0 or bytes_left <= 0
+            if is_page_full and folder != last_listed:
+                return locks, folder
+            # A fast read does not yield to other requests by itself.
+            await asyncio.sleep(0)
+        return locks, None
 
     def _describe(self, name: str, folder: bytes, claims: Range) -> dict[str, Any]:
         try:
             return self.ONE.describe(name, claims_in(folder, claims))
-        except (Refused, Overloaded) as error:  # one unreadable lock must not hide the others
+        except (Refused, Overloaded) as error:
+            # One unreadable lock must not hide the others.
             return {**self.ONE.describe(name, []), "problem": str(error)}
 
 

@@ -52,25 +52,21 @@ class RangeResource(Resource):
     )
     async def on_get(self, req: Request, resp: Response) -> None:
         """Respond with one page of a key range, and a link to the next. With `delimiter`, group keys into folders."""
-        settings = self._service.settings
         query = req.query()
         options = read_options(query)
         start, end = read_range(query)
-        req.store.require_range("read", start, end)  # all of it, not only the part after `after`
-        limit = query.number("limit", maximum=max(settings.page_rows_max, _CLIENTS_LIMIT))
+        # The permission must cover the whole range, not only this page.
+        req.store.require_range("read", start, end)
+        limit = self._page_limit(query)
         keys_only = query.flag("keys_only")
         reverse = query.flag("reverse")
-        limit = min(_LIMIT if limit is None else limit, settings.page_rows_max)
-        folders = Folders.from_query(query)
-        after = query.get("after")
-        if after is not None:
-            range_after = continued if folders is None else folders.continued
-            start, end = range_after(start, end, after, reverse=reverse) or (after, after)
-
         options.update(limit=limit, keys_only=keys_only, reverse=reverse)
+        folders = Folders.from_query(query)
+        start, end = _remaining_range(start, end, query.get("after"), folders, reverse=reverse)
+
         read = req.store.range
-        bytes_max = settings.page_bytes_max
-        found_folders: list[bytes] = []
+        bytes_max = self._service.settings.page_bytes_max
+        folder_names: list[bytes] = []
         if folders is None:
             # A keys-only read in columns would lack the attributes, which the response includes.
             options["columns"] = self._may_send_columns(req) and not keys_only
@@ -78,27 +74,31 @@ class RangeResource(Resource):
                 read_page, read, start, end, count=query.flag("count"), bytes_max=bytes_max, **options
             )
         else:
-            page, found_folders = await read_newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
+            page, folder_names = await read_newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
 
         binary = wants_msgpack(req)
-        as_of = options.get("revision", page.info.revision)
-        answer: dict[str, Any] = {"more": page.more}
+        revision = options.get("revision", page.info.revision)
+        fields: dict[str, Any] = {"more": page.more}
         if folders is not None:
-            answer["folders"] = [key_row(folder, binary=binary) for folder in found_folders]
+            fields["folders"] = [key_row(folder, binary=binary) for folder in folder_names]
         if page.count is not None:
-            answer["count"] = page.count
-
-        last_key_and_folder = [key for key, _record in page.rows[-1:]] + found_folders[-1:]
-        if page.more and last_key_and_folder:
-            last = min(last_key_and_folder) if reverse else max(last_key_and_folder)
-            put_bytes(answer, "after", last, binary=binary)
-            answer["next"] = _next_link(query, last, as_of)
+            fields["count"] = page.count
+        last_entry = _last_entry(page.rows, folder_names, reverse=reverse)
+        if page.more and last_entry is not None:
+            put_bytes(fields, "after", last_entry, binary=binary)
+            fields["next"] = _next_link(query, last_entry, revision)
 
         resp.set_headers(read_headers(page.info))
         resp.set_header("raftkv-epoch", req.store.standing().history_id.hex())
-        await self._respond_with_page(req, resp, as_of, page.rows, answer, with_value=not keys_only)
+        await self._respond_with_page(req, resp, revision, page.rows, fields, with_value=not keys_only)
 
     on_head = on_get
+
+    def _page_limit(self, query: Query) -> int:
+        """Return the number of rows to list: the parameter `limit` or its default, capped at `page_rows_max`."""
+        rows_max = self._service.settings.page_rows_max
+        requested = query.number("limit", maximum=max(rows_max, _CLIENTS_LIMIT))
+        return min(_LIMIT if requested is None else requested, rows_max)
 
     def _may_send_columns(self, req: Request) -> bool:
         """Middleware always gets rows, because it may edit their JSON, or cache a page for other clients."""
@@ -119,7 +119,8 @@ class RangeResource(Resource):
             resp.data = encode_columns({"revision": revision, **rest}, rows)
             if resp.data is not None:
                 resp.content_type = COLUMNS
-                resp.set_header("vary", "Accept")  # for proxies that cache despite `no-store`
+                # Some proxies cache despite `no-store`.
+                resp.set_header("vary", "Accept")
                 return
 
         encoded_rows = await _encode_rows(rows, binary=wants_msgpack(req), with_value=with_value)
@@ -135,53 +136,81 @@ class RangeResource(Resource):
         """Delete a key range in one command. With `limit`, delete only its first keys, and report if more remain."""
         query = req.query()
         start, end = read_range(query)
-        if not start and end is None and not query.flag("all"):
+        is_whole_store = not start and end is None
+        if is_whole_store and not query.flag("all"):
             raise Problem(400, "whole_store", "this would remove every key; add all=true if you mean that")
 
-        req.store.require_range("write", start, end)  # all of it, not only the part within `limit`
+        req.store.require_range("write", start, end)
         timeout_s = query.seconds("timeout_s")
         rows_max = min(self._service.settings.page_rows_max, COMMAND_KEYS_MAX)
         limit = query.number("limit", maximum=max(rows_max, _CLIENTS_LIMIT))
-        idempotency_key = req.fields.get(b"idempotency-key")
-        part: dict[str, Any] = {}
-        if limit is not None:  # read the first keys, to find where this part of the range ends
-            if idempotency_key is not None:
-                detail = "Idempotency-Key cannot be combined with limit: a repeated request removes the next part"
-                raise Problem(400, "bad_parameter", detail)
+        if limit is None:
+            respond(req, resp, await _delete_range(req, resp, start, end, timeout_s))
+            return
+        if b"idempotency-key" in req.fields:
+            detail = "Idempotency-Key cannot be combined with limit: a repeated request removes the next part"
+            raise Problem(400, "bad_parameter", detail)
 
-            page = await read_newest(
-                read_page,
-                req.store.range,
-                start,
-                end,
-                limit=min(limit, rows_max),
-                bytes_max=self._service.settings.page_bytes_max,
-                timeout_s=timeout_s,
-            )
-            part["more"] = page.more
-            if not page.rows:
-                resp.set_header("raftkv-revision", str(page.info.revision))
-                respond(req, resp, {"revision": page.info.revision, "deleted": 0, **part})
-                return
-            end = await _end_of_part(req, page.rows[-1][0], end, timeout_s)
+        # The delete command has no limit, so read the first keys and end the range after the last of them.
+        page = await read_newest(
+            read_page,
+            req.store.range,
+            start,
+            end,
+            limit=min(limit, rows_max),
+            bytes_max=self._service.settings.page_bytes_max,
+            timeout_s=timeout_s,
+        )
+        if page.rows:
+            last_key = page.rows[-1][0]
+            part_end = await _end_of_part(req, last_key, end, timeout_s)
+            result = await _delete_range(req, resp, start, part_end, timeout_s)
+        else:
+            resp.set_header("raftkv-revision", str(page.info.revision))
+            result = {"revision": page.info.revision, "deleted": 0}
+        respond(req, resp, {**result, "more": page.more})
 
-        command = commands.delete(start, end or b"", idempotency_key=idempotency_key)
-        try:
-            outcome = await req.propose(command, timeout_s=timeout_s)
-        except Refused as error:
-            if error.code != "too_large":
-                raise
-            what = str(error).removesuffix("; take it in parts")
-            detail = f"{what}; remove it in parts with limit=1000, and repeat that while the response has more=true"
-            raise Problem(413, "too_large", detail) from None
 
-        resp.set_header("raftkv-revision", str(outcome.revision))
-        answer: dict[str, Any] = {"revision": outcome.revision}
-        if outcome.payload is not None:
-            answer["deleted"] = outcome.payload[0]
-        if outcome.replayed:
-            answer["replayed"] = True
-        respond(req, resp, {**answer, **part})
+async def _delete_range(
+    req: Request, resp: Response, start: bytes, end: bytes | None, timeout_s: float | None
+) -> dict[str, Any]:
+    """Delete a key range in one command, set the revision header, and return the fields of the response body."""
+    command = commands.delete(start, end or b"", idempotency_key=req.fields.get(b"idempotency-key"))
+    try:
+        outcome = await req.propose(command, timeout_s=timeout_s)
+    except Refused as error:
+        if error.code != "too_large":
+            raise
+        # Replace the store's general advice with the way to follow it over HTTP.
+        reason = str(error).removesuffix("; take it in parts")
+        detail = f"{reason}; remove it in parts with limit=1000, and repeat that while the response has more=true"
+        raise Problem(413, "too_large", detail) from None
+
+    resp.set_header("raftkv-revision", str(outcome.revision))
+    result: dict[str, Any] = {"revision": outcome.revision}
+    # For the replay of a retried request, the store may not have kept the number of deleted keys.
+    if outcome.payload is not None:
+        result["deleted"] = outcome.payload[0]
+    if outcome.replayed:
+        result["replayed"] = True
+    return result
+
+
+def _remaining_range(
+    start: bytes, end: bytes | None, after: bytes | None, folders: Folders | None, *, reverse: bool
+) -> tuple[bytes, bytes | None]:
+    """Return the part of a range that is left to list, if the previous page ended with the key or folder `after`."""
+    if after is None:
+        return start, end
+    range_after = continued if folders is None else folders.continued
+    empty_range = (after, after)
+    return range_after(start, end, after, reverse=reverse) or empty_range
+
+
+def _last_entry(rows: Sequence[Row], folders: list[bytes], *, reverse: bool) -> bytes | None:
+    """Return the key or folder with which a page ends; None if the page is empty."""
+    candidates = [key for key, _record in rows[-1:]] + folders[-1:]
+    return min(candidates, default=None) if reverse else max(candidates, default=None)
 
 
 async def _encode_rows(rows: Sequence[Row], *, binary: bool, with_value: bool) -> list[dict[str, Any]]:
@@ -199,7 +228,8 @@ def _next_link(query: Query, last: bytes, revision: int) -> str:
     parameters = {name: value for name, value in query if name not in ("after", "revision", "count")}
     parameters["after"] = last
     parameters["revision"] = str(revision).encode()
-    if parameters.get("level") == b"stale":  # the next node may not have that revision yet
+    # The node that serves the next page may not have that revision yet.
+    if parameters.get("level") == b"stale":
         parameters["min_revision"] = parameters["revision"]
     return "/v1/kv?" + urlencode(parameters, quote_via=quote)
 

@@ -40,7 +40,7 @@ class RevertResource(Resource):
     async def on_get(self, req: Request, resp: Response) -> None:
         """Respond with the changes that reverting one part would make, and the history capacity that they need."""
         binary = wants_msgpack(req)
-        part = await _read_part(req)
+        part = await _plan_part(req)
 
         def describe() -> dict[str, Any]:
             changes = [
@@ -50,7 +50,8 @@ class RevertResource(Resource):
             ]
             leased = [key_row(key, binary=binary) for key in part.leased]
             needed_bytes = part.count_history_bytes()
-            needed_bytes += -needed_bytes % _HISTORY_STEP_BYTES  # round up
+            padding_to_full_step = -needed_bytes % _HISTORY_STEP_BYTES
+            needed_bytes += padding_to_full_step
             room_revisions, room_bytes = part.room
             return {
                 "revision": part.revision,
@@ -58,7 +59,7 @@ class RevertResource(Resource):
                 "leased": leased,
                 "history_needed": {"revisions": min(1, len(changes)), "bytes": needed_bytes},
                 "history_room": {"revisions": room_revisions, "bytes": room_bytes - room_bytes % _HISTORY_STEP_BYTES},
-                **_link(req, part, part.revision),
+                **_next_link(req, part, part.revision),
             }
 
         await respond_with(req, resp, part.changes, describe)
@@ -72,7 +73,10 @@ class RevertResource(Resource):
         errors={410, 412},
     )
     async def on_post(self, req: Request, resp: Response) -> None:
-        """Apply one part of a previewed revert. Raises Problem 412 if its keys have changed since the preview."""
+        """Roll one transaction-sized part of a key prefix back to an older revision, as previewed by GET.
+
+        Raises Problem 412 if the keys have changed since the preview.
+        """
         query = req.query()
         start, end = _prefix_range(req)
         req.store.require_range("write", start, end)
@@ -82,27 +86,29 @@ class RevertResource(Resource):
         timeout_s = query.seconds("timeout_s")
         idempotency_key = req.fields.get(b"idempotency-key")
         try:
-            part = await _read_part(req)
-        except Problem as problem:  # an earlier attempt may itself have pushed `to` out of the history
-            if problem.code == "compacted" and await _is_retry(req, idempotency_key, timeout_s):
+            part = await _plan_part(req)
+        except Problem as problem:
+            # The writes of an earlier attempt may themselves have pushed the older revision out of the history.
+            if problem.code == "compacted" and await _was_applied_before(req, idempotency_key, timeout_s):
                 raise _outcome_lost_error() from None
             raise
 
         unchanged_until, changed_key = await find_change(req.store, part, end)
-        if changed_key is not None and not await _is_retry(req, idempotency_key, timeout_s):
+        # A change by this request's own earlier attempt is no conflict: the store will replay that outcome below.
+        if changed_key is not None and not await _was_applied_before(req, idempotency_key, timeout_s):
             raise _conflict_error(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
 
         command = await revert_command(req.store, part, idempotency_key)
         outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
             raise _outcome_lost_error()
-        succeeded = outcome.payload[0]
-        if not succeeded:
+        keys_were_unchanged = outcome.payload[0]
+        if not keys_were_unchanged:
             raise _conflict_error(part, "a key with this prefix")
 
         resp.set_header("raftkv-revision", str(outcome.revision))
-        answer = {"revision": outcome.revision, "changed": len(part.changes), "leased": len(part.leased)}
-        respond(req, resp, {**answer, **_link(req, part, unchanged_until)})
+        result = {"revision": outcome.revision, "changed": len(part.changes), "leased": len(part.leased)}
+        respond(req, resp, {**result, **_next_link(req, part, unchanged_until)})
 
 
 def _prefix_range(req: Request) -> tuple[bytes, bytes | None]:
@@ -113,8 +119,11 @@ def _prefix_range(req: Request) -> tuple[bytes, bytes | None]:
     return prefix, above_prefix(prefix)
 
 
-async def _read_part(req: Request) -> RevertPart:
-    """Plan the transaction-sized batch of the revert that the query selects. Raises Problem 400, RequestError."""
+async def _plan_part(req: Request) -> RevertPart:
+    """Plan one transaction's worth of a rollback, beginning at the key `start`. Raises Problem, RequestError.
+
+    The keys go back from their state at the parameter `revision` (by default the newest) to their state at `to`.
+    """
     query = req.query()
     prefix, end = _prefix_range(req)
     req.store.require_range("read", prefix, end)
@@ -131,7 +140,8 @@ async def _read_part(req: Request) -> RevertPart:
     timeout_s = query.seconds("timeout_s")
     empty_page = await req.store.range(start, end, limit=0, timeout_s=timeout_s)
     newest = empty_page.info.revision
-    revision = newest if revision is None else revision
+    if revision is None:
+        revision = newest
     if not to <= revision <= newest:
         detail = f"revision {max(to, revision)} is in the future; the newest is {min(newest, revision)}"
         raise Problem(400, "future_revision", detail)
@@ -142,13 +152,13 @@ async def _read_part(req: Request) -> RevertPart:
         raise Problem(410, "compacted", f"{error}. Older data is only in backups") from None
 
 
-def _link(req: Request, part: RevertPart, revision: int) -> dict[str, str]:
+def _next_link(req: Request, part: RevertPart, revision: int) -> dict[str, str]:
     """Return the response field `next` with the URL of the next batch; {} after the last batch."""
     query = {"prefix": req.query().get("prefix"), "to": part.to, "revision": revision, "start": part.end}
     return {"next": "/v1/revert?" + urlencode(query, quote_via=quote)} if part.more else {}
 
 
-async def _is_retry(req: Request, idempotency_key: bytes | None, timeout_s: float | None) -> bool:
+async def _was_applied_before(req: Request, idempotency_key: bytes | None, timeout_s: float | None) -> bool:
     """Return whether an earlier attempt with this idempotency key was applied, which would explain a conflict.
 
     If not, this call consumes the key, so that no delayed attempt can be applied later.

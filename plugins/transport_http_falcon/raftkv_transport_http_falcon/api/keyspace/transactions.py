@@ -58,9 +58,9 @@ _OPERATORS: Final = {
 }
 _ETCD_FIELDS: Final = {"if": "compare", "success": "then", "failure": "else", "range_end": "end"}
 """Maps etcd's field names to RaftKV's, for suggestions in error messages."""
-_PLAIN_PUT: Final = ("op", "key", "value")
+_PLAIN_PUT_FIELDS: Final = ("op", "key", "value")
 _PUT: Final = int(commands.Op.PUT)
-_DONE: Final = {"op": "put"}
+_PUT_RESULT: Final = {"op": "put"}
 _ROW_NUMBERS: Final = frozenset({"create_revision", "mod_revision", "version"})
 
 
@@ -87,12 +87,13 @@ class TransactionResource(Resource):
         if outcome.replayed:
             answer["replayed"] = True
 
-        if outcome.payload is not None:  # the store does not keep large results for replays
+        # A retry with the same idempotency key is replayed, but without the results if they were too large to keep.
+        if outcome.payload is not None:
             succeeded, results = outcome.payload
             answer["succeeded"] = bool(succeeded)
+            executed = then if succeeded else otherwise
             answer["results"] = [
-                _result(operation, result, binary=binary)
-                for operation, result in zip(then if succeeded else otherwise, results, strict=True)
+                _result(operation, result, binary=binary) for operation, result in zip(executed, results, strict=True)
             ]
 
         resp.set_header("raftkv-revision", str(outcome.revision))
@@ -192,24 +193,23 @@ class _FieldReader:
         """Read bytes from either the field `name` or `name_base64`; None if both are absent."""
         plain = self._take(name, None)
         encoded = self._take(f"{name}_base64", None)
-        if encoded is None:
-            if plain is None or isinstance(plain, bytes):
-                return plain
-            if isinstance(plain, str):
-                return plain.encode()
-        elif plain is None and isinstance(encoded, str):
+        if plain is None and encoded is None:
+            return None
+        if encoded is None and isinstance(plain, (str, bytes)):
+            return plain.encode() if isinstance(plain, str) else plain
+        if plain is None and isinstance(encoded, str):
             try:
                 return base64.b64decode(encoded, validate=True)
             except ValueError:
                 raise self._field_error(f"{name}_base64", "base64") from None
-
         raise self._field_error(name, f"text, or {name}_base64, but not both")
 
     def entries(self, name: str) -> list[Any]:
         entries = self._take(name, [])
         if not isinstance(entries, list):
             raise self._field_error(name, "a list")
-        if len(entries) > TXN_OPERATIONS_MAX:  # before decoding any of them
+        # Check the count first, so that an oversized list is never decoded.
+        if len(entries) > TXN_OPERATIONS_MAX:
             detail = f"{self._what}: {name} has {len(entries)} entries; at most {TXN_OPERATIONS_MAX} are allowed"
             raise Problem(413, "txn_too_large", detail)
         return entries
@@ -292,19 +292,23 @@ def _operations(table: _FieldReader, name: str, new_lease_id: LeaseIdGenerator) 
 
 
 def _plain_puts(entries: Sequence[Any]) -> list[Operation] | None:
-    """Fast path that decodes a list of puts without options, ten times faster; None for any other list."""
-    if set(map(type, entries)) != {dict} or set(map(len, entries)) != {len(_PLAIN_PUT)}:
+    """Decode a list in which every entry is exactly `{"op": "put", "key": …, "value": …}`, as a fast path.
+
+    Returns None for any other list, valid or not, which the ten times slower general decoder then handles.
+    """
+    all_are_dicts = set(map(type, entries)) == {dict}
+    if not all_are_dicts or set(map(len, entries)) != {len(_PLAIN_PUT_FIELDS)}:
         return None
     try:
-        ops, given_keys, given_values = zip(*map(itemgetter(*_PLAIN_PUT), entries), strict=True)
+        ops, given_keys, given_values = zip(*map(itemgetter(*_PLAIN_PUT_FIELDS), entries), strict=True)
     except KeyError:
         return None
 
     keys = [key.encode() if type(key) is str else key for key in given_keys]
     values = [value.encode() if type(value) is str else value for value in given_values]
-    if ops.count("put") != len(ops) or {*map(type, keys), *map(type, values)} != {bytes}:
-        return None
-    return commands.op_puts(keys, values)
+    all_are_puts = ops.count("put") == len(ops)
+    all_are_bytes = {*map(type, keys), *map(type, values)} == {bytes}
+    return commands.op_puts(keys, values) if all_are_puts and all_are_bytes else None
 
 
 def _operation(table: _FieldReader, new_lease_id: LeaseIdGenerator) -> Operation:
@@ -317,7 +321,7 @@ def _result(operation: Operation, result: Any, *, binary: bool) -> dict[str, Any
     """Convert the state machine's result of one operation to its entry in the response."""
     op = operation[0]
     if op == _PUT:
-        return _DONE
+        return _PUT_RESULT
 
     if op == commands.Op.PUT_LEASED:
         _op, _key, _value, lease, *_ = operation
@@ -326,5 +330,6 @@ def _result(operation: Operation, result: Any, *, binary: bool) -> dict[str, Any
     if op == commands.Op.ADD:
         return {"op": "add", "value": result}
     if op == commands.Op.DELETE:
-        return {"op": "delete", "deleted": result[0]}
+        deleted_count = result[0]
+        return {"op": "delete", "deleted": deleted_count}
     return {"op": "get", "rows": [row_of(key, decode_record(row), binary=binary) for key, row in result]}

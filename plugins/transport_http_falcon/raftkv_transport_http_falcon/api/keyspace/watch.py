@@ -42,7 +42,7 @@ __all__ = ["ChangesResource", "WatchResource"]
 _CHANGES_LIMIT: Final = 100
 _SEARCH_S: Final = 1.0
 """How long to search a long history for the next change. The client continues from there with its next request."""
-_RETRY: Final = b"retry: 1000\n\n"
+_RECONNECT_DELAY_FIELD: Final = b"retry: 1000\n\n"
 
 
 class WatchResource(Resource):
@@ -60,43 +60,48 @@ class WatchResource(Resource):
     async def on_get(self, req: Request, resp: Response) -> None:
         """Start the stream of events. For an EventSource, report a temporary error as an event, not a status."""
         try:
-            await self._begin(req, resp)
+            await self._start_stream(req, resp)
         except NotApplied as error:
             if EVENTS not in req.text_field(b"accept"):
                 raise
             count_watch_error(self._service.node, req, error)
             # A browser's EventSource only reconnects after a stream that ends, not after an error status.
             resp.content_type = EVENTS
-            resp.data = _RETRY + event("error", from_error(error).body())
+            resp.data = _RECONNECT_DELAY_FIELD + event("error", from_error(error).body())
 
-    async def _begin(self, req: Request, resp: Response) -> None:
-        """Check the request, and set the response's stream of events."""
+    async def _start_stream(self, req: Request, resp: Response) -> None:
+        """Respond with a stream of server-sent events for the changes of a key range, by default from now on.
+
+        Whatever can fail is tried first, because an error can only become an HTTP status before the stream starts.
+        """
         query = req.query()
         start, end = read_range(query)
-        after = query.number("after")
-        last = req.text_field(b"last-event-id")
-        if last:
-            after = _parse_last_event_id(last)  # an EventSource reconnects with the same URL and this header
+        after_revision = query.number("after")
+        last_event_id = req.text_field(b"last-event-id")
+        if last_event_id:
+            # An EventSource reconnects with its original URL, so the header overrides the parameter.
+            after_revision = _parse_last_event_id(last_event_id)
 
         store = req.store
         await req.scope[CONNECTION].require_room_to_wait()
-        if after is None:
-            after = await _current_revision(req.store, start, end)
-        if store.is_limited:  # the watch itself begins after the status is sent, too late to refuse it
+        if after_revision is None:
+            after_revision = await _current_revision(store, start, end)
+        if store.is_limited:
             await _check_watch_limit(store)
 
-        # Read the first page now, while an error can still become a status.
-        first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT, is_early=True)
-        if first.revision <= after:  # nothing new, which may only be because this node is cut off
+        first_page = await store.changes(after_revision, start=start, end=end, limit=_CHANGES_LIMIT, is_early=True)
+        if first_page.revision <= after_revision:
+            # There may only seem to be nothing new, because this node is partitioned from its cluster.
             store.leader_monitor().raise_if_cut_off()
+        await _reject_future_revision(store, start, end, after_revision, first_page)
 
-        await _reject_future_revision(req.store, start, end, after, first)
         resp.content_type = EVENTS
-        resp.set_header("x-accel-buffering", "no")  # otherwise nginx buffers events
+        # Without this header, nginx buffers the events.
+        resp.set_header("x-accel-buffering", "no")
         resp.stream = _events(
-            first,
+            first_page,
             self._events,
-            store.watch(first.revision, start=start, end=end, heartbeat_s=self._service.settings.heartbeat_s),
+            store.watch(first_page.revision, start=start, end=end, heartbeat_s=self._service.settings.heartbeat_s),
             store.leader_monitor(),
             partial(count_watch_error, self._service.node, req),
             with_previous=query.flag("previous"),
@@ -117,35 +122,24 @@ class ChangesResource(Resource):
         start, end = read_range(query)
         limit = query.number("limit") or _CHANGES_LIMIT
         wait_s = query.seconds("wait_s")
-        after = query.number("after")
+        after_revision = query.number("after")
         store = req.store
         if wait_s is not None:
+            # While this mark is set, a shutdown cancels the request instead of waiting for it.
             req.scope[WATCHING] = True
             await req.scope[CONNECTION].require_room_to_wait()
+            if store.is_limited:
+                await _check_watch_limit(store)
 
-        # reject an excess watch before its reads force an early storage commit
-        if store.is_limited and wait_s is not None:
-            await _check_watch_limit(store)
-        if after is None:
-            after = await _current_revision(store, start, end)
-
-        page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)
-        if wait_s is not None and page.revision <= after:
-            store.leader_monitor().raise_if_cut_off()
-
-        await _reject_future_revision(req.store, start, end, after, page)
-        clock = asyncio.get_running_loop().time
-        until = clock() + _SEARCH_S
-        while not page.changes and page.revision > after and clock() < until:  # there may be changes after this page
-            after = page.revision
-            page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)
-
+        if after_revision is None:
+            after_revision = await _current_revision(store, start, end)
+        page = await _search_history(store, start, end, after_revision, limit=limit, will_wait=wait_s is not None)
         if wait_s is not None and not page.changes:
-            pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
+            later_pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
             with store.leader_monitor().guard():
-                page = _limited(await _wait(page, pages, wait_s), limit)
+                page = _truncate(await _wait_for_changes(page, later_pages, wait_s), limit)
+        req.scope.pop(WATCHING, None)
 
-        req.scope.pop(WATCHING, None)  # a shutdown must not interrupt the response
         binary = wants_msgpack(req)
         with_previous = query.flag("previous")
         rows = (change_row(change, binary=binary, with_previous=with_previous) for change in page.changes)
@@ -154,13 +148,35 @@ class ChangesResource(Resource):
         await respond_with(req, resp, page, lambda: {"revision": page.revision, "changes": [*rows]})
 
 
+async def _search_history(
+    store: Store, start: bytes, end: bytes | None, after: int, *, limit: int, will_wait: bool
+) -> ChangesPage:
+    """Return the first stored changes of a key range after the revision `after`, searching for up to `_SEARCH_S`.
+
+    `will_wait` means that the caller continues with a watch if the page is empty.
+    """
+    page = await store.changes(after, start=start, end=end, limit=limit, is_early=will_wait)
+    if will_wait and page.revision <= after:
+        # There may only seem to be nothing new, because this node is partitioned from its cluster.
+        store.leader_monitor().raise_if_cut_off()
+    await _reject_future_revision(store, start, end, after, page)
+
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + _SEARCH_S
+    # An empty page that advances the revision has only passed changes of other keys, so more may follow.
+    while not page.changes and page.revision > after and clock() < deadline:
+        after = page.revision
+        page = await store.changes(after, start=start, end=end, limit=limit, is_early=will_wait)
+    return page
+
+
 async def _check_watch_limit(store: LimitedStore) -> None:
     """Raise if the caller may not open another watch, by opening one and closing it at once."""
     close = await store.open_watch()
     close()
 
 
-def _limited(page: ChangesPage, limit: int) -> ChangesPage:
+def _truncate(page: ChangesPage, limit: int) -> ChangesPage:
     """Truncate a page to about `limit` changes, without splitting a revision."""
     if len(page.changes) <= limit:
         return page
@@ -179,26 +195,27 @@ def _parse_last_event_id(last: str) -> int:
 async def _reject_future_revision(
     store: Store, start: bytes, end: bytes | None, after: int, page: ChangesPage
 ) -> None:
-    """Raise InvalidRequest if the revision `after` does not exist yet in the cluster.
+    """Raise InvalidRequest if the revision `after`, from which a watch starts, does not exist yet in the cluster.
 
-    `page` holds this node's changes after that revision. Nothing is raised if only this node is behind, or if the
-    cluster's revision cannot be determined; the watch then waits for the revision.
+    `page` holds this node's changes after that revision. A node that is merely behind raises nothing.
     """
     if page.revision > after:
         return
     try:
-        if await store.raise_floor(after) >= after:  # this node has applied the revision
+        is_applied_on_this_node = await store.raise_floor(after) >= after
+        if is_applied_on_this_node:
             return
-        current = await _current_revision(store, start, end)
+        cluster_revision = await _current_revision(store, start, end)
     except NotApplied:
-        return
-    if current >= after:
+        # The cluster's revision cannot be read now, so let the watch wait for `after`.
         return
 
-    raise InvalidRequest(
-        f"revision {after} is in the future; the store is at {current}. Read the keys again and watch from there",
-        code="future_revision",
-    )
+    if after > cluster_revision:
+        raise InvalidRequest(
+            f"revision {after} is in the future; the store is at {cluster_revision}. "
+            "Read the keys again and watch from there",
+            code="future_revision",
+        )
 
 
 async def _current_revision(store: Store, start: bytes, end: bytes | None) -> int:
@@ -207,10 +224,11 @@ async def _current_revision(store: Store, start: bytes, end: bytes | None) -> in
     return page.info.revision
 
 
-async def _wait(page: ChangesPage, pages: AsyncIterator[ChangesPage], wait_s: float) -> ChangesPage:
+async def _wait_for_changes(page: ChangesPage, pages: AsyncIterator[ChangesPage], wait_s: float) -> ChangesPage:
     """Return the first page with changes, or an empty one after `wait_s`."""
     clock = asyncio.get_running_loop().time
-    until = clock() + wait_s / 2  # an earlier empty page only reports changes of other keys
+    # An empty page in the first half of the wait is no heartbeat: it only reports changes of other keys.
+    until = clock() + wait_s / 2
     try:
         while not page.changes and clock() < until:
             page = await anext(pages)
@@ -236,24 +254,25 @@ async def _events(
 ) -> AsyncGenerator[bytes, None]:
     """Yield the server-sent events of a watch: `page`, then `later_pages`.
 
-    An error, such as a revoked permission, is sent as the last event.
+    A RequestError, such as a revoked permission or a lost leader, is sent as the last event. Each page is deleted
+    once it is encoded, because a slow client would keep it in memory for long.
     """
     try:
-        unsent = [_RETRY]
+        unsent = [_RECONNECT_DELAY_FIELD]
         if page.changes:
             unsent += await encoder.of(page, with_previous=with_previous)
         unsent.append(resume_point(page))
-        del page  # a slow client would keep it in memory for long
+        del page
 
-        guard = leader.guard()
+        raise_if_cut_off = leader.guard()
         while True:
             while unsent:
-                # all watchers of a large event would write it in the same loop iteration
                 if len(unsent[0]) >= STEP_BYTES:
+                    # Otherwise, all watchers of a large event would write it in the same event loop iteration.
                     await encoder.pause()
                 yield unsent.pop(0)
 
-            with guard:
+            with raise_if_cut_off:
                 page = await anext(later_pages)
             unsent += await encoder.of(page, with_previous=with_previous)
             del page

@@ -78,18 +78,17 @@ class MembersAdminResource(MembersResource):
         address = query.text("address")
         timeout_s = _timeout_s(query, ADD_S)
         role = query.text("role")
-        if role not in ("", "voter", "observer"):
+        if role and role not in ("voter", "observer"):
             raise InvalidRequest("role must be voter or observer", code="bad_parameter")
 
-        old = query.text("replaces")
-        if old:
-            await self._replace(req.store, old, node_id, address, role, timeout_s=timeout_s)
+        replaced_id = query.text("replaces")
+        if replaced_id:
+            await self._replace(req.store, replaced_id, node_id, address, role, timeout_s=timeout_s)
         else:
-            if role and not address:
-                known = _addresses(await _members(req.store))
-                address = known.get(node_id, "")
-                if not address:
-                    raise _no_member(node_id, known)
+            is_role_change = role and not address
+            if is_role_change:
+                # Adding a member again at its current address changes only its role.
+                address = await _address_of_member(req.store, node_id)
             check_member("node_id", node_id, "address", address)
             await wait_for_leader(req.store)
             await add_member(req.store, node_id, address, role, timeout_s=timeout_s)
@@ -97,42 +96,48 @@ class MembersAdminResource(MembersResource):
         resp.status = 204
 
     async def _replace(
-        self, store: Store, old: str, node_id: str, address: str, role: str, *, timeout_s: float
+        self, store: Store, old_id: str, new_id: str, address: str, role: str, *, timeout_s: float
     ) -> None:
-        """Add the new member, then remove `old`, so that the data is never on fewer members than before. The list of
-        members shows which steps are left, so an interrupted request can be repeated."""
+        """Add the member `new_id`, then remove `old_id`, so that the data is never on fewer members than before.
+
+        An empty `address` or `role` is inherited. An interrupted request can be repeated, so either step may be done.
+        """
         clock = asyncio.get_running_loop().time
-        end = clock() + timeout_s
-        found = await _members(store)
-        known = _addresses(found)
-        if old == node_id:
+        deadline = clock() + timeout_s
+        members = await _members(store)
+        addresses = _addresses(members)
+        if old_id == new_id:
             raise InvalidRequest(
-                f"{old} cannot replace itself; a node that lost its disk needs a new id",
+                f"{old_id} cannot replace itself; a node that lost its disk needs a new id",
                 code="bad_parameter",
             )
-        if old not in known and node_id not in known:
-            raise _no_member(old, known)
+        if old_id not in addresses and new_id not in addresses:
+            raise _no_member(old_id, addresses)
 
-        address = address or known.get(node_id) or known[old]
-        check_member("node_id", node_id, "address", address)
+        address = address or addresses.get(new_id) or addresses[old_id]
+        check_member("node_id", new_id, "address", address)
         await wait_for_leader(store)
-        successor = Member(node_id, address, is_observer=is_observer(found, node_id, role, [old]))
-        if successor.is_observer and all(each["node_id"] in (old, node_id) for each in _voters(found)):
+        successor = Member(new_id, address, is_observer=is_observer(members, new_id, role, [old_id]))
+        has_other_voter = any(voter["node_id"] not in (old_id, new_id) for voter in _voters(members))
+        if successor.is_observer and not has_other_voter:
             raise InvalidRequest(
-                f"nothing was changed: with {node_id} as an observer and without {old}, no voter would be left. "
+                f"nothing was changed: with {new_id} as an observer and without {old_id}, no voter would be left. "
                 "Use role=voter",
                 code="last_member",
             )
 
         await _check_demotion(store, successor)
         await store.add_member(successor, timeout_s=timeout_s)
-        if old in _addresses(await _members(store)):  # a repeated request may have removed it already
-            too_few = await _quorum_error_without(old, store)
-            if too_few:
-                raise Unavailable(
-                    f"{node_id} was added, but {old} was not removed: {too_few}. Restart them, then retry"
-                )
-            await store.remove_member(old, timeout_s=max(end - clock(), 1.0))
+
+        is_already_removed = old_id not in _addresses(await _members(store))
+        if is_already_removed:
+            return
+        quorum_error = await _quorum_error_without(old_id, store)
+        if quorum_error:
+            raise Unavailable(
+                f"{new_id} was added, but {old_id} was not removed: {quorum_error}. Restart them, then retry"
+            )
+        await store.remove_member(old_id, timeout_s=max(deadline - clock(), 1.0))
 
     @manages("remove a member", "node_id", "force")
     async def on_delete(self, req: Request, resp: Response) -> None:
@@ -190,6 +195,15 @@ class UpgradeResource(Resource):
         resp.status = 204
 
 
+async def _address_of_member(store: Store, node_id: str) -> str:
+    """Return the address of a voter or observer. Raises InvalidRequest if there is no such member."""
+    addresses = _addresses(await _members(store))
+    address = addresses.get(node_id)
+    if not address:
+        raise _no_member(node_id, addresses)
+    return address
+
+
 def _no_member(node_id: str, known: Collection[str]) -> InvalidRequest:
     return InvalidRequest(f"{node_id} is not a member; the members are {', '.join(known)}", code="no_such_member")
 
@@ -200,10 +214,10 @@ async def add_member(store: Store, node_id: str, address: str, role: str, *, tim
     Raises InvalidRequest if another member has that address, as only one of them could run, or if too few voters
     would be left.
     """
-    found = await _members(store)
-    member = Member(node_id, address, is_observer=is_observer(found, node_id, role))
+    members = await _members(store)
+    member = Member(node_id, address, is_observer=is_observer(members, node_id, role))
     await _check_demotion(store, member)
-    occupants = _others_at_address(found, member)
+    occupants = _others_at_address(members, member)
     for occupant in occupants:
         if not _is_abandoned_learner(occupant):
             raise _address_taken(occupant, member)
@@ -227,8 +241,9 @@ async def _remove_abandoned_learners(store: Store, successor: Member) -> None:
             ) from error
 
 
-def _others_at_address(found: Members, member: Member) -> Members:
-    return [each for each in found if each["address"] == member.address and each["node_id"] != member.node_id]
+def _others_at_address(members: Members, member: Member) -> Members:
+    """Return the members other than `member` that are listed at its address."""
+    return [each for each in members if each["address"] == member.address and each["node_id"] != member.node_id]
 
 
 def _is_abandoned_learner(listed: dict[str, Any]) -> bool:
@@ -267,21 +282,21 @@ async def take_address(store: Store, node_id: str, address: str, role: str, *, t
         )
 
     await store.add_member(Member(node_id, address, is_observer=plan.is_observer), timeout_s=timeout_s)
-    for each in await _members(store):
-        if each["node_id"] in plan.predecessors:
-            if each["reachable"]:
-                raise Unavailable(f"{each['node_id']} was not removed, as it still answers at {address}")
-            await remove_member(store, each["node_id"], force=False, timeout_s=CHANGE_S)
+    predecessors = [member for member in await _members(store) if member["node_id"] in plan.predecessors]
+    for predecessor in predecessors:
+        if predecessor["reachable"]:
+            raise Unavailable(f"{predecessor['node_id']} was not removed, as it still answers at {address}")
+        await remove_member(store, predecessor["node_id"], force=False, timeout_s=CHANGE_S)
 
 
 async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: float) -> None:
     """Remove a member. Unless `force` is set, raises InvalidRequest if the remaining ones cannot form a majority."""
     await wait_for_leader(store)
-    too_few = "" if force else await _quorum_error_without(node_id, store)
-    if too_few:
+    quorum_error = "" if force else await _quorum_error_without(node_id, store)
+    if quorum_error:
         raise InvalidRequest(
-            f"nothing was changed: {too_few}. Restart or remove them first, or force the removal: `raftkv members "
-            f"remove {node_id} --force`, or force=true over HTTP",
+            f"nothing was changed: {quorum_error}. Restart or remove them first, or force the removal: "
+            f"`raftkv members remove {node_id} --force`, or force=true over HTTP",
             code="too_few_left",
         )
     await store.remove_member(node_id, timeout_s=timeout_s)
@@ -297,9 +312,9 @@ async def wait_for_leader(store: Store) -> None:
         await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-def _no_leader(found: Members) -> Unavailable:
+def _no_leader(members: Members) -> Unavailable:
     """Suggest a recovery only if members are unreachable: this node may be new or removed, or an election slow."""
-    unreachable = [each["node_id"] for each in found if each["reachable"] is False]
+    unreachable = [each["node_id"] for each in members if each["reachable"] is False]
     if not unreachable:
         return Unavailable("nothing was changed: this node knows no leader. Retry, or ask another member")
 
@@ -314,13 +329,13 @@ async def _members(store: Store) -> Members:
     return cast("Members", msgspec.to_builtins(list(await store.members())))
 
 
-def _voters(found: Members) -> Members:
-    return [each for each in found if each["role"] not in ("learner", "observer")]
+def _voters(members: Members) -> Members:
+    return [each for each in members if each["role"] not in ("learner", "observer")]
 
 
-def _addresses(found: Members) -> dict[str, str]:
+def _addresses(members: Members) -> dict[str, str]:
     """The addresses of voters and observers by node id."""
-    return {each["node_id"]: each["address"] for each in found if each["role"] != "learner"}
+    return {each["node_id"]: each["address"] for each in members if each["role"] != "learner"}
 
 
 def _timeout_s(query: Query, default_s: float) -> float:
@@ -331,9 +346,11 @@ async def _check_demotion(store: Store, member: Member) -> None:
     """Raise InvalidRequest if `member` is to become an observer, and the other voters have no reachable quorum."""
     if not member.is_observer:
         return
-    too_few = await _quorum_error_without(member.node_id, store)
-    if too_few:
-        raise InvalidRequest(f"nothing was changed: {too_few}. Restart or remove them first", code="too_few_left")
+    quorum_error = await _quorum_error_without(member.node_id, store)
+    if quorum_error:
+        raise InvalidRequest(
+            f"nothing was changed: {quorum_error}. Restart or remove them first", code="too_few_left"
+        )
 
 
 async def _quorum_error_without(node_id: str, store: Store) -> str:
@@ -341,10 +358,10 @@ async def _quorum_error_without(node_id: str, store: Store) -> str:
 
     Returns "" if a quorum would remain, if no member would remain, or if `node_id` is not a voting member.
     """
-    found = _voters(await _members(store))
-    left = [each for each in found if each["node_id"] != node_id]
+    members = _voters(await _members(store))
+    left = [each for each in members if each["node_id"] != node_id]
     unreachable = [each["node_id"] for each in left if each["reachable"] is False]
-    is_voter = len(left) < len(found)
+    is_voter = len(left) < len(members)
     reachable_count = len(left) - len(unreachable)
     if not left or not is_voter or reachable_count > len(left) // 2:
         return ""

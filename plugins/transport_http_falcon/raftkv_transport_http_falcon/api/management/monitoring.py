@@ -43,6 +43,23 @@ async def _readiness(store: Store) -> tuple[bool, list[str]]:
     return ready, [str(reason) for reason in status.get("alarms" if ready else "reasons", ())]
 
 
+def _readiness_summary(ready: bool, reasons: list[str]) -> str:
+    """Format the readiness as one line. For a ready node, `reasons` are its alarms."""
+    why = "; ".join(reasons)
+    if not ready:
+        return f"not ready: {why or 'no reason given'}\n"
+    return f"ok, but {why}\n" if why else "ok\n"
+
+
+def _readiness_checklist(ready: bool, reasons: list[str]) -> str:
+    """Format the readiness with one line per check: [+] passed, [-] failed, [!] an alarm of a ready node."""
+    if ready:
+        lines = ["[+]node ok", *(f"[!]{alarm}" for alarm in reasons), "readyz check passed"]
+    else:
+        lines = ["[-]node not ready", *(f"[-]{reason}" for reason in reasons), "readyz check failed"]
+    return "\n".join(["[+]http ok", *lines]) + "\n"
+
+
 class StatusResource(Resource):
     """GET `/v1/status`: the node's status."""
 
@@ -64,7 +81,7 @@ class ClusterResource(Resource):
         errors=frozenset({406}),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
-        # a node must start with any client version installed
+        # The import is local, because a node must start with any client version installed.
         from raftkv_client.health import Survey, report  # noqa: PLC0415
 
         with_statuses = req.query().flag("statuses")
@@ -107,25 +124,13 @@ class ReadyResource(Resource):
 
     @Operation("whether the node is ready", "open", (text(), text(503)), ("verbose",))
     async def on_get(self, req: Request, resp: Response) -> None:
+        """Respond to a readiness probe in plain text, with status 503 if the node is not ready."""
         verbose = req.query().flag("verbose")
         ready, reasons = await _readiness(self._service.node)
         resp.content_type = TEXT
         if not ready:
             resp.status = HTTP_503
-
-        if not verbose:
-            why = "; ".join(reasons)
-            if ready:
-                resp.text = f"ok, but {why}\n" if why else "ok\n"
-            else:
-                resp.text = f"not ready: {why or 'no reason given'}\n"
-            return
-
-        lines = ["[+]http ok", "[+]node ok" if ready else "[-]node not ready"]
-        mark = "[!]" if ready else "[-]"
-        lines += [mark + reason for reason in reasons]
-        lines.append("readyz check passed" if ready else "readyz check failed")
-        resp.text = "\n".join(lines) + "\n"
+        resp.text = _readiness_checklist(ready, reasons) if verbose else _readiness_summary(ready, reasons)
 
     on_head = on_get
 

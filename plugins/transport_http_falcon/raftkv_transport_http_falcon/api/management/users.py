@@ -65,7 +65,7 @@ class UserResource(Resource):
         "remove a user, or parts of it", document(schemas.NameChanged), "id", "read", "write", *_FLAGS, right="admin"
     )
     async def on_delete(self, req: Request, resp: Response, caller: bytes) -> None:
-        respond(req, resp, await Administration(req.store).remove(_text(caller), **_parts(req)))
+        respond(req, resp, await Administration(req.store).remove(_text(caller), **_removal_arguments(req)))
 
 
 class RolesResource(Resource):
@@ -101,7 +101,7 @@ class RoleResource(Resource):
         "remove a role, or some of its permissions", document(schemas.RoleChanged), "read", "write", right="admin"
     )
     async def on_delete(self, req: Request, resp: Response, role_name: bytes) -> None:
-        respond(req, resp, await Administration(req.store).remove_role(_text(role_name), **_parts(req)))
+        respond(req, resp, await Administration(req.store).remove_role(_text(role_name), **_removal_arguments(req)))
 
 
 class GrantsResource(Resource):
@@ -128,7 +128,7 @@ class TokensResource(Resource):
     )
     async def on_delete(self, req: Request, resp: Response) -> None:
         req.query()
-        origin = {name: given for name, given in _parts(req).items() if name in ("issuer", "person")}
+        origin = {name: given for name, given in _removal_arguments(req).items() if name in ("issuer", "person")}
         respond(req, resp, await Administration(req.store).revoke(**origin))
 
 
@@ -209,25 +209,29 @@ def _role_in_query(req: Request) -> str:
     return _text(role)
 
 
-def _parts(req: Request) -> dict[str, Any]:
-    """Parse which permissions or credentials to remove from a user or role.
+def _removal_arguments(req: Request) -> dict[str, Any]:
+    """Parse a DELETE's query into keyword arguments that select which permissions or credentials to remove.
 
     Raises Problem 400 for an empty parameter, because a request that selects nothing deletes the whole user or role.
     """
-    parts: dict[str, Any] = {"read": [], "write": []}
-    for pair in req.scope["query_string"].split(b"&"):  # one by one, because `read` and `write` may be repeated
+    arguments: dict[str, Any] = {"read": [], "write": []}
+    # `Query` rejects repeated names, but `read` and `write` may be repeated, so each pair is parsed on its own.
+    for pair in req.scope["query_string"].split(b"&"):
         query = Query(pair, req.limits)
-        for name, value in query:
-            selected = query.flag(name) if name in _FLAGS else _text(value)
-            if not selected:
+        for name, raw_value in query:
+            value = query.flag(name) if name in _FLAGS else _text(raw_value)
+            if not value:
                 raise Problem(400, "bad_parameter", f"parameter {name} is empty or false; set it, or leave it out")
-            argument = "token_id" if name == "id" else name
             if name in ("read", "write"):
-                parts[argument].append(selected)
-            elif parts.setdefault(argument, selected) != selected:
-                raise Problem(400, "repeated_parameter", f"the parameter {name!r} is given twice")
+                arguments[name].append(value)
+                continue
 
-    return parts
+            keyword = "token_id" if name == "id" else name
+            if keyword in arguments and arguments[keyword] != value:
+                raise Problem(400, "repeated_parameter", f"the parameter {name!r} is given twice")
+            arguments[keyword] = value
+
+    return arguments
 
 
 def _text(raw: bytes) -> str:

@@ -37,7 +37,11 @@ def wants_columns(req: Request) -> bool:
 
 
 def encode_columns(page: Mapping[str, Any], rows: Sequence[Row]) -> bytes | None:
-    """Return the body for the rows and the other fields of their `page`; None if they are none, or too large."""
+    """Encode a page of keys as one line of JSON with an array for each field, followed by the bytes of all values.
+
+    `page` holds the page's fields other than its rows. Returns None if there are no rows, or if they are too large to
+    encode without blocking the event loop; the caller then sends ordinary rows.
+    """
     if not 0 < len(rows) <= _ROWS_MAX:
         return None
 
@@ -57,6 +61,7 @@ def encode_columns(page: Mapping[str, Any], rows: Sequence[Row]) -> bytes | None
         "mod_revision": modified,
         "version": versions,
     }
+    # The optional columns are left out if no row has a value in them.
     if any(leases):
         columns["lease"] = [f"{lease:x}" if lease else None for lease in leases]
 

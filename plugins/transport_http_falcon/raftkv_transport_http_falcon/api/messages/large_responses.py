@@ -37,27 +37,30 @@ Another client's request needs several loop iterations, and waits for one step i
 
 
 async def respond_with(req: Request, resp: Response, data: object, describe: Callable[[], Mapping[str, Any]]) -> None:
-    """Respond with the document that `describe()` returns.
+    """Respond with the document that `describe()` builds from `data`, without blocking the event loop for long.
 
-    If `data`, its source, is large, the document is built in a thread and encoded incrementally.
+    If `data` is large, the document is built in a thread and encoded in steps, which are smaller for rate-limited
+    users. A response that is longer than one chunk is streamed.
     """
-    step_bytes = LIMITED_STEP_BYTES if req.store.is_limited else None
-    if is_small(data, step_bytes):
+    limited_step_bytes = LIMITED_STEP_BYTES if req.store.is_limited else None
+    if is_small(data, limited_step_bytes):
         respond(req, resp, describe())
         return
 
     binary = wants_msgpack(req)
     document = await build_from(data, describe)
-    pieces = _msgpack(document) if binary else chain(_json(document), [b"\n"])
-    parts = in_parts(pieces, step_bytes=step_bytes or STEP_BYTES)
-    first = await anext(parts)
+    fragments = _msgpack_fragments(document) if binary else chain(_json_fragments(document), [b"\n"])
+    chunks = in_parts(fragments, step_bytes=limited_step_bytes or STEP_BYTES)
+    first_chunk = await anext(chunks)
     resp.content_type = MSGPACK if binary else JSON
-    if len(first) < PART_BYTES:
-        await parts.aclose()
-        resp.data = first
+    is_only_chunk = len(first_chunk) < PART_BYTES
+    if is_only_chunk:
+        await chunks.aclose()
+        resp.data = first_chunk
     else:
+        # Unlike a watch, this stream ends by itself, so a shutdown must let it finish.
         req.scope[FINITE] = True
-        resp.stream = _prepend(first, parts)
+        resp.stream = _prepend(first_chunk, chunks)
 
 
 async def in_parts(
@@ -78,7 +81,8 @@ async def in_parts(
             paused_at = size
             await pause()
         if size >= PART_BYTES:
-            part = [b"".join(part)]  # popped below, so that no local keeps the chunk while the client reads it
+            # The chunk is popped below, so that no local keeps it while the client reads it.
+            part = [b"".join(part)]
             size = 0
             paused_at = 0
             yield part.pop()
@@ -93,37 +97,38 @@ async def _prepend(first: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[by
         yield part
 
 
-def _has_list(value: object) -> bool:
+def _is_dict_with_list(value: object) -> bool:
     return isinstance(value, dict) and list in map(type, value.values())
 
 
-def _json(value: Any) -> Iterator[bytes]:
-    """Encode `value` as JSON incrementally, yielding one fragment per innermost list element."""
+def _json_fragments(value: Any) -> Iterator[bytes]:
+    """Encode `value` as JSON in small fragments. Only lists make a document long, so the rest is encoded whole."""
     if isinstance(value, list):
         yield b"["
-        for number, element in enumerate(value):
-            yield b"," if number else b""
-            yield from _json(element)
+        for index, element in enumerate(value):
+            yield b"," if index > 0 else b""
+            yield from _json_fragments(element)
         yield b"]"
-    elif _has_list(value):
-        for number, (name, field) in enumerate(value.items()):
-            yield b"%b%b:" % (b"," if number else b"{", msgspec.json.encode(name))
-            yield from _json(field)
+    elif _is_dict_with_list(value):
+        for index, (name, field) in enumerate(value.items()):
+            opener = b"{" if index == 0 else b","
+            yield b"%b%b:" % (opener, msgspec.json.encode(name))
+            yield from _json_fragments(field)
         yield b"}"
     else:
         yield msgspec.json.encode(value)
 
 
-def _msgpack(value: Any) -> Iterator[bytes]:
-    """Encode `value` as msgpack incrementally, yielding one fragment per innermost list element."""
+def _msgpack_fragments(value: Any) -> Iterator[bytes]:
+    """Encode `value` as msgpack in small fragments. Only lists make a document long, so the rest is encoded whole."""
     if isinstance(value, list):
         yield msgpack.Packer().pack_array_header(len(value))
         for element in value:
-            yield from _msgpack(element)
-    elif _has_list(value):
+            yield from _msgpack_fragments(element)
+    elif _is_dict_with_list(value):
         yield msgpack.Packer().pack_map_header(len(value))
         for name, field in value.items():
             yield msgspec.msgpack.encode(name)
-            yield from _msgpack(field)
+            yield from _msgpack_fragments(field)
     else:
         yield msgspec.msgpack.encode(value)

@@ -87,7 +87,8 @@ class Request(falcon.asgi.Request):
         earlier attempt may have been applied.
         """
         problem = from_error(error)
-        with suppress(RequestError):  # without it, the client treats the outcome as unknown
+        # Without this field, the client treats the outcome as unknown.
+        with suppress(RequestError):
             settings = await self.read_settings()
             problem.members["remembered_s"] = settings["dedupe_ttl_ms"] // 1_000
         return problem
@@ -130,13 +131,16 @@ class Query:
     """The parameters after `?`, as bytes. As in HTML forms, + is a space and %2B a plus."""
 
     def __init__(self, query: bytes, known: Limits | None) -> None:
-        """Parse a query string. Raises Problem 400 for a repeated name, or one not in `known` (None allows any)."""
+        """Parse a URL's query string. Raises Problem 400 for a repeated or unknown parameter.
+
+        `known` maps the allowed parameter names to their numeric limits; None allows any name.
+        """
         self._limits = known or {}
         self._values: dict[str, bytes] = {}
-        for part in query.split(b"&"):
-            if not part:
+        for pair in query.split(b"&"):
+            if not pair:
                 continue
-            raw_name, _, raw_value = part.partition(b"=")
+            raw_name, _, raw_value = pair.partition(b"=")
             name = decode_key(raw_name.replace(b"+", b" ")).decode("latin-1")
             if known is not None and name not in known:
                 expected = ", ".join(sorted(known)) or "none"
@@ -211,7 +215,10 @@ class Query:
 
 
 def read_options(query: Query) -> dict[str, Any]:
-    """Read the arguments of `Store.get` and `Store.range` that a client may set. Raises Problem 400."""
+    """Parse a query's consistency and timeout parameters into keyword arguments for `Store.get` and `Store.range`.
+
+    Absent parameters are left out, so that the store's defaults apply. Raises Problem 400.
+    """
     options: dict[str, Any] = {}
     level = query.choice("level", ("linearizable", "lease", "stale"))
     if level is not None:

@@ -45,7 +45,7 @@ TEXT: Final = "text/plain; charset=utf-8"
 CONTENT_TYPE: Final = "content_type"
 """The record attribute with the content type."""
 
-_ALLOWED: Final = ("*/*", "application/*", JSON, "application/problem+json")
+_TYPES_THAT_ALLOW_JSON: Final = ("*/*", "application/*", JSON, "application/problem+json")
 
 
 class Response(falcon.asgi.Response):
@@ -68,11 +68,12 @@ def wants_msgpack(req: Request) -> bool:
     for media_type in types:
         if media_type in (MSGPACK, "application/x-msgpack"):
             return True
-        if media_type in _ALLOWED:
+        if media_type in _TYPES_THAT_ALLOW_JSON:
             return False
 
     if any(media_type.startswith(("text/", "*")) for media_type in types):
-        return False  # a browser, or a client with a careless default
+        # A browser, or a client with a careless default, is better served with JSON than with an error.
+        return False
     raise Problem(406, "not_acceptable", f"the response is only available as {JSON} or {MSGPACK}")
 
 
@@ -104,7 +105,10 @@ def key_row(key: bytes, *, binary: bool) -> dict[str, Any]:
 
 
 def row_of(key: bytes, record: Record, *, binary: bool, with_value: bool = True) -> dict[str, Any]:
-    """Build the response dictionary of a key, with its value, revisions and metadata."""
+    """Build the response dictionary of a key, with its value, revisions, and whichever metadata it has.
+
+    `binary` keeps the key and value as bytes, for msgpack; otherwise they become text or base64, for JSON.
+    """
     row = key_row(key, binary=binary)
     if with_value:
         put_bytes(row, "value", record.value, binary=binary)

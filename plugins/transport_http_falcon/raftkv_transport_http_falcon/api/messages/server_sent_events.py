@@ -37,27 +37,31 @@ class Events:
     def __init__(self) -> None:
         self._cache: OrderedDict[tuple[int, int, bool], tuple[Change, bytes]] = OrderedDict()
         self._bytes = 0
-        self._newest: dict[bool, tuple[ChangesPage, Sequence[bytes]]] = {}
+        self._last_encoded: dict[bool, tuple[ChangesPage, Sequence[bytes]]] = {}
         """The last page, with and without previous values. Watches of one range get the same page one after another.
         """
-        self._encoding: dict[tuple[int, bool], asyncio.Task[Sequence[bytes]]] = {}
+        self._encoding_tasks: dict[tuple[int, bool], asyncio.Task[Sequence[bytes]]] = {}
         """Large pages that are being encoded, by their identity."""
         self._yield_lock = asyncio.Lock()
 
     async def of(self, page: ChangesPage, *, with_previous: bool) -> Sequence[bytes]:
-        """Encode a page's changes as one or more chunks of server-sent events; a heartbeat if it has no changes."""
+        """Encode a page's changes as chunks of server-sent events; a heartbeat if it has no changes.
+
+        Watchers of the same range get the same page object, so it is encoded only once for all of them.
+        """
         if not page.changes:
             return [resume_point(page)]
-        newest = self._newest.get(with_previous)
-        if newest is not None and newest[0] is page:
-            return newest[1]
+        last_page, last_chunks = self._last_encoded.get(with_previous, (None, ()))
+        if last_page is page:
+            return last_chunks
 
-        cache_key = id(page), with_previous
-        if cache_key not in self._encoding:
+        task_key = id(page), with_previous
+        if task_key not in self._encoding_tasks:
             if is_small(page):
                 return self._cache_page(page, with_previous, [b"".join(self._pieces(page, with_previous))])
-            self._encoding[cache_key] = asyncio.ensure_future(self._encode_large(page, with_previous))
-        return await asyncio.shield(self._encoding[cache_key])
+            self._encoding_tasks[task_key] = asyncio.ensure_future(self._encode_large(page, with_previous))
+        # A watcher that disconnects must not cancel the task that other watchers are waiting for.
+        return await asyncio.shield(self._encoding_tasks[task_key])
 
     async def pause(self) -> None:
         """Yield to the event loop, letting only one watch do expensive work per loop iteration."""
@@ -69,11 +73,11 @@ class Events:
             parts = [part async for part in in_parts(self._pieces(page, with_previous), self.pause)]
             return self._cache_page(page, with_previous, parts)
         finally:
-            del self._encoding[id(page), with_previous]
+            del self._encoding_tasks[id(page), with_previous]
 
     def _cache_page(self, page: ChangesPage, with_previous: bool, parts: Sequence[bytes]) -> Sequence[bytes]:
         if sum(map(len, parts)) <= CACHE_BYTES_MAX:
-            self._newest[with_previous] = page, parts
+            self._last_encoded[with_previous] = page, parts
         return parts
 
     def _pieces(self, page: ChangesPage, with_previous: bool) -> Iterator[bytes]:
@@ -87,7 +91,8 @@ class Events:
         """Encode one change as an event, through a cache that evicts its oldest entries."""
         cache_key = change.revision, change.sub, with_previous
         cached = self._cache.get(cache_key)
-        if cached is not None and cached[0] == change:  # it may be from before a restore
+        # After a restore, the same revision may hold a different change.
+        if cached is not None and cached[0] == change:
             return cached[1]
 
         row = change_row(change, binary=False, with_previous=with_previous)
