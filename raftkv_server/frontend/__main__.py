@@ -12,7 +12,9 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pkgutil import resolve_name
+from socket import socket
 from typing import Any
 
 import uvloop
@@ -35,7 +37,10 @@ from raftkv_server.process.structured_logging import configure_logging, keep_log
 
 
 def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
-    """Run the transport's workers until SIGTERM. `make` creates an `InProcessTransport`."""
+    """Run a transport's parent process: bind its sockets and supervise its workers until SIGTERM.
+
+    `schema` is the class of the transport's settings, and `make` creates the `InProcessTransport` in each worker.
+    """
     follow_supervisor()
     config = resolved_config()
     name = schema.transport
@@ -44,47 +49,65 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
     table = next(selected.settings for selected in config.transports if selected.name == name)
     settings: ServingSettings = convert_table(schema, table, f"transport.{name}")
     settings.fit_to_cpu_limit()
-    count = settings.worker_count
-    refresh = hold_files(settings, [settings.token_file])  # fail here once, instead of in every worker
+    worker_count = settings.worker_count
+    # Reading the credential files here makes a bad one fail once, instead of in every worker.
+    refresh = hold_files(settings, [settings.token_file])
     wait_for_node()
     start_heartbeat(f"transport {name}")
-    sockets = listen(f"transport.{name}.bind", settings.bind, count)
+    sockets = listen(f"transport.{name}.bind", settings.bind, worker_count)
     logging.getLogger("raftkv.transport").info("listening at %s", settings.bind)
-    metrics = SharedMetrics(settings.figures(), count)
+    metrics = SharedMetrics(settings.figures(), worker_count)
 
-    async def serve(number: int) -> None:
-        """Serve as worker `number` on its own socket, until SIGTERM."""
-        stop = asyncio.Event()
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-        store = await connect()
-        transport = make(store, settings)
-        transport.listener = sockets[number]
-        transport.figures = metrics
-        await transport.start()
-        if number == 0 and not getattr(transport, "enforces_security", False):  # one worker reports it for all
-            _reporting = asyncio.create_task(_report_unverified(store, settings, transport))  # noqa: RUF006
+    def close_sockets() -> None:
+        for listener in sockets:
+            listener.close()
 
-        tune_gc()
-        await stop.wait()
-        await transport.stop(settings.graceful_timeout_s)
-        await store.close()
+    return run(
+        worker_count,
+        partial(_run_worker, make, settings, sockets, metrics),
+        refresh=refresh,
+        stopping=close_sockets,
+        stop_s=settings.graceful_timeout_s + EXIT_TIMEOUT_S / 2,
+    )
 
-    def work(number: int) -> None:
-        """Set up a forked worker: keep only its own socket, and run its event loop."""
-        start_heartbeat(f"worker of {name}", is_worker=True)
-        metrics.enter(number)
-        for other in sockets[:number] + sockets[number + 1 :]:
-            other.close()
-        try:
-            uvloop.run(serve(number))
-        except RaftkvError as error:
-            _exit_with_error(error)
 
-    def close() -> None:
-        for each in sockets:
-            each.close()
+def _run_worker(
+    make: Callable[..., Any], settings: ServingSettings, sockets: list[socket], metrics: SharedMetrics, number: int
+) -> None:
+    """Set up the forked worker `number`: keep only its own socket, and run its event loop."""
+    start_heartbeat(f"worker of {settings.transport}", is_worker=True)
+    metrics.enter(number)
+    for other in sockets[:number] + sockets[number + 1 :]:
+        other.close()
+    try:
+        uvloop.run(_serve(make, settings, sockets[number], metrics, is_first_worker=number == 0))
+    except RaftkvError as error:
+        _exit_with_error(error)
 
-    return run(count, work, refresh=refresh, stopping=close, stop_s=settings.graceful_timeout_s + EXIT_TIMEOUT_S / 2)
+
+async def _serve(
+    make: Callable[..., Any],
+    settings: ServingSettings,
+    listener: socket,
+    metrics: SharedMetrics,
+    *,
+    is_first_worker: bool,
+) -> None:
+    """Serve clients on one worker's socket, until SIGTERM."""
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    store = await connect()
+    transport = make(store, settings)
+    transport.listener = listener
+    transport.figures = metrics
+    await transport.start()
+    if is_first_worker and not getattr(transport, "enforces_security", False):
+        _reporting = asyncio.create_task(_report_unverified(store, settings, transport))  # noqa: RUF006
+
+    tune_gc()
+    await stop.wait()
+    await transport.stop(settings.graceful_timeout_s)
+    await store.close()
 
 
 async def _report_unverified(store: Store, settings: ServingSettings, transport: object) -> None:
@@ -98,7 +121,8 @@ async def _report_unverified(store: Store, settings: ServingSettings, transport:
     )
     logging.getLogger("raftkv.transport").warning("%s. %s", summary, remedy)
     note = Finding("unverified_listener", "note", summary, remedy)
-    while True:  # a restarted node process has forgotten the note
+    # The report is repeated, because a restarted node process has forgotten it.
+    while True:
         with suppress(RequestError):
             await store.tell_findings(f"security.{settings.transport}", [note])
         await asyncio.sleep(INTERVAL_S)
@@ -117,7 +141,8 @@ def _exit_with_error(error: RaftkvError) -> None:
 
 if __name__ == "__main__":
     try:
-        _ = node_registry(resolved_config().disabled).rows  # imports plugins that are files
+        # Listing the plugins imports those that are single files.
+        _ = node_registry(resolved_config().disabled).rows
         sys.exit(main(resolve_name(sys.argv[1]), resolve_name(sys.argv[2])))
     except RaftkvError as error:
         _exit_with_error(error)

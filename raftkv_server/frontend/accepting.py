@@ -39,7 +39,7 @@ SPARE_HANDSHAKES: Final = 64
 TLS_SHUTDOWN_TIMEOUT_S: Final = 86_400.0
 """uvloop's timeout for closing TLS. Connections have their own, which spares a client that is still reading."""
 
-_PROBES: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
+_KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
 """TCP keepalive settings, to detect dead clients whose idle watches or lock waits would otherwise stay for ever."""
 
 _logger = SafeLogger("raftkv.transport")
@@ -62,18 +62,15 @@ class Acceptor:
         make_room: Callable[[int], bool] = lambda _opening: False,
         count_refused_handshake: Callable[[tuple[Any, ...]], None] = lambda _local_address: None,
     ) -> None:
-        """Create the acceptor.
+        """Create the acceptor. Raises ConfigError for unusable certificates.
 
-        `connect(is_stale)` must create the asyncio protocol for a new connection. The protocol adds itself to
-        `connections` and removes itself.
+        `connect(is_stale)` creates a connection's protocol, which adds itself to `connections` and removes itself.
+        `is_stale` means that the connection waited so long to be accepted that its client may have given up; the
+        protocol must then refuse the writes that are already waiting.
 
-        `is_stale` is true if the connection waited so long to be accepted, for example while a worker was replaced,
-        that the client may have given up. The protocol must then refuse the writes already waiting on the socket (see
-        `raftkv_server._util.pause_detector`).
-
-        With `protocol_refuses`, the protocol refuses clients beyond `connections_max` itself, with a reason.
-        `make_room` is `Shares.make_room`. `count_refused_handshake` is called for each failed TLS handshake, with the
-        connection's local address. Raises ConfigError for unusable certificates.
+        With `protocol_refuses`, clients beyond `connections_max` are accepted, so that the protocol can tell them why
+        it refuses them. `make_room(opening_count)` may evict a connection, and returns whether it did.
+        `count_refused_handshake` gets the local address of each failed TLS handshake.
         """
         self.connections_max = (
             allow_files(settings.connections_max) if raises_file_limit else settings.connections_max
@@ -87,22 +84,27 @@ class Acceptor:
         self._count_refused = count_refused
         self._count_refused_handshake = count_refused_handshake
         self._handshake_timeout_s = handshake_timeout_s
-        self._listening: list[asyncio.Task[None]] = []
-        self._failures = FailureLog()
+        self._accept_tasks: list[asyncio.Task[None]] = []
+        self._handshake_failure_log = FailureLog()
         self._tls = follow_certificate(settings) if settings.tls_cert_file else None
         self._alpn = alpn
-        self._open_max = self.connections_max
-        if protocol_refuses:
-            self._open_max = sys.maxsize if self._tls is None else self.connections_max + SPARE_HANDSHAKES
+        if not protocol_refuses:
+            self._accepted_max = self.connections_max
+        elif self._tls is None:
+            self._accepted_max = sys.maxsize
+        else:
+            # The protocol can refuse a client only after the handshake, which the client can delay.
+            self._accepted_max = self.connections_max + SPARE_HANDSHAKES
 
     def start(self, listener: socket.socket) -> None:
         """Start accepting connections on `listener`, which is closed when the acceptor stops."""
         listener.setblocking(False)
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # its connections inherit the options
-        for option, value in _PROBES.items():
+        # Accepted connections inherit these options.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in _KEEPALIVE_OPTIONS.items():
             listener.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
-        self._listening.append(self._loop.create_task(self._listen(listener)))
-        self._listening[-1].add_done_callback(lambda _task: listener.close())
+        self._accept_tasks.append(self._loop.create_task(self._accept_loop(listener)))
+        self._accept_tasks[-1].add_done_callback(lambda _task: listener.close())
 
     async def stop(self) -> None:
         """Stop accepting, and cancel pending TLS handshakes.
@@ -110,13 +112,13 @@ class Acceptor:
         Connections without TLS are allowed to finish opening, which never blocks. If their setup were cancelled,
         uvloop might call `connection_made` but never `connection_lost`.
         """
-        tasks = [*self._listening, *self.opening]
-        for task in self._listening if self._tls is None else tasks:
+        tasks = [*self._accept_tasks, *self.opening]
+        for task in self._accept_tasks if self._tls is None else tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _listen(self, listener: socket.socket) -> None:
-        """Accept connections in batches. A worker without free slots waits briefly first."""
+    async def _accept_loop(self, listener: socket.socket) -> None:
+        """Accept connections on `listener` in batches, until cancelled."""
         is_readable = asyncio.Event()
         while True:
             self._loop.add_reader(listener, is_readable.set)
@@ -124,25 +126,30 @@ class Acceptor:
                 await is_readable.wait()
             finally:
                 self._loop.remove_reader(listener)
-
             is_readable.clear()
-            if not self._free_slots():
-                await asyncio.sleep(DISCONNECT_DELAY_S)
 
-            free = self.connections_max - len(self._connections) - len(self.opening)
-            batch = min(ACCEPT_BATCH_MAX, max(free, FULL_BATCH_MAX))
-            count = min(self._free_slots(), batch) or batch  # without free slots, accept in order to evict or refuse
+            if not self._free_slots():
+                # Give the event loop time to notice disconnected clients, before any client is evicted or refused.
+                await asyncio.sleep(DISCONNECT_DELAY_S)
             try:
-                for _ in range(count):
+                for _ in range(self._batch_size()):
                     self._admit(listener.accept()[0])
-            except (BlockingIOError, ConnectionError):  # the backlog is empty, or a client has given up
+            except (BlockingIOError, ConnectionError):
+                # The backlog is empty, or a client has given up.
                 continue
             except OSError as error:
                 _logger.warning("cannot accept a connection: %s", error, extra={"check": "open_files"})
                 await asyncio.sleep(RETRY_INTERVAL_S)
 
+    def _batch_size(self) -> int:
+        """Return how many connections to accept at once. Even a full worker accepts some, to evict or refuse."""
+        capacity_left = self.connections_max - len(self._connections) - len(self.opening)
+        batch_size = min(ACCEPT_BATCH_MAX, max(capacity_left, FULL_BATCH_MAX))
+        free_slots = self._free_slots()
+        return min(free_slots, batch_size) if free_slots else batch_size
+
     def _free_slots(self) -> int:
-        return max(0, self._open_max - len(self._connections) - len(self.opening))
+        return max(0, self._accepted_max - len(self._connections) - len(self.opening))
 
     def _admit(self, client: socket.socket) -> None:
         """Start opening an accepted connection, evicting others if needed. Close it if no slot is free."""
@@ -168,10 +175,11 @@ class Acceptor:
         if self._alpn:
             current.set_alpn_protocols(self._alpn)
 
-        context = ReportingContext(current, partial(self._report, client, client.getpeername()))
+        context = ReportingContext(current, partial(self._report_failed_handshake, client, client.getpeername()))
         try:
             await self._loop.connect_accepted_socket(
-                partial(self._connect, False),  # no request can precede our part of the handshake
+                # The connection is never stale, because no request can precede our part of the handshake.
+                partial(self._connect, False),
                 client,
                 ssl=context,
                 ssl_handshake_timeout=self._handshake_timeout_s,
@@ -180,15 +188,18 @@ class Acceptor:
         finally:
             context.detach()
 
-    def _report(self, client: socket.socket, peer: tuple[Any, ...], error: SSLError, alert: bytes) -> None:
+    def _report_failed_handshake(
+        self, client: socket.socket, peer: tuple[Any, ...], error: SSLError, alert: bytes
+    ) -> None:
         """Log and count a failed TLS handshake, and send the alert to the client.
 
         The connection stays open until the client closes it or its time is up, because closing with unread input
         would reset it before the client has read the alert.
         """
-        self._failures.log(error, peer[0], self._loop.time())
+        self._handshake_failure_log.log(error, peer[0], self._loop.time())
         self._count_refused_handshake(client.getsockname())
-        with suppress(OSError):  # the client has disconnected
+        # Sending fails if the client has already disconnected.
+        with suppress(OSError):
             client.send(alert)
             client.shutdown(socket.SHUT_WR)
 
@@ -200,6 +211,7 @@ class Acceptor:
             return
 
         error = task.exception()
-        if error is not None:  # not TLS, too slow, or gone
+        # The client did not speak TLS, was too slow, or has disconnected.
+        if error is not None:
             _logger.debug("a connection closed before its first request: %r", error)
             client.close()

@@ -86,14 +86,21 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
     ] = 20.0
 
     def __post_init__(self) -> None:
+        """Raise ValueError for a bad address or bad TLS options, and fill in the default of `connections_max`."""
         self._address("bind")
         if not self.connections_max:
-            share = math.ceil(FLEET_CONNECTIONS / self._unlimited_workers) if self.serves_fleets else 0
-            force_setattr(self, "connections_max", max(WORKER_CONNECTIONS, share))
+            # A plugin's subclass may be frozen.
+            force_setattr(self, "connections_max", self._default_connections_max())
         if bool(self.tls_cert_file) != bool(self.tls_key_file):
             raise ValueError("tls_cert_file and tls_key_file go together: set both or none")
         if self.tls_client_ca_file and not self.tls_cert_file:
             raise ValueError("tls_client_ca_file needs tls_cert_file and tls_key_file")
+
+    def _default_connections_max(self) -> int:
+        """Return the default limit of connections for each worker."""
+        if not self.serves_fleets:
+            return WORKER_CONNECTIONS
+        return max(WORKER_CONNECTIONS, math.ceil(FLEET_CONNECTIONS / self._unlimited_workers))
 
     def _address(self, field: str) -> Address:
         """Parse the option `field` as `host:port`. Raises ValueError, which names the option."""
@@ -122,7 +129,8 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
 
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         load_into(context, self.tls_files, LISTENER_KEYS)
-        if self.tls_client_ca_file:  # a resumed session would skip the check of the client's certificate
+        # A resumed session would skip the check of the client's certificate.
+        if self.tls_client_ca_file:
             context.num_tickets = 0
             context.options |= ssl.OP_NO_TICKET
         return context
@@ -156,7 +164,8 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
         that the workers together still accept as many clients.
         """
         unlimited_workers = self._unlimited_workers
-        force_setattr(self, "workers", self.worker_count)  # a plugin's subclass may be frozen
+        # A plugin's subclass may be frozen.
+        force_setattr(self, "workers", self.worker_count)
         for name in self.scaled_limits:
             total = getattr(self, name) * unlimited_workers
             force_setattr(self, name, math.ceil(total / self.workers))

@@ -56,16 +56,20 @@ def above(key: bytes) -> bytes | None:
 
 
 def continued(start: bytes, end: bytes | None, after: bytes, *, reverse: bool) -> KeyRange | None:
-    """Return the rest of a range after the key `after`; None if nothing can be left."""
+    """Return the part of the key range [start, end) that follows the key `after`; None if nothing can be left.
+
+    An `end` of None means no upper bound. With `reverse`, the keys that follow are the smaller ones.
+    """
     commands.check_key(after)
     if reverse:
         end = after if end is None else min(end, after)
     else:
-        following = above(after)
-        if following is None:
+        next_possible_key = above(after)
+        if next_possible_key is None:
             return None
-        start = max(start, following)
-    return None if end is not None and end <= start else (start, end)
+        start = max(start, next_possible_key)
+    is_empty = end is not None and end <= start
+    return None if is_empty else (start, end)
 
 
 async def read_page(
@@ -90,7 +94,8 @@ async def read_page(
         return page
 
     options.setdefault("revision", page.info.revision)
-    options.update(level="stale", min_revision=page.info.revision)  # the first batch was fresh enough
+    # The first batch had the requested freshness, so later ones only need to see its revision.
+    options.update(level="stale", min_revision=page.info.revision)
 
     piece = page
     rows = [*page.rows]
@@ -157,39 +162,42 @@ class Pages:
         self.count = 0
         """The number of rows of the whole range, also those beyond the limit. Known after the last page."""
         self.is_over = False
-        self._total: int | None = None
+        self._range_total: int | None = None
 
     async def __aiter__(self) -> AsyncIterator[list[Row]]:
         while not self.is_over:
             yield await self.read()
 
     async def read(self) -> list[Row]:
-        """Return the rows of the next page.
+        """Return the rows of the next page. Iterating afterwards continues with the following page.
 
-        Iterating over this object afterwards continues with the following page.
+        After the last page, `count` is the number of rows in the whole range, including those beyond the limit.
         """
-        if self._limit == 0:
+        only_counts = self._limit == 0
+        if only_counts:
             self.count = await self._count_rest()
             self.is_over = True
             return []
 
-        # A read at a given revision runs in a thread. Otherwise try a small page, which needs none and often fits.
-        in_thread = self._revision is not None
-        size = ROWS_MAX if in_thread else QUICK_ROWS
-        left = sys.maxsize if self._limit is None else self._limit - self.count
+        # A read at a given revision runs in a thread anyway. Otherwise, try a page small enough to need no thread.
+        runs_in_thread = self._revision is not None
+        page_size = ROWS_MAX if runs_in_thread else QUICK_ROWS
+        rows_left = sys.maxsize if self._limit is None else self._limit - self.count
 
-        # If the limit ends with this page, count the rest in the same trip to the thread.
-        counts_rest = in_thread and left <= size and self._total is None
-        page = await self._read(min(size, left), count=counts_rest)
+        # If the limit ends with this page, counting the rest now saves another trip to the thread.
+        counts_rest = runs_in_thread and rows_left <= page_size and self._range_total is None
+        page = await self._read(min(page_size, rows_left), count=counts_rest)
         if page.count is not None:
-            self._total = self.count + page.count
+            self._range_total = self.count + page.count
 
         self.count += len(page.rows)
-        self.is_over = not page.more or self.count == self._limit
+        reached_limit = self.count == self._limit
+        self.is_over = not page.more or reached_limit
         if page.more:
-            self._advance_past(page.rows[-1][0])
-            if self.is_over:
-                self.count = self._total or self.count + await self._count_rest()
+            last_key = page.rows[-1][0]
+            self._advance_past(last_key)
+            if reached_limit:
+                self.count = self._range_total or (self.count + await self._count_rest())
         return page.rows
 
     async def _count_rest(self) -> int:
@@ -213,7 +221,8 @@ class Pages:
 
         self.revision = self.revision or page.info.revision
         self._revision = self._revision or self.revision
-        self._level = "stale"  # this node has that revision now
+        # This node now has that revision, so later reads need no quorum.
+        self._level = "stale"
         return page
 
     def _advance_past(self, key: bytes) -> None:

@@ -16,6 +16,7 @@ from raftkv_core.interfaces.transport import DataStore
 __all__ = ["encode_metrics", "node_metrics", "quota_metrics"]
 
 QUOTAS_TIMEOUT_S: Final = 2.0
+_INFO_FIELDS: Final = ("node_id", "cluster_id", "storage", "consensus", "version")
 
 
 def encode_metrics(families: Iterable[Any], accept: str = "") -> tuple[str, bytes]:
@@ -25,13 +26,17 @@ def encode_metrics(families: Iterable[Any], accept: str = "") -> tuple[str, byte
 
     try:
         encode, content_type = choose_encoder(accept)
-    except (TypeError, ValueError):  # the header has a version that is not a number
+    except (TypeError, ValueError):
+        # The header has a version that is not a number.
         encode, content_type = choose_encoder("")
     return content_type, encode(SimpleNamespace(collect=lambda: families))
 
 
 def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
-    """Yield every number in the node's status as a metric, and texts as labels of `raftkv_node_info`."""
+    """Yield every number in the node's status as a metric, and texts as labels of `raftkv_node_info`.
+
+    `status` is None if the node process does not respond.
+    """
     from prometheus_client.metrics_core import (  # noqa: PLC0415
         CounterMetricFamily,
         GaugeMetricFamily,
@@ -42,29 +47,31 @@ def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
     if status is None:
         return
 
-    texts = {
-        name: value
-        for name, value in status.items()
-        if isinstance(value, str) and name in ("node_id", "cluster_id", "storage", "consensus", "version")
-    }
+    texts = {name: value for name, value in status.items() if isinstance(value, str) and name in _INFO_FIELDS}
     yield InfoMetricFamily("raftkv_node", "Text fields of the node's status", value=texts)
     roles = GaugeMetricFamily("raftkv_node_role", "1 for the role that the node has", labels=["role"])
     roles.add_metric([str(status.get("role"))], 1)
     yield roles
-    findings = GaugeMetricFamily("raftkv_node_findings", "What `raftkv doctor` reports", labels=["check", "severity"])
-    alerting = (each for each in status.get("findings", ()) if each.get("listed_in") != "warnings")
-    for labels, count in Counter((each["check"], each["severity"]) for each in alerting).items():
-        findings.add_metric(labels, count)
+    yield _findings_metric(status.get("findings", ()))
+    # A non-voting observer that is partitioned would raise an alert for each voter.
+    if status.get("role") != "observer":
+        yield from _member_metrics(status.get("members", ()))
 
-    yield findings
-    if status.get("role") != "observer":  # a partitioned observer would raise an alert for each voter
-        yield from _members(status.get("members", ()))
-
-    yield from _limited_names(status.get("limited_names", ()))
+    yield from _limited_user_metrics(status.get("limited_names", ()))
     for path, number in _numbers(status):
-        # Prometheus expects the suffix `_total` on counters.
-        kind = CounterMetricFamily if path.endswith("_total") else GaugeMetricFamily
-        yield kind(f"raftkv_node_{path}", f"{path} of /v1/status", number)
+        family_class = CounterMetricFamily if path.endswith("_total") else GaugeMetricFamily
+        yield family_class(f"raftkv_node_{path}", f"{path} of /v1/status", number)
+
+
+def _findings_metric(findings: Iterable[Mapping[str, Any]]) -> Any:
+    """Return a gauge that counts the health checks' findings, except those listed among the status's warnings."""
+    from prometheus_client.metrics_core import GaugeMetricFamily  # noqa: PLC0415
+
+    family = GaugeMetricFamily("raftkv_node_findings", "What `raftkv doctor` reports", labels=["check", "severity"])
+    alerting = (finding for finding in findings if finding.get("listed_in") != "warnings")
+    for labels, count in Counter((finding["check"], finding["severity"]) for finding in alerting).items():
+        family.add_metric(labels, count)
+    return family
 
 
 async def quota_metrics(store: DataStore) -> list[Any]:
@@ -73,58 +80,68 @@ async def quota_metrics(store: DataStore) -> list[Any]:
 
     try:
         quotas = await store.quotas(level="stale", timeout_s=QUOTAS_TIMEOUT_S)
-    except RequestError:  # the other metrics say why
+    except RequestError:
+        # The other metrics must still be served, and they show the cause.
         return []
 
     used = GaugeMetricFamily("raftkv_quota_used", "Keys or bytes below a quota's prefix", labels=["prefix", "unit"])
     limits = GaugeMetricFamily("raftkv_quota_limit", "Keys or bytes that a quota allows", labels=["prefix", "unit"])
-    for each in quotas:
-        prefix = each.prefix.replace(b"\\", b"\\\\").decode(errors="backslashreplace")  # no two labels may be equal
-        for unit, number, most in (("keys", each.keys, each.keys_max), ("bytes", each.used_bytes, each.bytes_max)):
-            used.add_metric([prefix, unit], number)
-            if most is not None:
-                limits.add_metric([prefix, unit], most)
+    for quota in quotas:
+        # Backslashes are doubled, so that an escaped byte cannot give two prefixes the same label.
+        prefix = quota.prefix.replace(b"\\", b"\\\\").decode(errors="backslashreplace")
+        used.add_metric([prefix, "keys"], quota.keys)
+        used.add_metric([prefix, "bytes"], quota.used_bytes)
+        if quota.keys_max is not None:
+            limits.add_metric([prefix, "keys"], quota.keys_max)
+        if quota.bytes_max is not None:
+            limits.add_metric([prefix, "bytes"], quota.bytes_max)
 
     return [family for family in (used, limits) if family.samples]
 
 
-def _members(members: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
-    """Yield Prometheus gauges of each member's replication lag and reachability, as this node sees them.
+def _member_metrics(members: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
+    """Yield Prometheus gauges of each member's replication lag and reachability, where this node knows them.
 
-    Unknown values are left out.
+    Non-voting observers get their own gauges, so that alerts on members do not fire for them.
     """
     from prometheus_client.metrics_core import GaugeMetricFamily  # noqa: PLC0415
 
+    members_by_kind = {
+        "member": [member for member in members if member.get("role") != "observer"],
+        "observer": [member for member in members if member.get("role") == "observer"],
+    }
     for field, help_text in (
         ("lag", "Log entries that a member lacks; known only on the leader"),
         ("reachable", "Whether this node can reach the member"),
     ):
-        for kind, is_observer in (("member", False), ("observer", True)):  # alerts on members spare observers
+        for kind, members_of_kind in members_by_kind.items():
             family = GaugeMetricFamily(f"raftkv_node_{kind}_{field}", help_text, labels=["member"])
-            for member in members:
-                if member.get(field) is not None and (member.get("role") == "observer") == is_observer:
+            for member in members_of_kind:
+                if member.get(field) is not None:
                     family.add_metric([str(member["node_id"])], float(member[field]))
             if family.samples:
                 yield family
 
 
-def _limited_names(names: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
-    """Yield per-user metrics for users with limits. An admin chose those users, so label cardinality is bounded."""
+def _limited_user_metrics(users: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
+    """Yield the limits and the usage of each user with limits. An admin chose those, so cardinality is bounded."""
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily  # noqa: PLC0415
 
-    if not names:
+    if not users:
         return
     limits = GaugeMetricFamily("raftkv_name_limit", "A limit of a user", labels=["name", "kind"])
-    for each in names:
-        for kind, most in each["limits"].items():
-            limits.add_metric([each["name"], kind], most)
-
+    for user in users:
+        for kind, limit in user["limits"].items():
+            limits.add_metric([user["name"], kind], limit)
     yield limits
-    for field in [field for field in names[0] if field not in ("name", "limits")]:
+
+    # All users have the same fields.
+    usage_fields = [field for field in users[0] if field not in ("name", "limits")]
+    for field in usage_fields:
         family_class = CounterMetricFamily if field.endswith("_total") else GaugeMetricFamily
         family = family_class(f"raftkv_name_{field}", f"{field} of a user with a limit", labels=["name"])
-        for each in names:
-            family.add_metric([each["name"]], each[field])
+        for user in users:
+            family.add_metric([user["name"]], user[field])
         yield family
 
 

@@ -16,7 +16,6 @@ import asyncio
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from itertools import chain
 from typing import Any, Final
 
 from raftkv_core import commands
@@ -29,7 +28,7 @@ from raftkv_server.frontend.paging import above, read_page
 
 __all__ = ["RevertPart", "find_change", "plan_revert", "revert_command"]
 
-_GUARDS_MAX: Final = TXN_OPERATIONS_MAX - 1
+_KEY_COMPARES_MAX: Final = TXN_OPERATIONS_MAX - 1
 """Maximum single-key compares in a revert transaction, leaving one for the compare of the whole range."""
 _ENCODING_BYTES: Final = 32
 """Upper bound on the encoded size of a compare or an operation, excluding its key, value and attributes."""
@@ -37,7 +36,7 @@ _CHANGE_BYTES: Final = CHANGE_OVERHEAD + CHANGE_HEAD.size
 """History bytes per change, excluding the key and the replaced value."""
 _REPLACING_BYTES: Final = 110
 """Upper bound on the extra history bytes if the key exists, besides the value and the attributes."""
-_WRITTEN_BYTES_MAX: Final = COMMAND_BYTES_MAX - (_GUARDS_MAX + 4) * (KEY_BYTES_MAX + _ENCODING_BYTES)
+_WRITTEN_BYTES_MAX: Final = COMMAND_BYTES_MAX - (_KEY_COMPARES_MAX + 4) * (KEY_BYTES_MAX + _ENCODING_BYTES)
 """Maximum bytes that one revert transaction writes.
 
 Leaves space for the compares of single keys. A store with long keys or large values needs none of them, because it
@@ -92,12 +91,12 @@ async def plan_revert(
     This node must have reached `revision`. Raises Compacted.
     """
     part = RevertPart(to, revision, start, end)
-    await _compare(part, _Rows(store, part, revision, timeout_s), _Rows(store, part, to, timeout_s))
+    await _diff_revisions(part, _Cursor(store, part, revision, timeout_s), _Cursor(store, part, to, timeout_s))
     part.room = await store.history_room(to, timeout_s=timeout_s)
     return part
 
 
-class _Rows:
+class _Cursor:
     """A paging cursor over the key range being reverted, at one revision."""
 
     def __init__(self, store: DataStore, part: RevertPart, revision: int, timeout_s: float | None) -> None:
@@ -121,46 +120,60 @@ class _Rows:
         return self._rows.popleft()[1] if self._rows and self._rows[0][0] == key else None
 
 
-async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
-    """Diff the two revisions into `part`, stopping before the first key that does not fit one transaction."""
-    examined = examined_bytes = written_bytes = replaced_bytes = 0
+async def _diff_revisions(part: RevertPart, current: _Cursor, older: _Cursor) -> None:
+    """Record in `part` how the keys differ between two revisions, until one transaction could revert no more.
+
+    Keys with a lease are not reverted. Each run of them is recorded as a gap, which the transaction does not check
+    for concurrent writes.
+    """
+    examined_keys = examined_bytes = written_bytes = replaced_bytes = 0
     gap_start = part.start
     is_in_gap = False
-    while keys := [key for key in (await current.next_key(), await older.next_key()) if key is not None]:
-        key = min(keys)
+    while True:
+        next_keys = [key for key in (await current.next_key(), await older.next_key()) if key is not None]
+        if not next_keys:
+            break
+        key = min(next_keys)
         now = current.take(key)
         old = older.take(key)
         differs = _content(now) != _content(old)
         is_leased = any(record and record.lease for record in (now, old))
-        is_changed = differs and not is_leased
-        examined += 1
-        examined_bytes += _size(now) + _size(old)
-        if is_changed:  # the space reserved for compares assumes short keys
-            written_bytes += len(key) + max(0, len(key) - KEY_BYTES_MAX) + _size(old) + _ENCODING_BYTES
-            replaced_bytes += _size(now)
+        needs_write = differs and not is_leased
 
-        changes = len(part.changes) + 1 if is_changed else len(part.changes)
-        writes_too_much = is_changed and part.changes and written_bytes > _WRITTEN_BYTES_MAX
-        is_too_large = changes > _GUARDS_MAX or writes_too_much or replaced_bytes > _REPLACED_BYTES_MAX
-        if is_too_large or examined > _EXAMINED_KEYS_MAX or examined_bytes > _EXAMINED_BYTES_MAX:
+        examined_keys += 1
+        examined_bytes += _size(now) + _size(old)
+        is_write_over_limit = False
+        if needs_write:
+            # The space that is reserved for the key's compare assumes a short key.
+            compare_excess_bytes = max(0, len(key) - KEY_BYTES_MAX)
+            written_bytes += len(key) + compare_excess_bytes + _size(old) + _ENCODING_BYTES
+            replaced_bytes += _size(now)
+            # The first write may exceed the limit on written bytes, or a large value could never be reverted.
+            is_write_over_limit = (
+                len(part.changes) >= _KEY_COMPARES_MAX
+                or (bool(part.changes) and written_bytes > _WRITTEN_BYTES_MAX)
+                or replaced_bytes > _REPLACED_BYTES_MAX
+            )
+        if is_write_over_limit or examined_keys > _EXAMINED_KEYS_MAX or examined_bytes > _EXAMINED_BYTES_MAX:
             part.end = key
             part.more = True
             break
 
-        # A run of leased keys forms a gap, which ends at the next key without a lease.
         if is_leased:
+            is_in_gap = True
             if differs:
                 part.leased.append(key)
-        else:
-            if is_in_gap:
-                part.gaps.append((gap_start, key))
-            gap_start = key + b"\0"
-            if is_changed:
-                part.changes.append((key, now, old))
-            elif now is not None and len(part.untouched) < _GUARDS_MAX:
-                part.untouched.append((key, now.mod_revision))
+            continue
 
-        is_in_gap = is_leased
+        if is_in_gap:
+            part.gaps.append((gap_start, key))
+            is_in_gap = False
+        gap_start = key + b"\0"
+        if needs_write:
+            part.changes.append((key, now, old))
+        elif now is not None and len(part.untouched) < _KEY_COMPARES_MAX:
+            # The transaction may compare unchanged keys too, to notice if one is deleted meanwhile.
+            part.untouched.append((key, now.mod_revision))
 
     if is_in_gap:
         part.gaps.append((gap_start, part.end))
@@ -207,7 +220,7 @@ async def _is_skipped_for_lease(store: DataStore, change: Change, to: int) -> bo
         return False
     if change.previous and change.record:
         return True
-    # a revert would recreate a missing key from this record
+    # A revert would recreate a missing key from its old record.
     old, _info = await store.get(change.key, level="stale", revision=to)
     return old is None or bool(old.lease)
 
@@ -217,39 +230,14 @@ async def revert_command(store: Store, part: RevertPart, idempotency_key: bytes 
 
     Its compares fail if a key changed after `find_change`.
     """
-    is_strict = (await store.status())["format"] >= _STRICT_FORMAT  # only an admin may raise the format
-    return await asyncio.to_thread(_transaction, part, idempotency_key, is_strict=is_strict)
+    # The store's format is checked, because only an admin may raise it to one with strict transactions.
+    is_strict = (await store.status())["format"] >= _STRICT_FORMAT
+    return await asyncio.to_thread(_encode_transaction, part, idempotency_key, is_strict=is_strict)
 
 
-def _transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: bool) -> bytes:
-    """Build the revert transaction.
-
-    The transaction's compares detect writes made after `find_change` ran. Range compares detect new and changed keys,
-    and with `is_strict` also deleted keys. Without `is_strict`, single-key compares must detect the deletions.
-
-    Leased keys (`part.gaps`) can split the range into more ranges than a transaction can compare. So if there are
-    such gaps, each written key gets its own compare.
-    """
-
-    def compare_key(key: bytes, mod: int) -> commands.Compare:
-        if is_strict:
-            return commands.compare(key, Target.MOD, Operator.LESS, part.revision + 1)
-        return commands.compare(key, Target.MOD, Operator.EQUAL, mod)
-
-    if part.gaps:
-        guarded = [(key, now.mod_revision if now else 0) for key, now, _old in part.changes]
-    else:
-        guarded = [(key, now.mod_revision) for key, now, _old in part.changes if now is not None and not is_strict]
-
-    untouched = [] if is_strict else part.untouched
-    ranges = _ranges_between_gaps(part, untouched)[: TXN_OPERATIONS_MAX - len(guarded)]
-    guarded += untouched[: TXN_OPERATIONS_MAX - len(guarded) - len(ranges)]
-
-    compares = [compare_key(key, mod) for key, mod in guarded]
-    compares += [
-        commands.compare(start or b"\0", Target.MOD, Operator.LESS, part.revision + 1, end=end or b"")
-        for start, end in ranges
-    ]
+def _encode_transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: bool) -> bytes:
+    """Encode the transaction that restores the old records of `part`, unless its keys were written meanwhile."""
+    compares = _conflict_compares(part, is_strict=is_strict)
     operations = [
         commands.op_delete(key) if old is None else commands.op_put(key, old.value, attributes=_attributes(old))
         for key, _now, old in part.changes
@@ -257,25 +245,69 @@ def _transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: 
     return commands.txn(compares, operations, idempotency_key=idempotency_key, is_strict=is_strict)
 
 
+def _conflict_compares(part: RevertPart, *, is_strict: bool) -> list[commands.Compare]:
+    """Return as many compares as fit into a transaction, which fail if a key was written after `part.revision`.
+
+    A compare of a range detects new and changed keys. Only in a strict transaction does it detect deleted keys too;
+    otherwise that takes a compare of each key's exact revision.
+    """
+    keys = _written_keys_to_compare(part, is_strict=is_strict)
+    untouched = [] if is_strict else part.untouched
+    ranges = _ranges_between_gaps(part, untouched)[: TXN_OPERATIONS_MAX - len(keys)]
+    keys += untouched[: TXN_OPERATIONS_MAX - len(keys) - len(ranges)]
+
+    next_revision = part.revision + 1
+    if is_strict:
+        compares = [commands.compare(key, Target.MOD, Operator.LESS, next_revision) for key, _revision in keys]
+    else:
+        compares = [commands.compare(key, Target.MOD, Operator.EQUAL, revision) for key, revision in keys]
+    # A compare cannot name an empty key, so b"\0" stands for the first key. An empty end means no upper bound.
+    compares += [
+        commands.compare(start or b"\0", Target.MOD, Operator.LESS, next_revision, end=end or b"")
+        for start, end in ranges
+    ]
+    return compares
+
+
+def _written_keys_to_compare(part: RevertPart, *, is_strict: bool) -> list[tuple[bytes, int]]:
+    """Return the reverted keys that need a compare of their own, each with its revision, or 0 if it is missing."""
+    if part.gaps:
+        # The gaps around leased keys can split the range into more ranges than a transaction can compare.
+        return [(key, now.mod_revision if now else 0) for key, now, _old in part.changes]
+    if is_strict:
+        # The compare of the whole range detects every write.
+        return []
+    # The compare of the whole range misses only the deletion of an existing key.
+    return [(key, now.mod_revision) for key, now, _old in part.changes if now is not None]
+
+
 def _ranges_between_gaps(part: RevertPart, untouched: list[tuple[bytes, int]]) -> list[tuple[bytes, bytes | None]]:
-    """Return the key ranges that a revert transaction checks for concurrent writes: those without leased keys.
+    """Return the key ranges that a revert checks for concurrent writes: all of `part` but its gaps of leased keys.
 
     Only as many ranges are returned as fit into a command that also compares the keys in `untouched`.
     """
     if not part.gaps:
         return [(part.start, part.end)]
 
-    # Each changed key is in the command twice: in its compare, and in its write.
-    left_bytes = COMMAND_BYTES_MAX - 2 * KEY_BYTES_MAX - sum(len(key) + _ENCODING_BYTES for key, _mod in untouched)
-    left_bytes -= sum(2 * (len(key) + _ENCODING_BYTES) + _size(old) for key, _now, old in part.changes)
-
-    bounds = [part.start, *chain.from_iterable(part.gaps), part.end]  # in pairs, the ranges between the gaps
+    bytes_left = _bytes_left_for_ranges(part, untouched)
+    starts = [part.start, *(gap_end for _gap_start, gap_end in part.gaps)]
+    ends = [*(gap_start for gap_start, _gap_end in part.gaps), part.end]
     ranges = []
-    for start, end in zip(bounds[::2], bounds[1::2], strict=True):
-        if start is not None and start != end:
-            left_bytes = left_bytes - len(start) - len(end or b"") - _ENCODING_BYTES
-            if left_bytes < 0:
-                break
-            ranges.append((start, end))
+    for start, end in zip(starts, ends, strict=True):
+        # A start of None follows a gap that has no upper bound.
+        if start is None or start == end:
+            continue
+        bytes_left -= len(start) + len(end or b"") + _ENCODING_BYTES
+        if bytes_left < 0:
+            break
+        ranges.append((start, end))
 
     return ranges
+
+
+def _bytes_left_for_ranges(part: RevertPart, untouched: list[tuple[bytes, int]]) -> int:
+    """Return the space that a command has left after its writes and its compares of single keys."""
+    untouched_bytes = sum(len(key) + _ENCODING_BYTES for key, _revision in untouched)
+    # Each changed key is in the command twice: in its compare, and in its write.
+    changed_bytes = sum(2 * (len(key) + _ENCODING_BYTES) + _size(old) for key, _now, old in part.changes)
+    return COMMAND_BYTES_MAX - 2 * KEY_BYTES_MAX - untouched_bytes - changed_bytes

@@ -81,18 +81,25 @@ class Account:
         """When the client last read something, or fell behind."""
 
     def count(self, more_bytes: int, more_held_bytes: int) -> None:
-        """Adjust the connection's unread bytes and the unshared memory that they use, and enforce the budget."""
-        if more_bytes < 0 or not self.unread_bytes:
+        """Record that response bytes were queued (positive) or read by the client (negative), and enforce the budget.
+
+        `more_held_bytes` is the change in memory use, which leaves out chunks that are shared with other connections.
+        """
+        has_read = more_bytes < 0
+        was_caught_up = not self.unread_bytes
+        if has_read or was_caught_up:
+            # The time for which the client counts as stalled starts anew.
             self.read_at = monotonic()
+
+        budget = self.unread
         self.unread_bytes += more_bytes
-        unread = self.unread
-        unread.held_bytes += more_held_bytes
+        budget.held_bytes += more_held_bytes
         if not self.unread_bytes:
-            unread.behind.discard(self)
+            budget.behind.discard(self)
         elif more_bytes > 0:
-            unread.behind.add(self)
-            if unread.held_bytes > unread.bytes_max:
-                unread.enforce()
+            budget.behind.add(self)
+            if budget.held_bytes > budget.bytes_max:
+                budget.enforce()
 
 
 class Backlog:
@@ -107,22 +114,26 @@ class Backlog:
         """The queued chunks: `bytes` if shared with other connections, otherwise `bytearray`."""
 
     def add(self, data: bytes) -> None:
-        """Queue `data`. If that exceeds the worker's budget, any connection may be closed, including this one."""
-        pieces = self._pieces
-        unread = self._account.unread
-        length = len(data)
-        private_bytes = length
-        if length >= PIECE_BYTES and unread.held_bytes + length > unread.bytes_max * SHARED_ABOVE:
-            # Share whole chunks, counted from the end, because responses to different clients begin differently.
-            private_bytes %= PIECE_BYTES
+        """Queue `data`. If that exceeds the worker's budget, any connection may be closed, including this one.
 
+        When memory gets scarce, large data is cut into chunks, and equal chunks are shared between connections.
+        """
+        pieces = self._pieces
+        budget = self._account.unread
+        length = len(data)
+        should_share = length >= PIECE_BYTES and budget.held_bytes + length > budget.bytes_max * SHARED_ABOVE
+        # Chunks are counted from the end, because responses to different clients begin differently.
+        private_bytes = length % PIECE_BYTES if should_share else length
+
+        # A private chunk is a bytearray, and can be extended. A shared one is immutable bytes.
         if pieces and isinstance(pieces[-1], bytearray):
             pieces[-1] += data[:private_bytes]
         elif private_bytes:
             pieces.append(bytearray(data[:private_bytes]))
 
-        if private_bytes < length:
-            pieces += [unread.share(data[at : at + PIECE_BYTES]) for at in range(private_bytes, length, PIECE_BYTES)]
+        if should_share:
+            chunk_starts = range(private_bytes, length, PIECE_BYTES)
+            pieces += [budget.share(data[start : start + PIECE_BYTES]) for start in chunk_starts]
         self.size += length
         self._account.count(length, private_bytes)
 
@@ -130,7 +141,8 @@ class Backlog:
         """Dequeue and return between 1 and `bytes_max` bytes of response data. The queue must not be empty."""
         first = self._pieces.popleft()
         unshared = 0
-        if isinstance(first, bytes):  # a shared chunk: continue with a private copy, which counts for this account
+        # This chunk is shared, so continue with a private copy, which counts for this account.
+        if isinstance(first, bytes):
             self._account.unread.release(first)
             unshared = len(first)
             first = bytearray(first)

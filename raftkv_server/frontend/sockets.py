@@ -12,7 +12,7 @@ import logging
 import os
 import socket
 from contextlib import ExitStack
-from typing import Final
+from typing import Any, Final
 
 from raftkv_core.addresses import Address
 from raftkv_core.errors import ConfigError
@@ -27,41 +27,55 @@ _logger = logging.getLogger("raftkv.transport")
 
 
 def listen(name: str, bind: str, count: int = 1) -> list[socket.socket]:
-    """Create `count` sockets for one address. Raises ConfigError, which mentions `name`, if the address is in use or
-    unavailable."""
+    """Create `count` listening sockets for the address `bind`, one for each worker.
+
+    Raises ConfigError, which mentions the option `name`, if the address is in use or unavailable.
+    """
     address = Address.parse(bind)
     host = "0.0.0.0" if address.host in {"", "*"} else address.host  # noqa: S104 - requested by the configuration
     try:
         resolved = socket.getaddrinfo(host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        family, _, _, _, at = resolved[0]
+        family, _, _, _, socket_address = resolved[0]
         if count == 1:
-            return [socket.create_server(at[:2], family=family, backlog=BACKLOG)]
+            return [socket.create_server(socket_address[:2], family=family, backlog=BACKLOG)]
 
-        # First bind without SO_REUSEPORT: otherwise a second node could share the port unnoticed. The probe must not
-        # listen, because closing it would reset the clients that have connected.
-        with socket.socket(family) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if family == socket.AF_INET6:  # as in `create_server`
-                probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            probe.bind(at[:2])
-            at = probe.getsockname()
-
-        with ExitStack() as undo:
-            sockets = [undo.enter_context(_shared(family, at)) for _ in range(count)]
-            undo.pop_all()
+        free_address = _probe_address(family, socket_address)
+        with ExitStack() as close_on_error:
+            sockets = [close_on_error.enter_context(_listen_reusing_port(family, free_address)) for _ in range(count)]
+            close_on_error.pop_all()
         return sockets
     except OSError as error:
-        hint = "; another process listens there, choose another port" if error.errno == errno.EADDRINUSE else ""
-        why = error.strerror if isinstance(error, socket.gaierror) else os.strerror(error.errno or 0)
-        raise ConfigError(f"{name} = {bind!r}: {why}{hint}") from error
+        raise ConfigError(f"{name} = {bind!r}: {_describe_bind_error(error)}") from error
+
+
+def _probe_address(family: int, address: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Bind `address` briefly without SO_REUSEPORT, and return it with its actual port. Raises OSError if it is taken.
+
+    With SO_REUSEPORT, a second node could share the port unnoticed. The probe must not listen, because closing it
+    would reset the clients that have connected.
+    """
+    with socket.socket(family) as probe:
+        # These are the options that `socket.create_server` sets.
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6:
+            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        probe.bind(address[:2])
+        bound_address: tuple[Any, ...] = probe.getsockname()
+        return bound_address
+
+
+def _describe_bind_error(error: OSError) -> str:
+    hint = "; another process listens there, choose another port" if error.errno == errno.EADDRINUSE else ""
+    reason = error.strerror if isinstance(error, socket.gaierror) else os.strerror(error.errno or 0)
+    return f"{reason}{hint}"
 
 
 def listen_again(other: socket.socket) -> socket.socket:
     """Create another socket for the address of `other`, which must use SO_REUSEPORT."""
-    return _shared(other.family, other.getsockname())
+    return _listen_reusing_port(other.family, other.getsockname())
 
 
-def _shared(family: int, at: tuple[str, int]) -> socket.socket:
+def _listen_reusing_port(family: int, at: tuple[str, int]) -> socket.socket:
     return socket.create_server(at[:2], family=family, backlog=BACKLOG, reuse_port=True)
 
 

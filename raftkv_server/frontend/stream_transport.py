@@ -164,18 +164,19 @@ class StreamTransport(SecuredTransport):
         """Stop accepting, close idle connections and watches, and give running requests `deadline_s` to finish."""
         self._stopping = True
         await self._acceptor.stop()
-        busy = [client.task for client in self._clients if client.busy]
-        others = [*self._tasks, *(client.task for client in self._clients if not client.busy)]
-        for task in others:
+        request_tasks = [client.task for client in self._clients if client.busy]
+        other_tasks = [*self._tasks, *(client.task for client in self._clients if not client.busy)]
+        for task in other_tasks:
             task.cancel()
 
-        if busy:
-            await asyncio.wait(busy, timeout=deadline_s)
-        for task in busy:
+        if request_tasks:
+            await asyncio.wait(request_tasks, timeout=deadline_s)
+        for task in request_tasks:
             task.cancel()
 
-        await asyncio.gather(*busy, *others, return_exceptions=True)
-        for client in self._clients:  # their tasks were cancelled before they began
+        await asyncio.gather(*request_tasks, *other_tasks, return_exceptions=True)
+        # A task that was cancelled before it started has not closed its connection.
+        for client in self._clients:
             client.writer.transport.abort()
         await self._access.close()
 
@@ -186,7 +187,8 @@ class StreamTransport(SecuredTransport):
         assert isinstance(client, Client)
         client.writer = writer
         client.forget = self._forget
-        if self._stopping:  # the kernel had accepted it before the listener was closed
+        # The kernel may have accepted this connection before the listener was closed.
+        if self._stopping:
             writer.transport.abort()
             return
 
@@ -195,7 +197,8 @@ class StreamTransport(SecuredTransport):
             self._refuse(writer, Overloaded(f"too many clients ({self._connections_max}); retry later"))
             return
 
-        if is_stale:  # only the protocol knows which requests are writes
+        # Only the protocol knows which requests are writes, so a stale connection is refused as a whole.
+        if is_stale:
             self._refuse(writer, PauseDetector.refusal())
             return
 
@@ -208,7 +211,8 @@ class StreamTransport(SecuredTransport):
     def _refuse(self, writer: asyncio.StreamWriter, error: RequestError) -> None:
         writer.write(self.failure(error))
         writer.close()
-        if writer.get_extra_info("sslcontext") is not None:  # TLS waits for the client to close its side too
+        # Closing TLS waits for the client to close its side too.
+        if writer.get_extra_info("sslcontext") is not None:
             asyncio.get_running_loop().call_later(LINGER_S, writer.transport.abort)
 
     async def _serve(self, client: Client) -> None:
@@ -219,15 +223,18 @@ class StreamTransport(SecuredTransport):
                 try:
                     request = await self.read(client)
                 except asyncio.IncompleteReadError:
+                    # The client has disconnected.
                     break
                 except Exception as error:  # noqa: BLE001 - a protocol may raise anything for malformed data
                     await client.send(self.failure(self._malformed_request_error(error)))
                     break
 
                 if request is None:
+                    # The protocol wants the connection closed.
                     break
                 await self._respond(client, request)
 
+            # Give the client a limited time to read the last response.
             client.writer.close()
             client.deadline = asyncio.get_running_loop().time() + self.settings.write_timeout_s
             with suppress(OSError):
@@ -242,12 +249,17 @@ class StreamTransport(SecuredTransport):
         return InvalidRequest(f"malformed request, or more than {self.request_bytes_max} bytes", code="malformed")
 
     async def _respond(self, client: Client, request: Any) -> None:
-        """Authenticate one request, and send its response or error. A stream is authenticated for each part."""
+        """Authenticate one request, and send its response or error.
+
+        A response is either bytes or a watch, which is an endless stream. The client is authenticated again before
+        each part of a stream, so that revoked access ends it.
+        """
         client.busy = True
         client.deadline = None
         self.figures["requests_total"] += 1
         try:
             token = self.token(request)
+            # A request without a token uses the last one that was sent on this connection.
             if token is not None:
                 client.token = token
 
@@ -258,9 +270,10 @@ class StreamTransport(SecuredTransport):
                 await client.send(response)
                 return
             if client.has_left:
+                # Only a disconnect ends a watch, and this client's disconnect has already happened.
                 return
 
-            # The response is a stream, so the connection now counts as a watch.
+            # A stop waits for busy connections, but cancels watches.
             client.busy = False
             client.watches = True
             async for part in response:

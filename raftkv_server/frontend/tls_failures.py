@@ -82,7 +82,7 @@ class FailureLog:
         self._unlogged: Counter[str] = Counter()
 
     def log(self, error: ssl.SSLError, address: str, now: float) -> None:
-        reason = _reason(error)
+        reason = _describe_tls_error(error)
         if now < self._quiet_until.get(reason, now):
             self._unlogged[reason] += 1
             return
@@ -92,7 +92,7 @@ class FailureLog:
         _logger.warning("TLS handshake with %s failed: %s%s", address, reason, others)
 
 
-def _reason(error: ssl.SSLError) -> str:
+def _describe_tls_error(error: ssl.SSLError) -> str:
     """Describe a TLS error. The text never includes client input, so the number of distinct texts is small."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the client's certificate was refused: {error.verify_message}"
@@ -101,5 +101,8 @@ def _reason(error: ssl.SSLError) -> str:
         return "the client sent no certificate, and tls_client_ca_file requires one"
     if reason == "http request":
         return "the client sent plain HTTP; use https://"
-    _, is_alert, alert = reason.partition("alert ")
-    return f"the client gave up with the alert '{alert}'; it may not trust tls_cert_file" if is_alert else reason
+    if "alert " in reason:
+        # OpenSSL reports an alert from the peer as, for example, "tlsv1 alert unknown ca".
+        _, _, alert = reason.partition("alert ")
+        return f"the client gave up with the alert '{alert}'; it may not trust tls_cert_file"
+    return reason

@@ -548,20 +548,25 @@ class _GetBatcher:
         task.add_done_callback(self._tasks.discard)
 
     async def _fetch(self, level: Level, timeout_s: float, pending: list[_PendingGet]) -> None:
-        """Request the rows of the pending gets from the node, and complete their futures."""
+        """Request a batch of keys from the node, and complete each get's future with its record or the error.
+
+        A future that is already done was cancelled by its caller, and is skipped.
+        """
         deadline = self._loop.time() + timeout_s
-        count = len(pending)
+        batch_size = len(pending)
         try:
             while pending:
                 keys = [key for key, _future in pending]
-                info, rows = await self._get_rows(keys, level, max(0.001, deadline - self._loop.time()))
+                time_left_s = max(0.001, deadline - self._loop.time())
+                info, rows = await self._get_rows(keys, level, time_left_s)
                 for (_key, future), row in zip(pending, rows, strict=False):
                     if not future.done():
                         future.set_result((None if row is None else decode_record(row), info))
-                pending = pending[len(rows) :]  # request the rows that did not fit into this response
+                # A response is limited in size, so it may cover only the first keys.
+                pending = pending[len(rows) :]
         except Exception as error:  # noqa: BLE001 - every waiting reader gets the error
             for _key, future in pending:
                 if not future.done():
                     future.set_exception(copy_error(error))
         finally:
-            self._waiting -= count
+            self._waiting -= batch_size

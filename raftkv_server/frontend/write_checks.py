@@ -41,7 +41,7 @@ REASON_CHARACTERS_MAX: Final = 1_000
 CONCURRENT_PUTS_MAX: Final = 64
 """Maximum number of a transaction's puts that are checked concurrently."""
 
-_ENDS_WITH_LEASE: Final = re.compile(rb"/[0-9a-f]{1,16}\Z")
+_ENDS_WITH_LEASE_ID: Final = re.compile(rb"/[0-9a-f]{1,16}\Z")
 
 _logger = logging.getLogger("raftkv.transport")
 
@@ -106,36 +106,50 @@ class WriteChecks:
         return self.submit(Command(command[inner:], command[:inner]), timeout_s)
 
     async def submit(self, command: Command, timeout_s: float | None) -> Outcome:
-        """Run the validation plugins on a command, and propose it if they accept it."""
-        began = boottime()
-        timeout_s = self._timeout_s if timeout_s is None else timeout_s
+        """Run the validation plugins on a command, and propose it if they accept it.
+
+        A plugin may keep its rules in keys of the store. A change of those returns only when all workers apply it.
+        """
+        started_at = boottime()
+        if timeout_s is None:
+            timeout_s = self._timeout_s
         user = user_of(split_user(command.head)[0])
-        sent = command.head + command.data
+        encoded = command.head + command.data
         writes, rule_writes = self._writes_of(command)
 
-        # Changes of the checks' own rules have extra conditions, and must reach all workers before they return.
         refusal = None
         changes_rules = False
-        for name, its_writes in rule_writes.items():
-            if user and refusal is None:
-                refusal = await self._refuse_user(name, user)
-            if refusal is None and await self._changes_rules(name, its_writes):
-                refusal = await self._refuse_rules(name, its_writes)
-                changes_rules = True
-
+        if rule_writes:
+            refusal, changes_rules = await self._check_rule_writes(user, rule_writes)
         if writes and refusal is None:
-            refusal = await self._refuse_writes(user, writes, began, timeout_s)
+            refusal = await self._check_writes(user, writes, started_at, timeout_s)
 
-        # etcd's transport makes an empty store's first revision with a key that it deletes again. Let that pass.
-        if refusal is not None and not (is_put_then_delete(command.operation) and await self._is_empty()):
-            return await self._refuse(refusal, sent, command.idempotency_key, timeout_s)
+        if refusal is not None:
+            # etcd's transport creates an empty store's first revision with a key that it deletes again.
+            is_etcd_bootstrap = is_put_then_delete(command.operation) and await self._is_store_empty()
+            if not is_etcd_bootstrap:
+                return await self._refuse_or_replay(refusal, encoded, command.idempotency_key, timeout_s)
 
         # Round down to tenths of a second, because only commands with equal timeouts are sent together.
-        spent_s = int((boottime() - began) * 10) / 10
-        outcome = await self._send(sent, timeout_s=timeout_s - spent_s)
+        spent_s = int((boottime() - started_at) * 10) / 10
+        outcome = await self._send(encoded, timeout_s=timeout_s - spent_s)
         if outcome.status == Status.OK and changes_rules:
             await self._rules.spread()
         return outcome
+
+    async def _check_rule_writes(
+        self, user: str, rule_writes: Mapping[str, Sequence[KeyOperation]]
+    ) -> tuple[RequestError | None, bool]:
+        """Check the writes to each plugin's stored rules; return the first refusal, and whether any rule changes."""
+        changes_rules = False
+        for name, writes in rule_writes.items():
+            refusal = await self._check_is_admin(name, user) if user else None
+            if refusal is None and await self._changes_rules(name, writes):
+                changes_rules = True
+                refusal = await self._check_rule_change(name, writes)
+            if refusal is not None:
+                return refusal, changes_rules
+        return None, changes_rules
 
     async def preview(self, command: Command, timeout_s: float | None) -> list[str]:
         """Run the validation plugins (write checks) on `command` without proposing it, and return their names.
@@ -144,7 +158,7 @@ class WriteChecks:
         """
         user = user_of(split_user(command.head)[0])
         writes = self._writes_of(command)[0]
-        refusal = await self._refuse_writes(user, writes, boottime(), timeout_s or self._timeout_s)
+        refusal = await self._check_writes(user, writes, boottime(), timeout_s or self._timeout_s)
         if refusal:
             raise refusal
         return [*self._checks]
@@ -165,36 +179,40 @@ class WriteChecks:
             writes = [each for each in writes if isinstance(each, KeyWrite)]
         return writes, rule_writes
 
-    async def _is_empty(self) -> bool:
+    async def _is_store_empty(self) -> bool:
         return not (await self._store.get_many([]))[1].revision
 
-    async def _refuse(self, refusal: RequestError, command: bytes, key: bytes | None, timeout_s: float) -> Outcome:
-        """Reject a command for good, or return the result of an earlier attempt that was applied.
+    async def _refuse_or_replay(
+        self, refusal: RequestError, command: bytes, idempotency_key: bytes | None, timeout_s: float
+    ) -> Outcome:
+        """Raise `refusal`, unless `command` is a retry whose earlier attempt was applied; then return that outcome.
 
-        An empty transaction first consumes the idempotency key, so that an attempt still in flight can never be
-        applied.
+        To find out, this sends an empty transaction with the same idempotency key. If the key was unused, that
+        consumes it, so that an attempt still in flight can never be applied.
         """
-        if key is None or refusal.retryable:
+        if idempotency_key is None or refusal.retryable:
             raise refusal
-        empty = as_principal(split_user(command)[0], commands.txn([], [], idempotency_key=key))
-        outcome = await self._send(empty, timeout_s=timeout_s)
-        if outcome.status == Status.OK:
+        principal = split_user(command)[0]
+        probe = as_principal(principal, commands.txn([], [], idempotency_key=idempotency_key))
+        probe_outcome = await self._send(probe, timeout_s=timeout_s)
+        if probe_outcome.status == Status.OK:
             raise refusal
-        if outcome.status != Status.IDEMPOTENCY_MISMATCH:
-            return outcome
+        was_key_used_before = probe_outcome.status == Status.IDEMPOTENCY_MISMATCH
+        if not was_key_used_before:
+            # The probe itself failed, so the caller gets that failure.
+            return probe_outcome
 
         try:
-            remembered = await self._recall(command)
+            earlier_outcome = await self._recall(command)
         except RequestError:
-            remembered = None
-
-        if remembered is None:
+            earlier_outcome = None
+        if earlier_outcome is None:
             raise OutcomeUnknown(f"an earlier attempt may have been applied; this retry was refused: {refusal}")
-        return remembered
+        return earlier_outcome
 
     # ---------------------------------------------------------------- rules
 
-    async def _refuse_user(self, name: str, user: str) -> RequestError | None:
+    async def _check_is_admin(self, name: str, user: str) -> RequestError | None:
         """Return an error unless `user` is an admin: only admins may change the rules of a write-validation plugin.
 
         If the user loses that permission meanwhile, the state machine rejects the command.
@@ -216,7 +234,7 @@ class WriteChecks:
             (await self._store.range(prefix, end_of(prefix), limit=1, keys_only=True)).rows
         )
 
-    async def _refuse_rules(self, name: str, writes: Sequence[KeyOperation]) -> RequestError | None:
+    async def _check_rule_change(self, name: str, writes: Sequence[KeyOperation]) -> RequestError | None:
         """Return an error if a check's rules may not be changed this way or now; otherwise None.
 
         A rule must not have a lease, whose expiry would remove it, and may change only while every member runs the
@@ -248,56 +266,54 @@ class WriteChecks:
 
     # ---------------------------------------------------------------- puts and deletes
 
-    async def _refuse_writes(
-        self, user: str, writes: Sequence[KeyOperation], began: float, timeout_s: float
+    async def _check_writes(
+        self, user: str, writes: Sequence[KeyOperation], started_at: float, timeout_s: float
     ) -> RequestError | None:
-        """Run the write checks on each write, and return the first rejection, or None."""
+        """Run the validation plugins on each write that they may cover, and return the first refusal, or None."""
         try:
-            await self._rules.renew(began, timeout_s)
+            await self._rules.renew(started_at, timeout_s)
         except asyncio.TimeoutError:
             raise Unavailable("the rules of the write checks could not be read in time; retry") from None
 
         prefixes = self._rules.prefixes
-        deadline = began + timeout_s
+        deadline = started_at + timeout_s
         validations = []
         for write in writes:
-            is_covered = write.is_range() or write.key.startswith(prefixes[bisect_right(prefixes, write.key) - 1])
-            if not is_covered:
+            # The prefixes are sorted and none contains another, so only the last one up to the key can match it.
+            may_be_covered = write.is_range() or write.key.startswith(prefixes[bisect_right(prefixes, write.key) - 1])
+            if not may_be_covered:
                 continue
             if isinstance(write, KeyWrite):
                 validations.append(partial(self._check_put, user, write, deadline))
             else:
                 validations.append(partial(self._check_delete, user, write, deadline))
-
-        if len(validations) == 1:
-            return await validations[0]()
-
-        for at in range(0, len(validations), CONCURRENT_PUTS_MAX):
-            some = [validate() for validate in validations[at : at + CONCURRENT_PUTS_MAX]]
-            refusal = next(filter(None, await asyncio.gather(*some)), None)
-            if refusal:
-                return refusal
-
-        return None
+        return await _first_refusal(validations)
 
     async def _check_put(self, user: str, put: KeyWrite, deadline: float) -> RequestError | None:
-        """Return the first refusal of a put by the checks that cover its key. A lock's claim needs no check."""
+        """Return the first refusal of a put by the validation plugins that cover its key, or None.
+
+        Taking a lock needs no validation. It puts a claim: a key without data, which is named after its lease.
+        """
         key = put.key
         value = put.new_value()
         lease = put.named_lease()
         if value is not None and is_bare_claim(key, value, lease):
+            # A put that only looks like a claim must not empty an ordinary key, and make it expire with the lease.
             record, _info = await self._store.get(key, timeout_s=max(0.001, deadline - boottime()))
-            if record is None or record.lease == lease:  # any other key would be emptied, and expire with the lease
+            if record is None or record.lease == lease:
                 return None
 
         for name, check in self._checks.items():
-            is_its_rule = check.rules_prefix and key.startswith(check.rules_prefix)
-            if not (is_its_rule or key.startswith(self._rules.keys[name])):
+            holds_rule_of_check = check.rules_prefix and key.startswith(check.rules_prefix)
+            is_covered = holds_rule_of_check or key.startswith(self._rules.keys[name])
+            if not is_covered:
                 continue
             if value is None:
+                # The new value is not known until the write is applied, so it cannot be validated.
                 return _refusal(name, key, put.unchecked_reason)
             if name in self._rules.broken and self._holds_only_rules(key, key + b"\0"):
-                continue  # so that an admin can correct the broken rule
+                # A plugin whose rules do not load refuses everything, but an admin must be able to correct them.
+                continue
             refusal = await self._run_check(name, key, partial(check.check, user, key, value), deadline)
             if refusal:
                 return refusal
@@ -305,19 +321,26 @@ class WriteChecks:
         return None
 
     async def _check_delete(self, user: str, delete: KeyOperation, deadline: float) -> RequestError | None:
-        """Return the first refusal of a delete by the checks that cover it. A lock's release needs no check."""
+        """Return the first refusal of a delete by the validation plugins that cover its keys, or None.
+
+        Deleting the plugins' own stored rules needs no validation, and neither does releasing a lock.
+        """
         start, end = delete.bounds()
-        keys = self._rules.keys
-        names = [name for name in self._delete_checks if any(_writes_below(each, delete) for each in keys[name])]
-        if not names or self._holds_only_rules(start, end):
+        prefixes_of = self._rules.keys
+        covering_checks = [
+            name for name in self._delete_checks if any(_writes_below(prefix, delete) for prefix in prefixes_of[name])
+        ]
+        if not covering_checks or self._holds_only_rules(start, end):
             return None
 
-        if not delete.is_range() and _ENDS_WITH_LEASE.search(start):  # it may be the release of a lock
+        may_release_lock = not delete.is_range() and _ENDS_WITH_LEASE_ID.search(start)
+        if may_release_lock:
             record, _info = await self._store.get(start)
-            if record is not None and is_bare_claim(start, record.value, record.lease):
+            releases_lock = record is not None and is_bare_claim(start, record.value, record.lease)
+            if releases_lock:
                 return None
 
-        for name in names:
+        for name in covering_checks:
             validate = partial(self._checks[name].check_delete, user, start, end)
             refusal = await self._run_check(name, start, validate, deadline)
             if refusal:
@@ -331,7 +354,10 @@ class WriteChecks:
     async def _run_check(
         self, name: str, key: bytes, validate: Callable[[], Awaitable[str]], deadline: float
     ) -> RequestError | None:
-        """Call one check. Returns its refusal, an error if it failed or timed out, or None."""
+        """Call the validation plugin `name`, whose `validate` returns a reason to refuse the write, or "" to accept.
+
+        Returns None if it accepts. If it refuses, fails or times out, returns the error for the client.
+        """
         if name in self._rules.broken:
             return Refused(
                 f"write check {name!r} cannot load its rules, so nothing was written; an admin must correct those "
@@ -343,7 +369,8 @@ class WriteChecks:
             reason = await asyncio.wait_for(validate(), deadline - boottime())
             if not isinstance(reason, str):
                 raise TypeError(f'a write check must return a reason or "", not {reason!r}')
-        except asyncio.TimeoutError:  # perhaps because of other callers' values
+        except asyncio.TimeoutError:
+            # Other callers' values may have kept the plugin busy, so this error is retryable.
             what = f"write check {name!r} timed out for {_quoted(key)}"
             _logger.warning("%s", what)
             return Unavailable(f"{what}, so nothing was written; retry", code="check_late")
@@ -353,6 +380,20 @@ class WriteChecks:
             return Refused(f"{what}, so nothing was written; see the node's log", code="check_failed")
 
         return _refusal(name, key, reason) if reason else None
+
+
+async def _first_refusal(validations: Sequence[Callable[[], Awaitable[RequestError | None]]]) -> RequestError | None:
+    """Run the validations in concurrent batches, and return the first refusal, or None."""
+    if len(validations) == 1:
+        # A single validation does not need the task that `gather` would create.
+        return await validations[0]()
+
+    for batch_start in range(0, len(validations), CONCURRENT_PUTS_MAX):
+        batch = validations[batch_start : batch_start + CONCURRENT_PUTS_MAX]
+        for refusal in await asyncio.gather(*(validate() for validate in batch)):
+            if refusal:
+                return refusal
+    return None
 
 
 def _refusal(name: str, key: bytes, reason: str) -> InvalidRequest:

@@ -344,7 +344,7 @@ def test_delete_warns_if_the_history_limit_is_too_low_to_write_the_keys_back(ser
 
 def test_client_and_server_use_the_same_history_overhead_per_reverted_key() -> None:
     """The client cannot import the server's figures."""
-    assert delete._CHANGE_BYTES == revert._CHANGE_BYTES + _HISTORY_STEP_BYTES // revert._GUARDS_MAX
+    assert delete._CHANGE_BYTES == revert._CHANGE_BYTES + _HISTORY_STEP_BYTES // revert._KEY_COMPARES_MAX
 
 
 def test_reported_free_history_space_does_not_reveal_the_size_of_a_value(served: Any) -> None:
