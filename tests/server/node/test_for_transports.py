@@ -62,7 +62,7 @@ def test_client_urls_are_advertised_only_once_all_members_support_them(
         async with start_node() as node:
             machine = node.parts.machine
             with monkeypatch.context() as older:
-                older.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3))
+                older.setattr("raftkv_server.node.storage.member_reports.FORMATS_REPORTED", (1, 3))
                 node.parts.writes.space.poll()
                 await until(lambda: "node1" in machine.members and 4 not in machine.members["node1"].formats)
                 await node.store.advertise("etcd", URLS)
@@ -86,7 +86,7 @@ def test_status_omits_key_prefixes_while_a_member_runs_an_older_release(
             monkeypatch.setattr("raftkv_server.rates.token_buckets.WINDOW_S", 3_600)
             await node.store.tell_use(1, [Use("red", "", {"red/secret/": [1, 2, 3]})])
             assert node.parts.status.for_cluster_query()["usage"][0][2] == {"red/secret/": [1, 2, 3]}
-            monkeypatch.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3, 4, 5))
+            monkeypatch.setattr("raftkv_server.node.storage.member_reports.FORMATS_REPORTED", (1, 3, 4, 5))
             node.parts.writes.space.poll()
             members = node.parts.machine.members
             await until(lambda: "node1" in members and 6 not in members["node1"].formats)

@@ -29,7 +29,7 @@ def test_large_lease_can_be_revoked_in_a_mixed_version_cluster(
     run: Run, connected: Any, monkeypatch: Any, keys: int, formats: Any, removed: int, format_version: int
 ) -> None:
     """Beside a member of an older release, the revoke is not refused and has its released result."""
-    monkeypatch.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", formats)
+    monkeypatch.setattr("raftkv_server.node.storage.member_reports.FORMATS_REPORTED", formats)
 
     async def work() -> None:
         async with connected() as (node, store):
