@@ -12,6 +12,7 @@ import signal
 import sys
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import uvloop
@@ -45,21 +46,27 @@ def main(resolved: Path) -> int:
     logger = get_logger("raftkv.node")
     try:
         registry = node_registry(config.disabled)
-        load_selected(config, registry)  # a plugin that fails to load must not be recorded in the directory
+        # Plugins are loaded first, so that the data directory never records one that fails to load.
+        load_selected(config, registry)
         report_start(config, registry)
         with DataDirectory.open(config) as data, recording_crashes(data.crashes_file, logger):
             uvloop.run(_serve(NodeRuntime(config, registry, data)))
     except RaftkvError as error:
-        if error.__cause__ is not None:
-            log = logger.error if debugging() else logger.debug
-            log("traceback of the following error", exc_info=error.__cause__)
-        logger.error(str(error))
+        _log_expected_error(logger, error)
         return error.exit_code
     except Exception:
         logger.exception("internal error")
         return RaftkvError.exit_code
 
     return 0
+
+
+def _log_expected_error(logger: Any, error: RaftkvError) -> None:
+    """Log the error's message. The traceback of its cause is shown only for debugging."""
+    if error.__cause__ is not None:
+        log = logger.error if debugging() else logger.debug
+        log("traceback of the following error", exc_info=error.__cause__)
+    logger.error(str(error))
 
 
 async def _serve(runtime: NodeRuntime) -> None:
@@ -70,11 +77,13 @@ async def _serve(runtime: NodeRuntime) -> None:
         loop.add_signal_handler(number, stop.set)
 
     _beating = loop.create_task(send_heartbeats())  # noqa: RUF006 - it ends with the loop
-    let_transports_start = cache(notify_ready)  # it may be done only once
+    # The supervisor may be notified only once, so the cache drops a second call.
+    let_transports_start = cache(notify_ready)
     starting = loop.create_task(runtime.start(let_transports_start))
     stopping = loop.create_task(stop.wait())
     await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
-    if not starting.done():  # a long replay can be interrupted at any point
+    # A signal arrived during the start. Replaying the log may take long, and is safe to interrupt at any point.
+    if not starting.done():
         starting.cancel()
         await asyncio.wait((starting,))
         return
@@ -82,7 +91,7 @@ async def _serve(runtime: NodeRuntime) -> None:
     stopping.cancel()
     starting.result()
     let_transports_start()
-    tune_gc()  # before the transports start listening
+    tune_gc()
     await runtime.serve_until_stopped(stop)
 
 

@@ -45,12 +45,12 @@ An ordinary transaction has fewer.
 UNLABELLED_MAX: Final = 100_000
 """Limit on pending commands whose sender is remembered. Failed commands are never applied, so they accumulate."""
 
-_LOGGED: Final = frozenset(op for op, kind in TYPES.items() if kind.audit_name)
+_AUDITED_OPS: Final = frozenset(op for op, kind in TYPES.items() if kind.audit_name)
 
 Event = Mapping[str, Any]
 
 
-class _Logged(NamedTuple):
+class _LastAudited(NamedTuple):
     """The last Raft entry written to the audit log, so that a replay does not log it again."""
 
     history: str = ""
@@ -73,15 +73,15 @@ class AuditLog:
         self._node_id = node_id
         self._logger = logger
         self._admin_name = settings.audit_admin_name
-        self._unlabelled: dict[int, tuple[int, Event]] = {}
+        self._pending_senders: dict[int, tuple[int, Event]] = {}
         """In-flight commands whose sender was stripped, as command hash -> (count, sender)."""
         self._failure = ""
         """Why the last write failed."""
-        self.lines_lost = self._lines_admitted = 0
+        self.lines_lost = self._lines_reported = 0
         """Lines that could not be written, and how many of them the file mentions."""
-        self._keys = Rules(audit_rules(settings))
+        self._audited_keys = Rules(audit_rules(settings))
         try:
-            self._logged = _last_entry(self._path) if self._path else _Logged()
+            self._last_audited = _last_entry(self._path) if self._path else _LastAudited()
         except OSError as error:
             raise ConfigError(f"security.audit_file: {error}; choose a file that this user may write") from error
 
@@ -104,40 +104,45 @@ class AuditLog:
 
     def poll(self) -> None:
         """After a failed write to the audit log, record the number of lost lines as soon as writing works again."""
-        lines = self.lines_lost - self._lines_admitted
+        lines = self.lines_lost - self._lines_reported
         if lines and self._append([{"event": "lines_lost", "lines": lines}]):
-            self._lines_admitted = self.lines_lost
+            self._lines_reported = self.lines_lost
 
     def record_unlabelled_sender(self, command: bytes, person: str) -> None:
-        """Remember who sent `command`, for the audit log. Implements `Admission.on_unlabelled`.
+        """Remember who sent `command` until it is applied and audited. An empty `person` means the admin user.
 
-        Called if the store's data format version is too old to record the sender in the command itself.
+        Called only if the store's data format is too old to record the sender in the command itself.
         """
-        if self._path and self._may_log([command]):
-            if len(self._unlabelled) >= UNLABELLED_MAX:
-                self._unlabelled.clear()
-            sender = {"person": person} if person else {"name": self._admin_name}
-            count, earlier_sender = self._unlabelled.get(hash(command), (0, sender))
-            if sender != earlier_sender:  # equal commands of different senders cannot be told apart
-                sender = {}
-            self._unlabelled[hash(command)] = count + 1, sender
+        will_be_audited = bool(self._path) and self._may_log([command])
+        if not will_be_audited:
+            return
+        if len(self._pending_senders) >= UNLABELLED_MAX:
+            # Commands that fail are never applied, so their senders would pile up forever.
+            self._pending_senders.clear()
 
-    def _label_of(self, command: bytes) -> Event:
+        sender = {"person": person} if person else {"name": self._admin_name}
+        count, earlier_sender = self._pending_senders.get(hash(command), (0, sender))
+        if sender != earlier_sender:
+            # Equal commands of different senders cannot be told apart, so neither sender is named.
+            sender = {}
+        self._pending_senders[hash(command)] = count + 1, sender
+
+    def _pop_sender(self, command: bytes) -> Event:
         """Return and forget the audit fields that identify who sent `command`; {} if none were remembered.
 
         `record_unlabelled_sender` keeps them if the store's data format cannot record the sender in the command.
         """
-        count, sender = self._unlabelled.pop(hash(command), (0, {}))
+        count, sender = self._pending_senders.pop(hash(command), (0, {}))
         if count > 1:
-            self._unlabelled[hash(command)] = count - 1, sender
+            self._pending_senders[hash(command)] = count - 1, sender
         return sender
 
     def _may_log(self, commands: Sequence[bytes]) -> bool:
         """Return whether any of the commands may need auditing. Implements `StateMachine.is_reported`."""
-        if not self._keys.bounds:
-            return not _LOGGED.isdisjoint(map(operation_of, commands))
+        if not self._audited_keys.bounds:
+            return not _AUDITED_OPS.isdisjoint(map(operation_of, commands))
         keys = (key_of_put(split_principal(data)[1]) for data in commands)
-        return any(not key or key in self._keys for key in keys)
+        return any(not key or key in self._audited_keys for key in keys)
 
     def findings(self) -> Iterator[Finding]:
         if self._failure:
@@ -163,27 +168,32 @@ class AuditLog:
         return not self._failure
 
     def executed(self, index: int, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Steps[None]:
-        """Audit an applied entry, yielding between the chunks of a large one.
+        """Write the audit events of the applied Raft entry `index`, except those written before a restart.
 
-        Implements `StateMachine.on_executed`.
+        `revision` is the store's revision before the entry. Yields between chunks, so that the event loop can run.
         """
         history = entry.history_id.hex()
-        logged = self._logged
-        self._logged = _Logged(history, index)
-        raises = (each for each in self._machine.format_raises if each.at.index == index)
-        events: Iterator[Event] = chain(map(self._describe, raises), self._events(entry, outcomes, revision))
-        is_replay = history == logged.history and index <= logged.index
-        if is_replay:
-            if index < logged.index or logged.last_event is None:  # all its events are in the file
-                self._logged = logged
-                return
-            events = _after(logged.last_event, events)  # a crash may have come between two parts
-
+        previous = self._last_audited
+        self._last_audited = _LastAudited(history, index)
+        format_upgrades = (each for each in self._machine.format_raises if each.at.index == index)
+        events = chain(map(self._describe, format_upgrades), self._events(entry, outcomes, revision))
         source = {"via": entry.proposal.node_id, "history": history, "index": index}
+
+        is_replay = history == previous.history and index <= previous.index
+        if not is_replay:
+            yield from self._write_in_chunks(events, source)
+        elif index == previous.index and previous.last_event is not None:
+            # The previous process may have crashed before it had written all events of its last entry.
+            yield from self._write_in_chunks(_skip_through(previous.last_event, events), source)
+        else:
+            self._last_audited = previous
+
+    def _write_in_chunks(self, events: Iterator[Event], source: Event) -> Steps[None]:
+        """Write the events that are not empty, with the fields of `source` added, and yield between chunks."""
         while True:
-            part = [*islice(events, PART_EVENTS)]
-            self.write(*({**event, **source} for event in part if event))
-            if len(part) < PART_EVENTS:
+            chunk = [*islice(events, PART_EVENTS)]
+            self.write(*({**event, **source} for event in chunk if event))
+            if len(chunk) < PART_EVENTS:
                 return
             yield
 
@@ -195,7 +205,8 @@ class AuditLog:
         Implements `StateMachine.on_format_raised`.
         """
         event = self._describe(raised)
-        if raised.op is None:  # otherwise `executed` audits it
+        # No command caused this upgrade, so `executed` will not audit it.
+        if raised.op is None:
             self.write(event)
 
         facts = {name: fact for name, fact in event.items() if name != "event"}
@@ -222,12 +233,12 @@ class AuditLog:
         return {"event": "format_raise", "name": raised.name, "from": raised.old, "to": raised.new, "cause": cause}
 
     def _events(self, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Iterator[Event]:
-        """Yield an entry's audit events. Unaudited changes yield an empty event, so that the caller can pause."""
+        """Yield the audit events of a Raft entry's commands. `revision` is the store's revision before the entry."""
         for data, outcome in zip(entry.commands, outcomes, strict=True):
-            remembered_sender = (
-                self._label_of(data) if self._unlabelled and entry.proposal.node_id == self._node_id else {}
-            )
-            if outcome.status or outcome.replayed:
+            may_know_sender = self._pending_senders and entry.proposal.node_id == self._node_id
+            remembered_sender = self._pop_sender(data) if may_know_sender else {}
+            had_no_effect = outcome.status != 0 or outcome.replayed
+            if had_no_effect:
                 continue
 
             principal_id, command = split_principal(data)
@@ -237,25 +248,36 @@ class AuditLog:
             if person:
                 sender["person"] = person
 
-            if outcome.revision > revision and self._keys.bounds:
+            has_changed_keys = outcome.revision > revision
+            if has_changed_keys and self._audited_keys.bounds:
                 revision = outcome.revision
-                is_expiry = op in (Op.EXPIRE, Op.EXPIRE_PART)
-                for key, is_put in self._machine.changes_at(revision):
-                    event = "put" if is_put else "delete"
-                    if is_expiry:
-                        event = "expire"
-                    is_logged = key in self._keys
-                    yield {"event": event, **sender, **_key(key), "revision": revision} if is_logged else {}
+                yield from self._key_events(revision, sender, is_expiry=op in (Op.EXPIRE, Op.EXPIRE_PART))
+            if op in _AUDITED_OPS:
+                yield _command_event(command, sender)
 
-            if op in _LOGGED:
-                operation, _idempotency_key = parse_command(command)
-                line = {"event": operation.audit_name, **sender}
-                for name, fact in operation.audit_facts().items():
-                    line |= _key(fact, name) if isinstance(fact, bytes) else {name: fact}
-                yield line
+    def _key_events(self, revision: int, sender: Event, *, is_expiry: bool) -> Iterator[Event]:
+        """Yield an event for each key that changed at `revision`.
+
+        A key that is not audited yields an empty event, so that the caller can pause in a long run of such keys.
+        """
+        for key, is_put in self._machine.changes_at(revision):
+            if key not in self._audited_keys:
+                yield {}
+                continue
+            action = "put" if is_put else "delete"
+            yield {"event": "expire" if is_expiry else action, **sender, **_key_field(key), "revision": revision}
 
 
-def _after(line: Event, events: Iterator[Event]) -> Iterator[Event]:
+def _command_event(command: bytes, sender: Event) -> Event:
+    """Return the audit event for a command that is audited as a whole, such as a change of permissions."""
+    operation, _idempotency_key = parse_command(command)
+    event = {"event": operation.audit_name, **sender}
+    for name, fact in operation.audit_facts().items():
+        event |= _key_field(fact, name) if isinstance(fact, bytes) else {name: fact}
+    return event
+
+
+def _skip_through(line: Event, events: Iterator[Event]) -> Iterator[Event]:
     """Replace already logged audit events, up to and including `line`, with empty events; yield the rest
     unchanged.
     """
@@ -266,7 +288,7 @@ def _after(line: Event, events: Iterator[Event]) -> Iterator[Event]:
     yield from events
 
 
-def _key(key: bytes, field: str = "key") -> Event:
+def _key_field(key: bytes, field: str = "key") -> Event:
     try:
         return {field: key.decode()}
     except UnicodeDecodeError:
@@ -282,7 +304,8 @@ def _append(path: str, lines: bytes) -> None:
                 written += file.write(lines[written:])
         except OSError:
             if written:
-                with suppress(OSError):  # a pipe, or a file that may only grow
+                # A pipe or an append-only file cannot be truncated.
+                with suppress(OSError):
                     file.truncate(file.tell() - written)
             raise
 
@@ -291,19 +314,21 @@ def _private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def _last_entry(path: str) -> _Logged:
+def _last_entry(path: str) -> _LastAudited:
     """Return the last Raft entry recorded in the audit log at `path`, creating the file if it is missing."""
-    owner = other_owner(Path(path))  # `raftkv recover` may run as root
+    # `raftkv recover` may run as root, and must not leave a file that the node cannot write.
+    owner = other_owner(Path(path))
     with open(path, "a+b", opener=_private) as file:
         if owner is not None:
             owner.restore_ownership()
         file.seek(max(0, file.tell() - TAIL_BYTES))
         tail = file.read(TAIL_BYTES)
-        if tail and not tail.endswith(b"\n"):  # a crash tore the last line
+        # A crash tore the last line, and the next line must not be appended to it.
+        if tail and not tail.endswith(b"\n"):
             file.write(b"\n")
 
     for line in reversed(tail.splitlines()):
         with suppress(ValueError, KeyError, TypeError):
             event = json.loads(line)
-            return _Logged(str(event["history"]), int(event["index"]), event)
-    return _Logged()
+            return _LastAudited(str(event["history"]), int(event["index"]), event)
+    return _LastAudited()

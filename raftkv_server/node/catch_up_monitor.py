@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftkv_core.errors import Refused, Unavailable
-from raftkv_core.interfaces.consensus import Clock, Consensus, Member
+from raftkv_core.interfaces.consensus import Clock, Consensus, Member, MemberStatus
 from raftkv_core.values import Finding
 from raftkv_server.node.storage.incoming_snapshot_monitor import CopyStatus
 
@@ -59,30 +59,31 @@ class _Trend:
     """Recent progress samples of one member's log replication or snapshot transfer."""
 
     def __init__(self) -> None:
-        self._steps: deque[_ProgressSample] = deque(maxlen=STEPS_MAX)
+        self._samples: deque[_ProgressSample] = deque(maxlen=STEPS_MAX)
 
-    def note(self, step: _ProgressSample) -> None:
+    def add(self, sample: _ProgressSample) -> None:
         """Add a sample that shows progress. Start over if the transfer has restarted, or had stalled."""
-        steps = self._steps
-        if steps and step.taken == steps[-1].taken:
+        samples = self._samples
+        if samples and sample.taken == samples[-1].taken:
             return
-        if steps and (step.taken < steps[-1].taken or step.at > steps[-1].at + GAP_S):
-            steps.clear()
-        steps.append(step)
+        if samples and (sample.taken < samples[-1].taken or sample.at > samples[-1].at + GAP_S):
+            samples.clear()
+        samples.append(sample)
 
     def share(self, now: float) -> float | None:
         """Return the member's replication rate as a fraction of the write rate, if it is clearly falling behind.
 
         Returns None unless its lag grew in both halves of the samples.
         """
-        steps = self._steps
-        if not steps or steps[-1].at < max(steps[0].at + TREND_S, now - GAP_S):
-            return None  # the samples cover too little time, or are outdated
+        samples = self._samples
+        if not samples or samples[-1].at < max(samples[0].at + TREND_S, now - GAP_S):
+            # The samples cover too little time, or are outdated.
+            return None
 
-        first = steps[0]
-        middle = steps[len(steps) // 2]
-        last = steps[-1]
-        first_lag, middle_lag, last_lag = (step.written - step.taken for step in (first, middle, last))
+        first = samples[0]
+        middle = samples[len(samples) // 2]
+        last = samples[-1]
+        first_lag, middle_lag, last_lag = (sample.written - sample.taken for sample in (first, middle, last))
         if not first_lag < middle_lag < last_lag:
             return None
 
@@ -102,7 +103,7 @@ class CatchUpMonitor:
         self._store_format = store_format
         self._failures: list[Finding] = []
         """Why snapshot transfers to joining members fail."""
-        self._matches: dict[str, int | None] = {}
+        self._match_indexes: dict[str, int | None] = {}
         self._trends: dict[tuple[str, str], _Trend] = {}
         """By node id, and "log" or "copy"."""
         self.copies: list[CopyStatus] = []
@@ -114,42 +115,57 @@ class CatchUpMonitor:
             await self.poll()
 
     async def poll(self) -> None:
-        """Sample each member's replication, and query the members that are stuck about their snapshots."""
-        members = self._engine.member_statuses() if self._engine.status().role == "leader" else ()
-        lagging = [each for each in members if each.lag != 0]
-        stuck = [each for each in lagging if self._matches.get(each.node_id, -1) == each.match_index]
+        """On the leader, record each member's replication progress, and check on those whose log is not advancing."""
+        is_leader = self._engine.status().role == "leader"
+        members = self._engine.member_statuses() if is_leader else ()
+        stalled = [member for member in members if self._is_stalled(member)]
 
-        self._matches = {each.node_id: each.match_index for each in members}
-        self._trends = {key: trend for key, trend in self._trends.items() if key[0] in self._matches}
-        for each in members:
-            if each.match_index and each.lag is not None:
-                self._note(each.node_id, "log", each.match_index, each.match_index + each.lag)
+        self._match_indexes = {member.node_id: member.match_index for member in members}
+        self._forget_former_members()
+        for member in members:
+            if member.match_index and member.lag is not None:
+                leader_index = member.match_index + member.lag
+                self._record_progress(member.node_id, "log", member.match_index, leader_index)
 
-        stuck = [each for each in stuck if each.reachable is not False]
-        peer_statuses = await asyncio.gather(*(self._ask(each.node_id) for each in stuck))
-        responses = [*zip(stuck, peer_statuses, strict=True)]
-        self.copies = [
-            copy for each, peer_status in responses for copy in peer_status.copies if copy["node_id"] == each.node_id
-        ]
-        self._failures = [
-            finding
-            for each, peer_status in responses
-            if each.role == "learner"
-            for finding in self._find_failures(each.node_id, peer_status)
-        ]
-        for copy in self.copies:
-            self._note(copy["node_id"], "copy", copy["done_bytes"], self._logged_bytes())
+        await self._poll_snapshot_transfers(stalled)
 
-    def _note(self, node_id: str, way: str, taken: int, written: int) -> None:
-        self._trends.setdefault((node_id, way), _Trend()).note(
+    def _is_stalled(self, member: MemberStatus) -> bool:
+        """Return whether a member that may be reachable lags, and has not advanced since the previous poll."""
+        if member.lag == 0 or member.reachable is False or member.node_id not in self._match_indexes:
+            return False
+        return member.match_index == self._match_indexes[member.node_id]
+
+    def _forget_former_members(self) -> None:
+        self._trends = {
+            (node_id, way): trend for (node_id, way), trend in self._trends.items() if node_id in self._match_indexes
+        }
+
+    async def _poll_snapshot_transfers(self, members: list[MemberStatus]) -> None:
+        """Query `members` for the progress of the snapshots they are receiving, and for why a new member's failed."""
+        statuses = await asyncio.gather(*(self._query_status(member.node_id) for member in members))
+        transfers: list[CopyStatus] = []
+        failures: list[Finding] = []
+        for member, status in zip(members, statuses, strict=True):
+            transfers += [transfer for transfer in status.copies if transfer["node_id"] == member.node_id]
+            if member.role == "learner":
+                failures += self._find_failures(member.node_id, status)
+
+        self.copies = transfers
+        self._failures = failures
+        for transfer in transfers:
+            self._record_progress(transfer["node_id"], "copy", transfer["done_bytes"], self._logged_bytes())
+
+    def _record_progress(self, node_id: str, way: str, taken: int, written: int) -> None:
+        self._trends.setdefault((node_id, way), _Trend()).add(
             _ProgressSample(self._clock.monotonic(), taken, written)
         )
 
-    async def _ask(self, node_id: str) -> _PeerStatus:
+    async def _query_status(self, node_id: str) -> _PeerStatus:
         try:
             described = await self._engine.ask_description(node_id, ASK_TIMEOUT_S)
             return msgspec.json.decode(described or b"{}", type=_PeerStatus)
-        except (Unavailable, msgspec.MsgspecError):  # it is not essential, and the next poll asks again
+        except (Unavailable, msgspec.MsgspecError):
+            # The status is not essential, and the next poll requests it again.
             return _PeerStatus()
 
     def _find_failures(self, node_id: str, peer_status: _PeerStatus) -> Iterator[Finding]:
@@ -188,7 +204,7 @@ class CatchUpMonitor:
     async def _wait_until_too_old(self, node_id: str) -> str:
         while True:
             await self._clock.sleep(POLL_INTERVAL_S)
-            too_old = self._explain_too_old(node_id, await self._ask(node_id))
+            too_old = self._explain_too_old(node_id, await self._query_status(node_id))
             if too_old:
                 return too_old
 

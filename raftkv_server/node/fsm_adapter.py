@@ -27,13 +27,13 @@ from raftkv_server.fsm.size_limits import StorageTooSmall
 from raftkv_server.fsm.snapshots.snapshot import SnapshotInstaller
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage.meta import EpochIdentity, Meta
-from raftkv_server.node.plugin_errors import Blame, Fatal
+from raftkv_server.node.plugin_errors import Fatal, PluginErrorReporter
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.incoming_snapshot_monitor import SnapshotReceiver
+from raftkv_server.node.storage.incoming_snapshot_monitor import IncomingSnapshotMonitor
 from raftkv_server.node.writes.proposer import Proposer
 
-__all__ = ["BeginSnapshot", "NodeMachine"]
+__all__ = ["BeginSnapshot", "StateMachineAdapter"]
 
 LISTED_PER_STEP: Final = 2_000
 """How many changes of a long entry are listed for the watches in one event loop iteration."""
@@ -42,7 +42,7 @@ BeginSnapshot = Callable[[Callable[[], ReadTransaction]], Awaitable[Snapshot]]
 """Pins the read transaction that the given function opens. Raises StorageError."""
 
 
-class NodeMachine:
+class StateMachineAdapter:
     """The state machine as the consensus engine sees it. Implements `raftkv_core.interfaces.consensus.Machine`."""
 
     def __init__(
@@ -54,12 +54,12 @@ class NodeMachine:
         watched: WatchRegistry,
         *,
         begin_snapshot: BeginSnapshot,
-        incoming: SnapshotReceiver,
+        incoming: IncomingSnapshotMonitor,
         thread: Callable[[str], Executor],
         on_epoch: Callable[[bytes, bytes], None],
         on_role: Callable[[Role, int, str | None], None],
         fatal: Fatal,
-        blame: Blame,
+        plugin_errors: PluginErrorReporter,
     ) -> None:
         """Create the adapter between the consensus engine and the state machine.
 
@@ -78,14 +78,14 @@ class NodeMachine:
         self._on_epoch = on_epoch
         self._on_role = on_role
         self._fatal = fatal
-        self._blame = blame
+        self._plugin_errors = plugin_errors
 
-        self._dead = False
+        self._has_failed = False
         self.applied = machine.applied
         """The last entry that was applied or is in the backlog."""
         self._backlog: deque[Callable[[], None]] = deque()
         """Calls queued behind an entry that is applied in steps, starting with the call that delivered that entry."""
-        self._working: asyncio.Task[None] | None = None
+        self._backlog_task: asyncio.Task[None] | None = None
         """Works through the backlog."""
         self._storage_waiters = 0
         self._waiting_since = self._waited_s = 0.0
@@ -93,7 +93,7 @@ class NodeMachine:
         """The revision up to which watchers have been notified."""
         self._history_id = machine.history_id
         self._restoring = asyncio.Lock()
-        self._redo: list[Callable[[], object]] | None = None
+        self._redo_after_restore: list[Callable[[], object]] | None = None
         """Changes made to the old store while a snapshot replaces it, to be repeated on the new one; otherwise
         None."""
 
@@ -129,7 +129,7 @@ class NodeMachine:
 
     @property
     def room(self) -> int:
-        return self._committer.room if self._working is None else 0
+        return self._committer.room if self._backlog_task is None else 0
 
     async def wait_for_room(self) -> None:
         await self._backlog_done()
@@ -155,123 +155,136 @@ class NodeMachine:
                 self._waited_s += now() - self._waiting_since
 
     def apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
-        if self._working is None:
+        if self._backlog_task is None:
             self._apply(prev_index, entries)
-        elif entries and not self._dead:
+        elif entries and not self._has_failed:
             self._backlog.append(partial(self._apply, prev_index, entries))
             self.applied = max(self.applied, Position(entries[-1].index, entries[-1].term))
 
     def _apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
-        """Apply entries, send their outcomes, notify watches, and schedule a storage commit."""
-        if self._dead:
+        """Apply the committed Raft entries after `prev_index`, send their results, and schedule a storage commit."""
+        if self._has_failed:
             return
         machine = self._machine
         committer = self._committer
         watched = self._watched
-        revision = machine.state.revision
+        revision_before = machine.state.revision
         try:
             results = machine.apply(prev_index, entries, may_pause=True)
-            if self._redo is not None:
-                done = [entry for entry in entries if entry.index <= machine.applied.index]
-                self._redo.append(partial(machine.apply, prev_index, done))
+            if self._redo_after_restore is not None:
+                # A snapshot is replacing the store, and the new store will need these entries too.
+                finished = [entry for entry in entries if entry.index <= machine.applied.index]
+                self._redo_after_restore.append(partial(machine.apply, prev_index, finished))
             if machine.history_id != self._history_id:
+                # The entries began a new Raft log, whose id must be on disk before storage commits them.
                 self._record_epoch()
         except Exception as error:  # noqa: BLE001 - reported or raised again
             self._fail(error)
             return
 
         if self.is_alone:
+            # Without peers, reads rely on this index, so it is published before any client sees its result.
             self.on_acknowledged(machine.applied.index)
         self._proposer.applied(results, machine.applied)
-        if machine.steps is not None:  # an entry takes long, and is unfinished
-            self._pause(prev_index, entries, revision)
+        is_long_entry_unfinished = machine.steps is not None
+        if is_long_entry_unfinished:
+            self._continue_in_background(prev_index, entries, revision_before)
             return
 
         self.applied = max(self.applied, machine.applied)
-        if watched.ranges and machine.state.revision != revision:
-            watched.changed(revision, machine.changed_since, machine.change)
+        if watched.ranges and machine.state.revision != revision_before:
+            watched.changed(revision_before, machine.changed_since, machine.change)
 
         committer.applied(sum([len(entry.data) for entry in entries]))
+        # Plain key writes skip the listeners, until a new digest or a check of free space is due.
         if (
             machine.non_key_commands != self._non_key_commands
             or machine.digest_index != self._digest_index
             or committer.logged_bytes >= committer.check_at_bytes
         ):
-            self._notify()
+            self._notify_listeners()
 
     def _fail(self, error: Exception) -> None:
         self._committer.halt(f"failed to apply a log entry: {error}")
-        if not isinstance(error, (RaftkvError, OSError)) and not self._blame.touches(error):
+        if not isinstance(error, (RaftkvError, OSError)) and not self._plugin_errors.is_involved_in(error):
             raise error
-        self.fatal(self._blame.reason(error, "apply"), error)
+        self.fatal(self._plugin_errors.reason(error, "apply"), error)
 
     def advance(self, index: int, term: int) -> None:
         """Move the applied position without a command; behind the backlog, if there is one."""
-        if self._dead:
+        if self._has_failed:
             return
         if index > self.applied.index:
             self.applied = Position(index, term)
-        if self._working is None:
+        if self._backlog_task is None:
             self._advance(index, term)
         else:
             self._backlog.append(partial(self._advance, index, term))
 
     def _advance(self, index: int, term: int) -> None:
         self._machine.advance(index, term)
-        if self._redo is not None:
-            self._redo.append(partial(self._machine.advance, index, term))
+        if self._redo_after_restore is not None:
+            self._redo_after_restore.append(partial(self._machine.advance, index, term))
         self._proposer.applied((), self._machine.applied)
         self._committer.applied(0)
 
     # ---------------------------------------------------------------- entries that take long
 
-    def _pause(self, prev_index: int, entries: Sequence[Entry], revision: int) -> None:
+    def _continue_in_background(self, prev_index: int, entries: Sequence[Entry], revision: int) -> None:
         """Continue an entry that takes long in a background task. `revision` is the revision before `entries`."""
         self._paused_at_revision = revision
         self._listed_changes = []
         self._backlog.appendleft(partial(self._apply, prev_index, entries))
         self.applied = max(self.applied, Position(entries[-1].index, entries[-1].term))
-        if self._working is None:
-            self._working = asyncio.get_running_loop().create_task(self._work())
+        if self._backlog_task is None:
+            self._backlog_task = asyncio.get_running_loop().create_task(self._drain_backlog())
 
-    async def _work(self) -> None:
-        """Finish a paused entry step by step, and then the calls that have queued behind it."""
+    async def _drain_backlog(self) -> None:
+        """Apply a long Raft entry step by step, then the calls queued behind it. The event loop runs in between."""
         try:
-            while self._backlog and not self._dead:
-                if self._machine.steps is not None:
-                    self._resume()
+            while self._backlog and not self._has_failed:
+                is_long_entry_unfinished = self._machine.steps is not None
+                if is_long_entry_unfinished:
+                    self._apply_next_step()
                 elif self._committer.room:
-                    self._backlog.popleft()()
+                    queued_call = self._backlog.popleft()
+                    queued_call()
                 else:
+                    # The write buffer is full until a storage commit ends.
                     await self._wait_for_storage()
                 await asyncio.sleep(0)
-        except Exception as error:  # noqa: BLE001 - nobody else would report it
+        except Exception as error:  # noqa: BLE001 - no caller awaits this task's result
             self._committer.halt(f"failed to apply a log entry: {error}")
-            self.fatal(self._blame.reason(error, "apply"), error)
+            self.fatal(self._plugin_errors.reason(error, "apply"), error)
         finally:
-            self._working = None
+            self._backlog_task = None
 
-    def _resume(self) -> None:
-        """Run one step of the paused entry. If that completes it, send its outcomes and notify watches."""
+    def _apply_next_step(self) -> None:
+        """Run one step of a long Raft entry. If that completes the entry, send its results and notify watches."""
         machine = self._machine
-        applied = machine.resume(self._list_changes)
-        if applied is None:
+        result = machine.resume(self._list_changes)
+        if result is None:
             return
 
-        listed = self._listed_changes
+        changes = self._listed_changes
         self._listed_changes = []
         if self.is_alone:
+            # Without peers, reads rely on this index, so it is published before any client sees its result.
             self.on_acknowledged(machine.applied.index)
-
-        self._proposer.applied((applied,), machine.applied)
+        self._proposer.applied((result,), machine.applied)
         if self._watched.ranges:
-            if machine.revision != self._paused_at_revision:
-                self._watched.changed(
-                    self._paused_at_revision, lambda after: listed or machine.changed_since(after), machine.change
-                )
-            self._committer.commit_soon()  # a commit for earlier changes could not begin during the pause
-
+            self._notify_watches_after_pause(changes)
         self._committer.applied(0)
+
+    def _notify_watches_after_pause(self, listed_changes: list[tuple[int, bytes]]) -> None:
+        """Report a long entry's changes to the watches. `listed_changes` is empty unless they were listed earlier."""
+        machine = self._machine
+        if machine.revision != self._paused_at_revision:
+            self._watched.changed(
+                self._paused_at_revision, lambda after: listed_changes or machine.changed_since(after), machine.change
+            )
+        # A commit that watches requested for earlier changes could not begin during the pause.
+        self._committer.commit_soon()
 
     def _list_changes(self) -> Steps[None]:
         """List a paused entry's changes for the watches. In one step, a large delete would delay heartbeats."""
@@ -285,12 +298,12 @@ class NodeMachine:
         self._listed_changes = changes[::-1]
 
     async def _backlog_done(self) -> None:
-        while self._working is not None:
-            await asyncio.wait([self._working])
+        while self._backlog_task is not None:
+            await asyncio.wait([self._backlog_task])
 
     # ---------------------------------------------------------------- after entries
 
-    def _notify(self) -> None:
+    def _notify_listeners(self) -> None:
         self._non_key_commands = self._machine.non_key_commands
         self._digest_index = self._machine.digest_index
         for listener in self.on_applied:
@@ -345,16 +358,17 @@ class NodeMachine:
         """Build a new store from the snapshot, and switch to it unless this node is already as far."""
         with self._thread("raftkv-restore") as thread:
             run = partial(asyncio.get_running_loop().run_in_executor, thread)
-            with self._blame.failing("begin_restore"):
+            with self._plugin_errors.as_storage_error("begin_restore"):
                 restore = await run(self._storage.begin_restore)
 
             try:
-                with self._blame.failing("restore"):
+                with self._plugin_errors.as_storage_error("restore"):
                     meta = await self._fill(run, restore, chunks)
                 self._check_snapshot(meta)
             except BaseException as error:
                 await run(restore.discard)
-                if isinstance(error, StorageTooSmall):  # another attempt would fail too
+                # Another attempt would fail in the same way.
+                if isinstance(error, StorageTooSmall):
                     self.fatal(str(error), error)
                 raise
 
@@ -405,29 +419,33 @@ class NodeMachine:
         new store is activated, and then the engine resets the log. At startup, a node accepts a store that is ahead
         of its log if both have the same epoch.
         """
-        # Until the switch, `_redo` collects the changes to the old store that the new one needs too.
-        self._redo = [partial(self._machine.set_engine_state, *each) for each in self._machine.engine_pending]
+        # Until the switch, `_redo_after_restore` collects the changes to the old store that the new one needs too.
+        self._redo_after_restore = [
+            partial(self._machine.set_engine_state, *each) for each in self._machine.engine_pending
+        ]
         try:
             await self._committer.pause()
             try:
                 await self._activate(meta.identity, restore)
-                for step in self._redo:
+                for step in self._redo_after_restore:
                     step()
                 self.applied = max(self.applied, self._machine.applied)
-            except BaseException as error:  # what was applied here may not belong to the store that is active now
+            except BaseException as error:
+                # The buffered changes may not belong to the store that is active now, so they must never be
+                # committed.
                 self._committer.halt(f"a snapshot could not replace the store: {error!r}")
                 raise
             finally:
                 self._committer.resume(reloaded=True)
         except Exception as error:
-            self.fatal(f"a snapshot could not be installed: {self._blame.reason(error, 'activate')}", error)
+            self.fatal(f"a snapshot could not be installed: {self._plugin_errors.reason(error, 'activate')}", error)
             raise
         finally:
-            self._redo = None
+            self._redo_after_restore = None
 
         self._proposer.restored(self._machine.applied)
         self._proposer.set_history(self._history_id)
-        self._notify()
+        self._notify_listeners()
 
     async def _activate(self, identity: EpochIdentity, restore: Restore) -> None:
         """Record the snapshot's epoch, make its store the current one, and reload the state machine."""
@@ -438,7 +456,8 @@ class NodeMachine:
         activating = asyncio.get_running_loop().run_in_executor(None, restore.activate)
         try:
             await asyncio.shield(activating)
-        except asyncio.CancelledError:  # the node is stopping, but must not close storage before this ends
+        except asyncio.CancelledError:
+            # The node is stopping, but must not close storage before the activation ends.
             while not activating.done():
                 with suppress(asyncio.CancelledError):
                     await asyncio.wait([activating])
@@ -454,21 +473,23 @@ class NodeMachine:
 
     def set_engine_state(self, state: bytes, at: Position) -> None:
         self._machine.set_engine_state(state, at)
-        if self._redo is not None:
-            self._redo.append(partial(self._machine.set_engine_state, state, at))
+        if self._redo_after_restore is not None:
+            self._redo_after_restore.append(partial(self._machine.set_engine_state, state, at))
 
     def on_role(self, role: Role, term: int, leader: str | None) -> None:
-        """Record a change of role, term or leader, and notify the proposer and the node."""
+        """Record a change of this node's Raft role, term or known leader, and notify the proposer and the node."""
         if self.role == (role, term, leader):
             return
         _old_role, old_term, old_leader = self.role
         self.role = (role, term, leader)
 
-        if leader not in (None, old_leader):
+        has_new_leader = leader is not None and leader != old_leader
+        if has_new_leader:
             self.leader_changes += 1
         if role != "leader":
-            self.on_alone(False)
-        if old_term != term:
+            # Only a leader can commit entries without peers.
+            self.on_alone(alone=False)
+        if term != old_term:
             self._proposer.on_term_changed()
         self._on_role(role, term, leader)
 
@@ -477,6 +498,6 @@ class NodeMachine:
         self.on_acknowledged(self.applied.index if alone else 0)
 
     def fatal(self, reason: str, error: BaseException | None = None) -> None:
-        if not self._dead:
-            self._dead = True
+        if not self._has_failed:
+            self._has_failed = True
             self._fatal(reason, error)

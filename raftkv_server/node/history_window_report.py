@@ -20,7 +20,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.fsm.storage.reads import change_of
 
-__all__ = ["HistoryReach"]
+__all__ = ["HistoryWindowReport"]
 
 WANTED_S: Final = 3_600
 FULL_PART: Final = 0.9
@@ -38,7 +38,7 @@ _GOLDEN: Final = 0.618033988749895
 """The golden ratio's multiples spread samples evenly, without aliasing with alternating writers."""
 
 
-class HistoryReach:
+class HistoryWindowReport:
     def __init__(
         self,
         machine: StateMachine,
@@ -50,7 +50,7 @@ class HistoryReach:
     ) -> None:
         self._machine = machine
         self._storage = storage
-        self._leads = leads
+        self._is_leader = leads
         self._members = members
         self._now_s = now_s
         self._writers: Counter[str] = Counter()
@@ -61,62 +61,73 @@ class HistoryReach:
         return {"reach_s": None if oldest_ms is None else max(0, int(self._now_s() - oldest_ms / 1_000))}
 
     def findings(self) -> Iterator[Finding]:
-        """Yield a note for `raftkv doctor` if old revisions are being compacted within less than an hour.
+        """Yield a finding for `raftkv doctor` if the history of revisions is full, and covers less than an hour.
 
         All members retain the same revisions, so only the leader reports this.
         """
         machine = self._machine
-        revisions_max = machine.settings["history_revisions"]
-        bytes_max = machine.settings["history_bytes"]
         kept_revisions = machine.revision - machine.compacted
-        if not (kept_revisions and self._leads()):
+        if kept_revisions == 0 or not self._is_leader():
             return
 
-        revisions_part = kept_revisions / max(1, revisions_max)
-        bytes_part = machine.history_bytes / max(1, bytes_max)
-        if max(revisions_part, bytes_part) < FULL_PART:
+        revisions_fullness = kept_revisions / max(1, machine.settings["history_revisions"])
+        bytes_fullness = machine.history_bytes / max(1, machine.settings["history_bytes"])
+        is_full = max(revisions_fullness, bytes_fullness) >= FULL_PART
+        if not is_full:
             return
         reach_s = self.status()["reach_s"]
         if reach_s is None or reach_s >= WANTED_S:
             return
 
-        by_bytes = bytes_part > revisions_part
-        samples_by_user = self._sample(by_bytes=by_bytes)
-        if not samples_by_user:
-            return
+        is_limited_by_bytes = bytes_fullness > revisions_fullness
+        samples_by_user = self._sample(by_bytes=is_limited_by_bytes)
+        if samples_by_user:
+            summary = _describe_top_writer(reach_s, samples_by_user, by_bytes=is_limited_by_bytes)
+            yield self._advise(summary, samples_by_user)
 
-        [(name, user_samples)] = samples_by_user.most_common(1)
-        reach = f"{reach_s} s" if reach_s < 120 else f"{reach_s // 60} min"
-        summary = (
-            f"the history reaches back only {reach}: {name or 'callers without a user'} wrote about "
-            f"{round(100 * user_samples / samples_by_user.total())} % of its {'bytes' if by_bytes else 'revisions'}"
-        )
+    def _advise(self, summary: str, samples_by_user: Counter[str]) -> Finding:
+        """Build the finding about a short history. It suggests rate limits for the top writer if those would help."""
+        machine = self._machine
+        revisions_max = machine.settings["history_revisions"]
+        bytes_max = machine.settings["history_bytes"]
         remedy = (
             f"To keep an hour of history, all callers together may send {revisions_max / WANTED_S:,.1f} writes and "
             f"{bytes_max // WANTED_S:,} bytes a second, unless you raise history_revisions and history_bytes"
         )
 
-        limits = _half_of_the_rates(revisions_max, bytes_max, max(1, len(self._members())))
-        can_limit = any(each.name == name and not each.is_admin for each in machine.users.principals.values())
+        [(name, user_samples)] = samples_by_user.most_common(1)
+        limits = _half_of_the_rates(revisions_max, bytes_max, nodes=max(1, len(self._members())))
+        can_be_limited = any(user.name == name and not user.is_admin for user in machine.users.principals.values())
         wrote_half = 2 * user_samples >= samples_by_user.total()
-        would_limits_help = can_limit and wrote_half and all(limits.values())
-        if not would_limits_help:
-            yield Finding("history", "note", summary, remedy, "raftkv top")
-        elif all(machine.users.limits.get(name, {}).get(kind, inf) <= rate for kind, rate in limits.items()):
-            yield Finding("history", "note", summary, f"The limits of {name} now allow an hour of history again")
-        else:
-            command = (
-                f"raftkv token limit {name} --writes {limits['writes']}/s --write-bytes {limits['write_bytes']}/s"
-            )
-            yield Finding("history", "warning", summary, f"{remedy}. These limits give {name} half of that", command)
+        are_limits_above_zero = all(limits.values())
+        if not (can_be_limited and wrote_half and are_limits_above_zero):
+            return Finding("history", "note", summary, remedy, "raftkv top")
+
+        current_limits = machine.users.limits.get(name, {})
+        is_already_limited = all(current_limits.get(kind, inf) <= rate for kind, rate in limits.items())
+        if is_already_limited:
+            return Finding("history", "note", summary, f"The limits of {name} now allow an hour of history again")
+        command = f"raftkv token limit {name} --writes {limits['writes']}/s --write-bytes {limits['write_bytes']}/s"
+        return Finding("history", "warning", summary, f"{remedy}. These limits give {name} half of that", command)
 
     def _sample(self, *, by_bytes: bool) -> Counter[str]:
         now_s = self._now_s()
         if abs(now_s - self._sampled_s) >= KEEP_S or not self._writers:
-            with suppress(StorageError), self._storage.read() as txn:  # a copy may be replacing the store
+            # Reading may fail while a snapshot replaces the store.
+            with suppress(StorageError), self._storage.read() as txn:
                 self._writers = _sample_writers(txn, by_bytes=by_bytes)
                 self._sampled_s = now_s
         return self._writers
+
+
+def _describe_top_writer(reach_s: int, samples_by_user: Counter[str], *, by_bytes: bool) -> str:
+    """Say how far the history reaches back, and which user wrote most of it."""
+    [(name, user_samples)] = samples_by_user.most_common(1)
+    reach = f"{reach_s} s" if reach_s < 120 else f"{reach_s // 60} min"
+    return (
+        f"the history reaches back only {reach}: {name or 'callers without a user'} wrote about "
+        f"{round(100 * user_samples / samples_by_user.total())} % of its {'bytes' if by_bytes else 'revisions'}"
+    )
 
 
 def _half_of_the_rates(revisions_max: int, bytes_max: int, nodes: int) -> dict[str, int]:

@@ -28,7 +28,7 @@ from raftkv_server.node.status_exchange import AskHealth, ask_members, member_id
 from raftkv_server.node.user_distribution import UserPublisher
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.batches import FutureSink
-from raftkv_server.node.writes.client_urls import Advertiser
+from raftkv_server.node.writes.client_urls import ClientUrlPublisher
 from raftkv_server.node.writes.format_gate import OBSERVERS_FORMAT, check_format
 from raftkv_server.process.datadir import Layout
 from raftkv_server.rates.exemptions import Waivers
@@ -38,7 +38,7 @@ from raftkv_server.reads.scheduler import ReadScheduler
 from raftkv_server.reads.store import ReadingStore
 from raftkv_server.reads.watch_feed import Feed
 
-__all__ = ["LocalStore"]
+__all__ = ["InProcessStore"]
 
 MEMBERS_S: Final = 1.0
 """Timeout for asking the leader about the members' states."""
@@ -64,7 +64,7 @@ class StorageViews:
         """Do nothing: there is only one store."""
 
 
-class LocalStore(ReadingStore):
+class InProcessStore(ReadingStore):
     """The in-process `Store`: reads storage itself, passes commands to admission, and calls the engine for
     membership changes.
     """
@@ -82,7 +82,7 @@ class LocalStore(ReadingStore):
         status: NodeStatus,
         query_health: AskHealth,
         standing: Callable[[], Standing],
-        advertiser: Advertiser,
+        advertiser: ClientUrlPublisher,
         backup: Callable[[], Awaitable[Snapshot]],
         pause_detector: PauseDetector,
         now_s: Callable[[], float],

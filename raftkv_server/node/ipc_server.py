@@ -96,6 +96,9 @@ waiting."""
 
 SPANS_PER_MESSAGE: Final = 1_000
 
+FRAME_OVERHEAD_BYTES: Final = 1_024
+"""The space that a frame needs besides the result of a call."""
+
 SNAPSHOT_WINDOW_BYTES: Final = 4 << 20
 """How many bytes a snapshot may initially be ahead of its receiver."""
 
@@ -125,8 +128,8 @@ class NodeServer:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._server: asyncio.AbstractServer | None = None
-        self._watching: asyncio.Task[None] | None = None
-        self._acknowledged: IndexPublisher | None = None
+        self._socket_check_task: asyncio.Task[None] | None = None
+        self._shared_index: IndexPublisher | None = None
         self.connections: set[_Connection] = set()
         self.standing = Standing()
         self.leader_state = LeaderState.PRESENT
@@ -140,13 +143,13 @@ class NodeServer:
         `prepare` returns a free path when the socket file has been removed, as happens when temporary folders are
         cleaned. Without it, a removed socket is not replaced.
         """
-        self._acknowledged = IndexPublisher()
+        self._shared_index = IndexPublisher()
         self._publish_floor(self._services.watched.floor)
         self._services.watched.on_floor = self._publish_floor
-        self._services.watched.on_changes = self._mark
+        self._services.watched.on_changes = self._publish_changed_keys
         await self._listen(path)
         if prepare is not None:
-            self._watching = asyncio.get_running_loop().create_task(self._keep_reachable(path, prepare))
+            self._socket_check_task = asyncio.get_running_loop().create_task(self._keep_reachable(path, prepare))
 
     async def _listen(self, path: Path) -> None:
         loop = asyncio.get_running_loop()
@@ -154,7 +157,11 @@ class NodeServer:
         path.chmod(0o600)  # noqa: ASYNC240 - one system call
 
     async def _keep_reachable(self, path: Path, prepare: Callable[[], Path]) -> None:
-        """Listen again when the socket file has been removed. Existing connections are not affected."""
+        """Recreate the node's UNIX socket whenever its file disappears, as when temporary directories are cleaned.
+
+        `prepare` returns a free path for the new socket. Existing connections are not affected.
+        """
+        logger = self._services.logger
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             try:
@@ -165,51 +172,52 @@ class NodeServer:
                 path = prepare()
                 await self._listen(path)
             except (OSError, RaftkvError) as error:
-                self._services.logger.warning(
+                logger.warning(
                     "the node socket is gone and cannot be recreated", error=str(error), check="node_socket"
                 )
             else:
-                self._services.logger.warning("the node socket was removed, and has been recreated", path=str(path))
+                logger.warning("the node socket was removed, and has been recreated", path=str(path))
 
     async def stop_accepting(self) -> None:
         """Accept no more connections; existing ones continue."""
-        if self._watching is not None:
-            self._watching.cancel()
-            await asyncio.wait([self._watching])
-            self._watching = None
+        if self._socket_check_task is not None:
+            self._socket_check_task.cancel()
+            await asyncio.wait([self._socket_check_task])
+            self._socket_check_task = None
         if self._server is not None:
             self._server.close()
             self._server = None
 
     async def close(self) -> None:
-        """Send all waiting messages and close every connection."""
+        """Shut down the IPC server: flush and close every connection, and release the shared-memory log index."""
         await self.stop_accepting()
         connections = list(self.connections)
         for connection in connections:
             connection.close()
 
         if connections:
+            # Without the timeout, a worker that has stopped reading would keep the node from stopping.
             await asyncio.wait([connection.gone for connection in connections], timeout=CLOSE_S)
         for connection in connections:
             connection.abort()
             await connection.ended()
 
-        if self._acknowledged is not None:
-            self._acknowledged.close()
-            self._acknowledged = None
+        if self._shared_index is not None:
+            self._shared_index.close()
+            self._shared_index = None
 
     def acknowledged(self, index: int) -> None:
         """Publish the index at which workers may serve linearizable reads without a barrier; 0 requires a barrier."""
-        if self._acknowledged is not None:
-            self._acknowledged.publish(index)
+        if self._shared_index is not None:
+            self._shared_index.publish(index)
 
     def _publish_floor(self, revision: int) -> None:
-        if self._acknowledged is not None:
-            self._acknowledged.publish_floor(revision)
+        if self._shared_index is not None:
+            self._shared_index.publish_floor(revision)
 
-    def _mark(self, after: int, changes: Sequence[tuple[int, bytes]]) -> None:
-        if self._acknowledged is not None:
-            self._acknowledged.mark(after, changes)
+    def _publish_changed_keys(self, after: int, changes: Sequence[tuple[int, bytes]]) -> None:
+        if self._shared_index is not None:
+            self._shared_index.mark(after, changes)
 
     def publish_visible(self, index: int, term: int, generation: int) -> bool:
         """Publish the log position visible in storage, and return whether the store was replaced.
@@ -251,8 +259,8 @@ class NodeServer:
             connection.push_revision()
 
     def _accept(self) -> _Connection:
-        assert self._acknowledged is not None
-        return _Connection(self, self._services, self._acknowledged)
+        assert self._shared_index is not None
+        return _Connection(self, self._services, self._shared_index)
 
 
 class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
@@ -262,22 +270,22 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         super().__init__(_decoder)
         self._server = server
         self._services = services
-        self._acknowledged = acknowledged
+        self._shared_index = acknowledged
         self._handlers: Final[dict[type[Any], Callable[[Any], None]]] = {
             Propose: self._propose,
-            BarrierRequest: self._barrier,
+            BarrierRequest: self._handle_barrier,
             Subscribe: self._subscribe,
             Watch: self._watch,
             Awaited: self._awaited,
             Call: self._call,
             Credit: self._credit,
             Cancel: self._cancel,
-            Hello: self._hello,
+            Hello: self._handle_hello,
         }
 
         self.gone: asyncio.Future[None] = self._loop.create_future()
         self.greeted = False
-        self._hello_timer: asyncio.TimerHandle | None = None
+        self._handshake_timer: asyncio.TimerHandle | None = None
         self._unsubscribe: Callable[[], None] | None = None
         self._stop_announcing = services.notifier.subscribe(self._announce_awaited, eager=False)
         self._awaited_revision = 0
@@ -290,9 +298,9 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self._held_revision: int | None = None
         """The revision of the newest report of changes that waits until the worker reads again."""
         self._held_spans = RevisionSpans()
-        self._pending = 0
-        self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._streams: dict[int, _Window] = {}
+        self._requests_in_flight = 0
+        self._call_tasks: dict[int, asyncio.Task[None]] = {}
+        self._streams: dict[int, _FlowControlWindow] = {}
 
     # ---------------------------------------------------------------- frames
 
@@ -326,33 +334,36 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
 
     def connected(self) -> None:
         self._server.connections.add(self)
-        self._hello_timer = self._loop.call_later(HELLO_S, self.abort)
+        self._handshake_timer = self._loop.call_later(HELLO_S, self.abort)
 
     def disconnected(self, reason: str) -> None:
-        """Release the worker's subscriptions, and cancel its backups and its wait for user changes."""
+        """Clean up after a worker's connection has closed: its timer, its subscriptions and its open-ended calls."""
         self._server.connections.discard(self)
         if not self.gone.done():
             self.gone.set_result(None)
-        if self._hello_timer is not None:
-            self._hello_timer.cancel()
+        if self._handshake_timer is not None:
+            self._handshake_timer.cancel()
         if self._unsubscribe is not None:
             self._unsubscribe()
 
         self._stop_announcing()
         self._services.watched.leave(self)
-        for task in self._tasks.values():
-            if task.get_name() in ("backup", "names"):
-                task.cancel()
-
+        self._cancel_open_ended_calls()
         if self.greeted:
             self._services.logger.debug("a worker disconnected", reason=reason)
             self._services.worker_gone()
 
+    def _cancel_open_ended_calls(self) -> None:
+        """Cancel the worker's backups and its wait for changes of users ("names"). Other calls may finish."""
+        for task in self._call_tasks.values():
+            if task.get_name() in ("backup", "names"):
+                task.cancel()
+
     async def ended(self) -> None:
         """Cancel the worker's RPCs that are still running, and wait until they have finished."""
-        for task in self._tasks.values():
+        for task in self._call_tasks.values():
             task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await asyncio.gather(*self._call_tasks.values(), return_exceptions=True)
 
     def writable_changed(self) -> None:
         self.pause_reading(not self.writable)
@@ -367,29 +378,30 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
 
     # ---------------------------------------------------------------- requests
 
-    def _hello(self, hello: Hello) -> None:
-        """Welcome a worker, or refuse one that speaks another protocol or expects another node."""
-        mine = self._services.node_id
-        reason = ""
-        if hello.protocol not in (CALLS_PROTOCOL, PROTOCOL):
-            reason = (
-                f"the node speaks protocol {PROTOCOL} (raftkv {__version__}), the client {hello.protocol} "
-                f"(raftkv {hello.version}): restart both with the same release"
-            )
-        elif hello.node_id != mine:
-            reason = f"this is node {mine}, not {hello.node_id}: correct node.id"
-
-        if reason:
-            self.send(Refusal(reason))
+    def _handle_hello(self, hello: Hello) -> None:
+        """Complete a worker's handshake, or refuse the worker and close the connection."""
+        refusal = self._explain_mismatch(hello)
+        if refusal:
+            self.send(Refusal(refusal))
             self.close()
             return
 
         self.greeted = True
-        if self._hello_timer is not None:
-            self._hello_timer.cancel()
+        if self._handshake_timer is not None:
+            self._handshake_timer.cancel()
+        shared_index = self._shared_index
+        self.send(Welcome(self._services.node_id, os.getpid(), __version__, shared_index.place, shared_index.token))
 
-        acknowledged = self._acknowledged
-        self.send(Welcome(mine, os.getpid(), __version__, acknowledged.place, acknowledged.token))
+    def _explain_mismatch(self, hello: Hello) -> str:
+        """Say whether a worker speaks another protocol, or expects another node; "" if it does neither."""
+        if hello.protocol not in (CALLS_PROTOCOL, PROTOCOL):
+            return (
+                f"the node speaks protocol {PROTOCOL} (raftkv {__version__}), the client {hello.protocol} "
+                f"(raftkv {hello.version}): restart both with the same release"
+            )
+        if hello.node_id != self._services.node_id:
+            return f"this is node {self._services.node_id}, not {hello.node_id}: correct node.id"
+        return ""
 
     def _propose(self, message: Propose) -> None:
         if message.commands:
@@ -406,21 +418,27 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     def failed(self, batch: Batch, error: RequestError) -> None:
         self.send(from_error(batch.token, len(batch.commands), error))
 
-    def _barrier(self, message: BarrierRequest) -> None:
-        """Reply when the worker's reads may proceed: with an index, or with buffered rows."""
+    def _handle_barrier(self, message: BarrierRequest) -> None:
+        """Run a read barrier for a worker, and reply once its reads will have the requested consistency.
+
+        The reply is the log index to read from storage. If the worker names the keys and ranges it will read
+        (`places`), the reply may instead carry their changes from the write buffer, which saves a storage commit.
+        """
         if not self._admit(message.id):
+            # The worker has too many requests in flight, and was sent an error.
             return
         level: Level = "lease" if message.lease else "linearizable"
         timeout_s = message.timeout_ms / 1_000
 
         def reply(answer: Answer) -> None:
-            self._pending -= 1
+            self._requests_in_flight -= 1
             if isinstance(answer, RequestError):
                 self.send(from_error(message.id, 1, answer))
             else:
-                self.flush(Reached(message.id, answer))  # at once, because the worker's readers already wait
+                # Readers are waiting, so the reply is not batched with other messages.
+                self.flush(Reached(message.id, answer))
 
-        def done(future: asyncio.Future[int]) -> None:
+        def on_barrier_done(future: asyncio.Future[int]) -> None:
             error = node_stopping() if future.cancelled() else future.exception()
             assert error is None or isinstance(error, RequestError)
             reply(error or future.result())
@@ -428,7 +446,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         if message.places and self._services.buffered is not None:
             self._services.buffered.ask("stale" if message.stale else level, timeout_s, message.places, reply)
         else:
-            self._services.barrier.join(level, timeout_s).add_done_callback(done)
+            self._services.barrier.join(level, timeout_s).add_done_callback(on_barrier_done)
 
     def _subscribe(self, message: Subscribe) -> None:
         if self._unsubscribe is not None:
@@ -507,45 +525,53 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
 
     def _call(self, message: Call) -> None:
         if self._admit(message.id):
-            task = self._tasks[message.id] = self._loop.create_task(self._answer(message), name=message.method)
+            task = self._call_tasks[message.id] = self._loop.create_task(self._run_call(message), name=message.method)
             task.add_done_callback(partial(self._call_ended, message.id))
 
     def _admit(self, request_id: int) -> bool:
         """Count a request as in flight and return True; if there are too many, send an error and return False."""
-        if self._pending >= CALLS_MAX:
+        if self._requests_in_flight >= CALLS_MAX:
             error = Overloaded(f"this worker already has {CALLS_MAX} requests in flight; retry later")
             self.send(from_error(request_id, 1, error))
             return False
-        self._pending += 1
+        self._requests_in_flight += 1
         return True
 
     def _call_ended(self, request_id: int, _task: asyncio.Task[None]) -> None:
-        self._pending -= 1
-        self._tasks.pop(request_id, None)
+        self._requests_in_flight -= 1
+        self._call_tasks.pop(request_id, None)
         self._streams.pop(request_id, None)
 
-    async def _answer(self, call: Call) -> None:
-        """Run a worker's call, and send its result. A failed call that may change state has an unknown outcome."""
-        error_type = OutcomeUnknown if call.method in CHANGES else Unavailable
+    async def _run_call(self, call: Call) -> None:
+        """Run a worker's RPC, and send its result or its error."""
         try:
             if call.method == "backup":
-                await self._stream(call.id)
-                return
-            value = pack(await self._services.calls.run(call.method, call.arguments, call.timeout_ms / 1_000))
-            if len(bytes(value)) > FRAME_BYTES_MAX - 1_024:  # the rest of the frame needs space too
-                raise InvalidRequest(
-                    "the result page is too large: request fewer rows at once", code="page_too_large"
-                )
-            self.send(Result(call.id, value))
-        except RequestError as error:
-            self.send(from_error(call.id, 1, error))
-        except StorageDamaged:  # storage has reported it to the scrub
-            self.send(from_error(call.id, 1, damaged_store()))
-        except RaftkvError as error:
-            self.send(from_error(call.id, 1, error_type(str(error))))
-        except Exception as error:
-            self._services.logger.exception("a call on the node socket failed", method=call.method)
-            self.send(from_error(call.id, 1, error_type(f"{call.method} failed: {error!r}", retryable=False)))
+                await self._stream_backup(call.id)
+            else:
+                self.send(Result(call.id, await self._encoded_result(call)))
+        except Exception as error:  # noqa: BLE001 - the worker gets every error
+            self.send(from_error(call.id, 1, self._as_request_error(call, error)))
+
+    async def _encoded_result(self, call: Call) -> msgspec.Raw:
+        """Run an RPC and encode its result. Raises InvalidRequest if that does not fit into a frame."""
+        result = pack(await self._services.calls.run(call.method, call.arguments, call.timeout_ms / 1_000))
+        if len(bytes(result)) > FRAME_BYTES_MAX - FRAME_OVERHEAD_BYTES:
+            raise InvalidRequest("the result page is too large: request fewer rows at once", code="page_too_large")
+        return result
+
+    def _as_request_error(self, call: Call, error: Exception) -> RequestError:
+        """Convert the exception of a failed RPC into an error for the worker, and log it if it is unexpected."""
+        if isinstance(error, RequestError):
+            return error
+        if isinstance(error, StorageDamaged):
+            return damaged_store()
+
+        may_have_changed_state = call.method in CHANGES
+        error_type = OutcomeUnknown if may_have_changed_state else Unavailable
+        if isinstance(error, RaftkvError):
+            return error_type(str(error))
+        self._services.logger.exception("a call on the node socket failed", method=call.method)
+        return error_type(f"{call.method} failed: {error!r}", retryable=False)
 
     # ---------------------------------------------------------------- snapshots
 
@@ -554,12 +580,12 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._streams[message.id].allow(message.bytes)
 
     def _cancel(self, message: Cancel) -> None:
-        if message.id in self._tasks:
-            self._tasks[message.id].cancel()
+        if message.id in self._call_tasks:
+            self._call_tasks[message.id].cancel()
 
-    async def _stream(self, stream_id: int) -> None:
+    async def _stream_backup(self, stream_id: int) -> None:
         """Send a snapshot: its position and length, its chunks as credit allows, and an empty chunk as the end."""
-        window = self._streams[stream_id] = _Window()
+        window = self._streams[stream_id] = _FlowControlWindow()
         snapshot = await self._services.begin_snapshot()
         try:
             self.send(Result(stream_id, pack((*snapshot.label, snapshot.length_bytes))))
@@ -571,7 +597,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             await snapshot.close()
 
 
-class _Window:
+class _FlowControlWindow:
     """Flow control for a snapshot: the bytes it may send before its receiver grants more."""
 
     def __init__(self) -> None:

@@ -45,12 +45,12 @@ A leader that cannot connect to this node gives the reason after ten seconds, so
 """
 PROGRESS_LOG_INTERVAL_S: Final = 15.0
 ATTEMPTS: Final = 5
-CLUSTER_ID: Final = "raftkv-cluster-id"
-DONE: Final = 200
+CLUSTER_ID_HEADER: Final = "raftkv-cluster-id"
+HTTP_OK: Final = 200
 NOT_FOUND: Final = 404
-_DENIED: Final = (401, 403)
+_DENIED_STATUSES: Final = (401, 403)
 _LACKS_OBSERVERS: Final = "Missing peerAddress or peerID"
-_NODE_AWAY: Final = '"node_away"'
+_NODE_RESTARTING_CODE: Final = '"node_away"'
 _LEADER_IS_BUSY: Final = "another membership change is in progress"
 _JOINING: Final = "it is joining the cluster"
 JOIN_REMEDY: Final = "If these addresses lead to no running member, set node.join_addr to one, and restart this node"
@@ -60,7 +60,7 @@ AUTO_JOIN_REMEDY: Final = (
 )
 
 
-class _Members(msgspec.Struct):
+class _MemberList(msgspec.Struct):
     members: list[MemberStatus]
 
 
@@ -93,7 +93,8 @@ class Joiner:
         name = "observerID" if node.join_as_observer else "peerID"
         self._parameters = {name: node.id, "peerAddress": node.raft_advertise or node.raft_bind}
         self._node = node
-        held = largest(held_sizes)  # in headers, as older members would refuse them as parameters
+        # The size limits travel in headers, because older members would refuse them as parameters.
+        held = largest(held_sizes)
         self._headers = f"Raftkv-Key-Bytes: {held['key_bytes']}", f"Raftkv-Value-Bytes: {held['value_bytes']}"
         self._tls = join_tls(node)
         join_token(node)
@@ -122,7 +123,8 @@ class Joiner:
         self._logger.info("requesting to join the cluster", at=self._node.join_addr, **self._parameters)
         asking = asyncio.ensure_future(self._request_until_joined())
         try:
-            while not (asking.done() or self._is_member()):  # the member that added this node may be dead
+            # The response may never arrive, because the member that added this node may have died since.
+            while not (asking.done() or self._is_member()):
                 if self._node.auto_join and self._data.bootstrap_request_file.exists():
                     self._logger.info("bootstrapping a cluster, as requested by `raftkv begin`")
                     return False
@@ -154,17 +156,20 @@ class Joiner:
         return bool(self._describe_copy()) or monotonic() < self._copy_seen_at + RESPONSE_TIMEOUT_S
 
     async def _request_until_joined(self) -> None:
-        """Send join requests to each endpoint in turn until one succeeds."""
+        """Send join requests to each endpoint of the configured addresses in turn, until one succeeds."""
         while True:
-            asked = set()
+            current_endpoints = set()
             for address in self._node.join_addresses:
                 for endpoint in await resolve_endpoints(address):
-                    asked.add(endpoint)
+                    current_endpoints.add(endpoint)
                     if await self._try_to_join(endpoint):
                         return
-            # A name may no longer lead to all of its earlier IP addresses.
-            self._failures = {endpoint: reason for endpoint, reason in self._failures.items() if endpoint in asked}
+            self._forget_failures_except(current_endpoints)
             await asyncio.sleep(RETRY_INTERVAL_S)
+
+    def _forget_failures_except(self, endpoints: set[Endpoint]) -> None:
+        """Stop reporting the failures of IP addresses to which the host names no longer resolve."""
+        self._failures = {endpoint: reason for endpoint, reason in self._failures.items() if endpoint in endpoints}
 
     async def _try_to_join(self, endpoint: Endpoint) -> bool:
         """Send one join request, and return whether the node was added. Otherwise record why not."""
@@ -176,17 +181,18 @@ class Joiner:
             if is_unused_ip:
                 self._failures.pop(endpoint, None)
             else:
-                self._record_failure(endpoint, self._explained(error))
+                self._record_failure(endpoint, self._explain_connection_error(error))
             return False
 
-        if response.status != DONE:
+        if response.status != HTTP_OK:
             reason = _explain_refused_join(response)
+            # A leader that is still sending its snapshot for an earlier request refuses this one. That is no failure.
             is_busy_with_this_node = _LEADER_IS_BUSY in reason and self._is_copy_running()
             if not is_busy_with_this_node:
                 self._record_failure(endpoint, reason)
             return False
 
-        cluster_id = response.headers.get(CLUSTER_ID, "")
+        cluster_id = response.headers.get(CLUSTER_ID_HEADER, "")
         if cluster_id:
             self._data.adopt_cluster_id(cluster_id)
         return True
@@ -218,7 +224,7 @@ class Joiner:
             )
         self._failures[endpoint] = reason
 
-    def _explained(self, error: Exception) -> str:
+    def _explain_connection_error(self, error: Exception) -> str:
         """Describe a connection error, with the option that may fix it."""
         text = str(error) or f"no answer ({type(error).__name__})"
         if isinstance(error, ssl.SSLCertVerificationError):
@@ -250,17 +256,22 @@ async def find_member(node: NodeSettings) -> str:
 
 
 async def _knows_another_member(node: NodeSettings, endpoint: Endpoint) -> bool:
+    """Return whether a node at `endpoint` lists a member other than this node, so that a cluster already exists.
+
+    Raises ConfigError if a node runs there but cannot be queried, because a wrong False could start a second cluster.
+    """
     try:
         response = await _request_members(node, endpoint)
-        members = json.loads(response.text)["members"] if response.status == DONE else ()
+        members = json.loads(response.text)["members"] if response.status == HTTP_OK else ()
     except ssl.SSLCertVerificationError as error:
         raise ConfigError(f"cannot tell whether a cluster runs at {endpoint}: {error}") from error
     except (OSError, EOFError, asyncio.TimeoutError, ValueError):
+        # Nothing listens there, or it is not a RaftKV node.
         return False
 
-    if response.status in _DENIED:
-        raise ConfigError(f"cannot tell whether a cluster runs at {endpoint}: {_refusal(response)}")
-    return any(each["node_id"] != node.id for each in members)
+    if response.status in _DENIED_STATUSES:
+        raise ConfigError(f"cannot tell whether a cluster runs at {endpoint}: {_describe_refusal(response)}")
+    return any(member["node_id"] != node.id for member in members)
 
 
 async def find_serving_members(node: NodeSettings) -> list[str]:
@@ -279,25 +290,27 @@ async def _list_members(node: NodeSettings, endpoint: Endpoint) -> list[MemberSt
     """Return the members that the node at `endpoint` lists; none if the request fails."""
     try:
         response = await asyncio.wait_for(send_request(node, endpoint, "/v1/members"), PROBE_TIMEOUT_S)
-        return msgspec.json.decode(response.text, type=_Members).members if response.status == DONE else []
+        return msgspec.json.decode(response.text, type=_MemberList).members if response.status == HTTP_OK else []
     except (OSError, EOFError, asyncio.TimeoutError, ValueError, msgspec.DecodeError, ConfigError):
         return []
 
 
 async def _request_members(node: NodeSettings, endpoint: Endpoint) -> Response:
-    """Request the member list, retrying while the node hangs or restarts.
+    """Request the member list from `endpoint`, and retry while its node hangs or restarts.
 
-    A proxy without backends counts as absent.
+    Raises ConfigError if that lasts, and asyncio.TimeoutError if no node runs there, as behind an idle proxy.
     """
     for _ in range(ATTEMPTS):
         try:
             response = await asyncio.wait_for(send_request(node, endpoint, "/v1/members"), 2 * PROBE_TIMEOUT_S)
         except asyncio.TimeoutError:
             liveness = await asyncio.wait_for(send_request(node, endpoint, "/livez"), PROBE_TIMEOUT_S)
-            if liveness.status != DONE:  # no node runs there
+            is_node_running = liveness.status == HTTP_OK
+            if not is_node_running:
                 raise
         else:
-            if response.status == DONE or _NODE_AWAY not in response.text:
+            is_restarting = response.status != HTTP_OK and _NODE_RESTARTING_CODE in response.text
+            if not is_restarting:
                 return response
         await asyncio.sleep(RETRY_INTERVAL_S)
 
@@ -311,13 +324,17 @@ def _explain_refused_join(response: Response) -> str:
         return "this is not a management address; use a member's [transport.http] management_bind"
     if response.text == _LACKS_OBSERVERS:
         return "that member is too old for observers; upgrade the members, and run `raftkv finish-upgrade`"
-    return _refusal(response)
+    return _describe_refusal(response)
 
 
-def _refusal(response: Response) -> str:
+def _describe_refusal(response: Response) -> str:
     """Describe a member's refusal, which is plain text or problem+json."""
     try:
         text = str(json.loads(response.text)["detail"])
     except (ValueError, KeyError, TypeError):
         text = response.text.strip() or f"HTTP status {response.status}"
-    return f"{text}; set node.join_token_file to a file with an admin's token" if response.status in _DENIED else text
+    return (
+        f"{text}; set node.join_token_file to a file with an admin's token"
+        if response.status in _DENIED_STATUSES
+        else text
+    )

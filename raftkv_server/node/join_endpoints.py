@@ -63,7 +63,7 @@ async def _look_up(address: str) -> list[str]:
 
 
 async def send_request(node: NodeSettings, endpoint: Endpoint, path: str, *more_headers: str) -> Response:
-    """Send one GET, and wait for the response without a timeout.
+    """Send one HTTP GET with this node's join credentials, and wait for the response without a timeout.
 
     Raises OSError, EOFError or asyncio.TimeoutError if the connection fails, ValueError if the response is not a
     member's, and ConfigError if the token or the certificates cannot be read.
@@ -84,20 +84,27 @@ async def send_request(node: NodeSettings, endpoint: Endpoint, path: str, *more_
             raise ConnectionResetError("the server closed the connection at once")
         writer.write("\r\n".join([*lines, "", ""]).encode())
         return await _read_response(reader)
-    except IndexError as error:
-        raise ValueError("the server at this address does not speak HTTP") from error
-    except asyncio.LimitOverrunError as error:
-        raise ValueError("the server at this address is not a RaftKV member") from error
     finally:
         writer.close()
 
 
 async def _read_response(reader: asyncio.StreamReader) -> Response:
-    head = await reader.readuntil(b"\r\n\r\n")
+    """Read an HTTP response. Raises ValueError if it cannot be a member's."""
+    try:
+        head = await reader.readuntil(b"\r\n\r\n")
+    except asyncio.LimitOverrunError as error:
+        raise ValueError("the server at this address is not a RaftKV member") from error
     status_line, *header_lines = head.decode("latin-1").split("\r\n")
     fields = [line.partition(":") for line in header_lines]
     headers = {name.lower(): text.strip() for name, _, text in fields}
 
     length = min(int(headers.get("content-length", "0")), RESPONSE_BYTES_MAX)
     body = await reader.readexactly(length)
-    return Response(int(status_line.split(" ")[1]), headers, body.decode(errors="replace"))
+    return Response(_parse_status(status_line), headers, body.decode(errors="replace"))
+
+
+def _parse_status(status_line: str) -> int:
+    try:
+        return int(status_line.split(" ")[1])
+    except IndexError as error:
+        raise ValueError("the server at this address does not speak HTTP") from error

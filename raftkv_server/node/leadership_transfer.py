@@ -21,7 +21,7 @@ from raftkv_server.node.health.verdict import SLOW_FSYNC_S, SLOW_POLLS, STALL_S,
 from raftkv_server.node.status_exchange import query_peer_statuses
 from raftkv_server.reads.status_fields import NodeFacts
 
-__all__ = ["Leadership", "Move", "can_lead", "choose_move"]
+__all__ = ["LeadershipTransfers", "Move", "can_lead", "choose_move"]
 
 POLL_INTERVAL_S: Final = 5.0
 STABLE_S: Final = 30.0
@@ -63,57 +63,98 @@ class Move(NamedTuple):
 
 
 def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowness: bool) -> Move | None:
-    """Decide how a leader impaired for `reason` gives up leadership; None unless a majority would be better off."""
-    majority = (len(reports) + 1) // 2 + 1
-    responses = {member: report for member, report in reports.items() if report is not None}
-    known = {member: report for member, report in responses.items() if report.is_known}
-    eligible = {member: report for member, report in known.items() if report.can_lead}
+    """Decide how a leader that is impaired for `reason` gives up leadership; None if it should remain the leader.
 
-    def is_majority(better: int) -> bool:
-        """Return whether the `better` members, which would gain from another leader, form a majority.
+    `facts` are its own measurements, and `reports` the other voters'. `tolerates_slowness` excuses a slow disk.
+    """
+    voters = _OtherVoters(reports)
+    if reason == "hung_storage":
+        return _move_for_hung_storage(voters)
+    if reason in ("cannot_commit", "unreachable"):
+        return _move_for_stall(facts, voters, is_unreachable=reason == "unreachable")
+    if reason == "slow_disk" and not tolerates_slowness:
+        return _move_for_slow_disk(facts, voters)
+    return None
+
+
+class _OtherVoters:
+    """The health reports of the other voters, grouped by what the leader can learn from them."""
+
+    def __init__(self, reports: Reports) -> None:
+        self.count = len(reports)
+        self.majority = (self.count + 1) // 2 + 1
+        """The size of a majority of all voters, including the leader."""
+        self.responding = {member: report for member, report in reports.items() if report is not None}
+        self.known = {member: report for member, report in self.responding.items() if report.is_known}
+        """Those whose release sends health reports."""
+        self.eligible = {member: report for member, report in self.known.items() if report.can_lead}
+
+    def is_majority(self, better_off: int) -> bool:
+        """Return whether the `better_off` voters, which would gain from another leader, form a majority.
 
         Members whose release sends no health report count as healthy.
         """
-        return better > 0 and better + len(responses) - len(known) >= majority
+        return better_off > 0 and better_off + len(self.responding) - len(self.known) >= self.majority
 
-    if reason == "hung_storage":
-        successor = _best(eligible or {member: report for member, report in known.items() if _has_slow_disk(report)})
-        has_unknown_voter = len(known) < len(reports)
-        return Move(successor) if successor or has_unknown_voter else None
 
-    if reason in ("cannot_commit", "unreachable"):
-        # A follower that is still receiving, syncing or applying entries would delay the next leader too.
-        waiting = sum(reason == "unreachable" or report.idle_s >= IDLE_S for report in known.values())
-        # The fault may block reports too. But a leader that still commits must not count on a member that is down.
-        is_overdue = facts.commit_stalled_s >= 2 * STALL_S or (facts.no_requests_s >= 2 * STALL_S and not responses)
-        # Nor must a leader that will commit again once a busy voter has caught up, as from a snapshot.
-        working = sum(report.stuck_s < STUCK_S for report in responses.values())
-        needs_busy_voter = 1 + waiting < majority <= 1 + working
-        if is_overdue and not needs_busy_voter:
-            silent_voters = len(reports) - len(responses)
-            waiting += silent_voters
-        return Move(steps_down=True) if is_majority(waiting) else None
+def _move_for_hung_storage(voters: _OtherVoters) -> Move | None:
+    """Transfer leadership to any voter that may do better than a leader whose storage hangs, even a slow one."""
+    slow = {member: report for member, report in voters.known.items() if _has_slow_disk(report)}
+    successor = _highest_priority(voters.eligible or slow)
+    has_voter_of_unknown_health = len(voters.known) < voters.count
+    return Move(successor) if successor or has_voter_of_unknown_health else None
 
-    is_operators_choice = any(report.leader_held_s for report in known.values())
-    if reason != "slow_disk" or tolerates_slowness or is_operators_choice:
+
+def _move_for_stall(facts: Facts, voters: _OtherVoters, *, is_unreachable: bool) -> Move | None:
+    """Step down if a majority is waiting for this leader, which cannot commit or which the others cannot reach."""
+    # A follower that is still receiving, syncing or applying entries would delay the next leader too.
+    idle = sum(report.idle_s >= IDLE_S for report in voters.known.values())
+    waiting = len(voters.known) if is_unreachable else idle
+    if _counts_silent_voters(facts, voters, waiting):
+        waiting += voters.count - len(voters.responding)
+    return Move(steps_down=True) if voters.is_majority(waiting) else None
+
+
+def _counts_silent_voters(facts: Facts, voters: _OtherVoters, waiting: int) -> bool:
+    """Return whether voters that sent no report count as waiting, because the fault may block their reports too.
+
+    They may simply be down, so they do not count while this leader commits, or will once a busy voter catches up.
+    """
+    is_cut_off = facts.no_requests_s >= 2 * STALL_S and not voters.responding
+    is_overdue = facts.commit_stalled_s >= 2 * STALL_S or is_cut_off
+    progressing = sum(report.stuck_s < STUCK_S for report in voters.responding.values())
+    needs_busy_voter = 1 + waiting < voters.majority <= 1 + progressing
+    return is_overdue and not needs_busy_voter
+
+
+def _move_for_slow_disk(facts: Facts, voters: _OtherVoters) -> Move | None:
+    """Give up leadership if a majority has much faster disks, unless an operator has chosen this leader."""
+    is_operators_choice = any(report.leader_held_s for report in voters.known.values())
+    if is_operators_choice:
         return None
 
-    own_s = min(facts.fsyncs_s[-SLOW_POLLS:])
+    own_best_fsync_s = min(facts.fsyncs_s[-SLOW_POLLS:])
     faster = {
         member: report
-        for member, report in eligible.items()
-        if FASTER_FACTOR * max(report.fsyncs_s[-SLOW_POLLS:], default=inf) < own_s
+        for member, report in voters.eligible.items()
+        if FASTER_FACTOR * _worst_recent_fsync_s(report) < own_best_fsync_s
     }
-    if own_s > SLOW_FSYNC_S and is_majority(len(faster)):
-        return Move(_best(faster), steps_down=facts.fsyncs_s[-1] > TRANSFER_FSYNC_S_MAX)
-    return None
+    is_still_slow = own_best_fsync_s > SLOW_FSYNC_S
+    if not is_still_slow or not voters.is_majority(len(faster)):
+        return None
+    is_election_quicker = facts.fsyncs_s[-1] > TRANSFER_FSYNC_S_MAX
+    return Move(_highest_priority(faster), steps_down=is_election_quicker)
+
+
+def _worst_recent_fsync_s(report: HealthReport) -> float:
+    return max(report.fsyncs_s[-SLOW_POLLS:], default=inf)
 
 
 def _has_slow_disk(report: HealthReport) -> bool:
     return report.impairment is not None and report.impairment.reason == "slow_disk"
 
 
-def _best(reports: Mapping[str, HealthReport]) -> str | None:
+def _highest_priority(reports: Mapping[str, HealthReport]) -> str | None:
     return max(sorted(reports), key=lambda member: reports[member].leader_priority, default=None)
 
 
@@ -124,7 +165,7 @@ class _RecentReports:
         self._newest: dict[str, tuple[float, HealthReport]] = {}
 
     def fill_gaps(self, reports: Reports, now: float) -> Reports:
-        """Return the members' health `reports`, substituting a cached report for a member that did not respond.
+        """Cache the members' health `reports`, and return them with each missing one (None) taken from the cache.
 
         A cached report is used only if it is less than `STALL_S` old.
         """
@@ -133,13 +174,33 @@ class _RecentReports:
             if report is not None:
                 self._newest[member] = now, report
             elif member in self._newest:
-                received_at, newest = self._newest[member]
+                received_at, cached_report = self._newest[member]
                 if now - received_at < STALL_S:
-                    filled[member] = newest
+                    filled[member] = cached_report
         return filled
 
 
-class Leadership:
+class _Backoff:
+    """Spaces out an impaired leader's attempts to give up leadership, until it has been healthy for a while."""
+
+    def __init__(self) -> None:
+        self._delay_s = BACKOFF_S
+        self._impaired_at = -inf
+        self.next_attempt_at = -inf
+
+    def record_impairment(self, now: float) -> None:
+        had_recovered = now - self._impaired_at >= RECOVERED_S
+        if had_recovered:
+            self._delay_s = BACKOFF_S
+            self.next_attempt_at = -inf
+        self._impaired_at = now
+
+    def record_attempt(self, now: float) -> None:
+        self.next_attempt_at = now + self._delay_s
+        self._delay_s = min(2 * self._delay_s, BACKOFF_S_MAX)
+
+
+class LeadershipTransfers:
     """Moves Raft leadership away from a degraded leader, and to the healthy member with the highest priority.
 
     Run `leave_when_impaired` and `request_by_priority` as background tasks for these two jobs.
@@ -186,7 +247,8 @@ class Leadership:
     def _save_hold(self) -> None:
         try:
             self._transfer_file.touch(0o600)
-        except OSError as error:  # a bad disk may be the reason for the transfer
+        except OSError as error:
+            # A bad disk may be the very reason for the transfer, so this error must not fail it.
             self._logger.warning("cannot save the leadership transfer; a restart will forget it", reason=str(error))
 
     def held_s(self) -> int:
@@ -198,54 +260,49 @@ class Leadership:
     async def leave_when_impaired(
         self,
         health: HealthMonitor,
-        ask_reports: Callable[[], Awaitable[Reports]],
+        query_reports: Callable[[], Awaitable[Reports]],
         is_sending_snapshot: Callable[[], bool],
-        note: Callable[[Finding], None],
+        record_finding: Callable[[Finding], None],
     ) -> None:
-        """Give up leadership, with backoff, whenever this leader is impaired and others would do better.
-
-        `is_sending_snapshot` includes backups. `note` records a finding for `raftkv doctor`.
-        """
-        backoff_s = BACKOFF_S
-        impaired_at = -inf
-        next_move_at = -inf
-        sending_at = -inf
-        recent = _RecentReports()
+        """Give up leadership, with backoff, whenever this leader is impaired and other voters would do better."""
+        backoff = _Backoff()
+        recent_reports = _RecentReports()
+        last_snapshot_at = -inf
         while self._is_enabled:
             await self._clock.sleep(IMPAIRED_POLL_INTERVAL_S)
             now = self._clock.monotonic()
             if is_sending_snapshot():
-                sending_at = now
-            if not health.reason:
+                last_snapshot_at = now
+            is_impaired = bool(health.reason)
+            if not is_impaired:
                 continue
 
-            if now - impaired_at >= RECOVERED_S:
-                backoff_s = BACKOFF_S
-                next_move_at = -inf
-
-            impaired_at = now
-            term = self._led_term()
-            if term is None or now < next_move_at:
+            backoff.record_impairment(now)
+            term = self._term_if_leader()
+            if term is None or now < backoff.next_attempt_at:
                 continue
 
-            reports = await ask_reports()
-            if health.impairment is None or self._led_term() != term:
+            reports = await query_reports()
+            if health.impairment is None or self._term_if_leader() != term:
+                # This node recovered, or lost its leadership, while it waited for the reports.
                 continue
             if health.reason == "cannot_commit":
-                reports = recent.fill_gaps(reports, now)
+                # A saturated link drops some reports, and must not be mistaken for a partition.
+                reports = recent_reports.fill_gaps(reports, now)
 
-            tolerates_slowness = self.held_s() > 0 or now - sending_at < AFTER_SNAPSHOT_S
+            is_operators_choice = self.held_s() > 0
+            is_slowed_by_snapshot = now - last_snapshot_at < AFTER_SNAPSHOT_S
+            tolerates_slowness = is_operators_choice or is_slowed_by_snapshot
             move = choose_move(health.reason, health.collector.facts, reports, tolerates_slowness=tolerates_slowness)
             if move is not None:
-                await self._leave(move, health.impairment, note)
-                next_move_at = self._clock.monotonic() + backoff_s
-                backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
+                await self._give_up_leadership(move, health.impairment, record_finding)
+                backoff.record_attempt(self._clock.monotonic())
 
-    def _led_term(self) -> int | None:
+    def _term_if_leader(self) -> int | None:
         status = self._engine.status()
         return status.term if status.role == "leader" else None
 
-    async def _leave(self, move: Move, impairment: Impairment, note: Callable[[Finding], None]) -> None:
+    async def _give_up_leadership(self, move: Move, impairment: Impairment, note: Callable[[Finding], None]) -> None:
         """Give up leadership because of an impairment: transfer it, or step down."""
         self._logger.warning("this member gives up leadership: a health check failed", **impairment._asdict())
         can_step_down = type(self._engine).step_down is not Consensus.step_down
@@ -258,7 +315,8 @@ class Leadership:
             self._logger.warning("leadership transfer may have failed", reason=str(error))
             return
 
-        if impairment.reason in ("cannot_commit", "unreachable"):  # as a follower it may show no symptom
+        # As a follower, this member may show no symptom of these faults, so it must not soon ask to lead again.
+        if impairment.reason in ("cannot_commit", "unreachable"):
             self._stable_s = max(self._stable_s, HOLD_S)
             finding = impairment.finding("it recently stepped down, for this reason:")
             note(finding._replace(check="stepped_down", severity="warning"))

@@ -35,10 +35,10 @@ TIMEOUT_S: Final = 30.0
 POLL_INTERVAL_S: Final = 0.002
 _TICK_MS: Final = SETTINGS["tick_ms"]
 _BOOT_ID_FILE: Final = Path("/proc/sys/kernel/random/boot_id")
-_NOTE: Final = Struct(">16sQQQdd36p")
+_CHECKPOINT: Final = Struct(">16sQQQdd36p")
 
 
-class _Reading(NamedTuple):
+class _ClockReading(NamedTuple):
     """The lease clock, boot clock and wall clock at one moment."""
 
     clock_ms: int
@@ -47,7 +47,7 @@ class _Reading(NamedTuple):
     boot_id: bytes
     """The kernel's boot id, or b"" if the system has none."""
 
-    def seconds_since(self, earlier: _Reading) -> float:
+    def seconds_since(self, earlier: _ClockReading) -> float:
         """Return the elapsed time, by the boot clock or, after a reboot, by the wall clock.
 
         Without boot ids a reboot may go unnoticed; the result is then too small, which is safe.
@@ -60,7 +60,8 @@ class _Reading(NamedTuple):
 class OfflineLeaseClock:
     """Advances the lease clock by the time an embedded store was closed.
 
-    Create it before the engine starts. Call `note` after the replay and before each response, and `catch_up` once.
+    Create it before the engine starts. Call `write_checkpoint` after the replay and before each response, and
+    `catch_up` once.
     """
 
     def __init__(self, env: NodeEnvironment, machine: StateMachine, proposer: Proposer, opened: ExitStack) -> None:
@@ -73,36 +74,43 @@ class OfflineLeaseClock:
         self._proposer = proposer
         self._opened = opened
         self._boot_id = _read_boot_id()
-        self._start = self._read_clocks()
+        self._reading_at_start = self._read_clocks()
         self._has_replayed = False
-        self._closing: _Reading | None = None
+        self._reading_at_close: _ClockReading | None = None
         """The last reading before the store was closed, until the clock has caught up with it."""
         self._descriptor: int | None = None
         self._has_leases = False
         self._has_failed = False
 
-    def _read_clocks(self) -> _Reading:
-        return _Reading(self._machine.state.clock_ms, self._env.clock.boottime(), self._env.now_s(), self._boot_id)
+    def _read_clocks(self) -> _ClockReading:
+        return _ClockReading(
+            self._machine.state.clock_ms, self._env.clock.boottime(), self._env.now_s(), self._boot_id
+        )
 
-    def note(self) -> None:
-        """Write the clock checkpoint while leases exist. The first call reads the checkpoint of the previous run."""
-        machine = self._machine
-        path = self._env.data.clock_file
+    def write_checkpoint(self) -> None:
+        """While leases exist, save the clocks to a file, from which the next start computes the store's downtime.
+
+        The first call, which follows the replay of the log, loads the checkpoint of the previous run.
+        """
         if not self._has_replayed:
-            self._closing = self._read_checkpoint()
+            self._reading_at_close = self._read_checkpoint()
             self._has_replayed = True
 
         had_leases = self._has_leases
-        self._has_leases = bool(machine.state.leases)
-        if self._has_failed or not (had_leases or self._has_leases):
+        self._has_leases = bool(self._machine.state.leases)
+        if self._has_failed:
             return
-
-        # After the last lease, erase the checkpoint: the lease clock stops, and that time would count as downtime.
-        checkpoint = bytes(_NOTE.size)
         if self._has_leases:
-            reading = self._closing or self._read_clocks()  # the old reading holds until `catch_up` has finished
-            checkpoint = _NOTE.pack(machine.history_id, *machine.applied, *reading)
+            # The previous run's reading must survive a crash until its downtime has been counted.
+            reading = self._reading_at_close or self._read_clocks()
+            self._write_file(_CHECKPOINT.pack(self._machine.history_id, *self._machine.applied, *reading))
+        elif had_leases:
+            # The lease clock stops without leases, so an old checkpoint would count that time as downtime.
+            self._write_file(bytes(_CHECKPOINT.size))
 
+    def _write_file(self, checkpoint: bytes) -> None:
+        """Overwrite the checkpoint file. After an error, this process writes no more checkpoints."""
+        path = self._env.data.clock_file
         try:
             if self._descriptor is None:
                 self._descriptor = system.open_file(path, os.O_WRONLY | os.O_CREAT)
@@ -111,42 +119,52 @@ class OfflineLeaseClock:
         except OSError as error:
             self._has_failed = True
             self._env.logger.warning("lease TTLs will not count down while the store is closed", reason=str(error))
-            with suppress(OSError):  # a checkpoint that remains has an earlier term, and is ignored
+            # If the old checkpoint cannot be erased, the next start ignores it because of its earlier term.
+            with suppress(OSError):
                 os.truncate(path, 0)
 
-    def _read_checkpoint(self) -> _Reading | None:
+    def _read_checkpoint(self) -> _ClockReading | None:
         """Read the clock checkpoint; return None if it is missing or may be outdated.
 
         A checkpoint from another term predates a server's use of the directory. The file is not synced, so after a
         power loss it may be older than the last leases; only unacknowledged entries may follow it.
         """
         try:
-            history_id, index, term, *clocks = _NOTE.unpack(self._env.data.clock_file.read_bytes())
+            history_id, index, term, *clocks = _CHECKPOINT.unpack(self._env.data.clock_file.read_bytes())
         except (OSError, StructError):
             return None
-        reading = _Reading(*clocks)
+        reading = _ClockReading(*clocks)
         applied = self._machine.applied
         is_same_boot = reading.boot_id and reading.boot_id == self._boot_id
         is_current = index == applied.index or (is_same_boot and index < applied.index)
         return reading if is_current and (history_id, term) == (self._machine.history_id, applied.term) else None
 
     async def catch_up(self, term: int) -> None:
-        """Advance the lease clock as the leader of `term`, and wait until the expired leases are removed."""
-        if not self._has_replayed:  # the engine takes no writes
+        """As the leader of `term`, count the time for which the store was closed against the leases' TTLs."""
+        if not self._has_replayed:
+            # No entry has been acknowledged, which means that the engine takes no writes.
             return
         try:
-            if self._closing is not None:
-                goal_ms = self._closing.clock_ms + int(self._start.seconds_since(self._closing) * 1_000)
-                while self._machine.state.leases and await self._tick(term, goal_ms - self._machine.state.clock_ms):
-                    await self._wait_for_expiries()
-                await self._wait_for_expiries()
+            if self._reading_at_close is not None:
+                await self._count_downtime(term, self._reading_at_close)
         except RequestError as error:
             self._env.logger.warning("cannot deduct the store's full downtime from lease TTLs", reason=str(error))
 
-        self._closing = None
-        self.note()
+        self._reading_at_close = None
+        self.write_checkpoint()
 
-    async def _tick(self, term: int, left_ms: int) -> bool:
+    async def _count_downtime(self, term: int, at_close: _ClockReading) -> None:
+        """Advance the lease clock by the time since `at_close`, and wait until the expired leases are removed."""
+        downtime_ms = int(self._reading_at_start.seconds_since(at_close) * 1_000)
+        goal_ms = at_close.clock_ms + downtime_ms
+        while self._machine.state.leases:
+            has_advanced = await self._advance_clock(term, goal_ms - self._machine.state.clock_ms)
+            if not has_advanced:
+                break
+            await self._wait_for_expiries()
+        await self._wait_for_expiries()
+
+    async def _advance_clock(self, term: int, left_ms: int) -> bool:
         """Propose one log entry that advances the lease clock by up to `left_ms`; return whether the clock advanced.
 
         To cover a long interval, the entry raises the setting `tick_ms` and restores it. The batch has the maximum

@@ -1,12 +1,12 @@
 """Attributes an unexpected exception to the plugin that caused it.
 
-    blame = Blame.of(plugin, registry, logger)
-    with blame.refusing("open"):                # at startup: raises PluginError, so that nobody retries in vain
+    plugin_errors = PluginErrorReporter.of(plugin, registry, logger)
+    with plugin_errors.as_plugin_error("open"):     # at startup: raises PluginError, which is not retried
         storage = factory(directory, settings)
-    reason = blame.reason(error, "commit")      # later: why the node must stop; the traceback goes to the log
+    reason = plugin_errors.reason(error, "commit")  # later: why the node must stop; the traceback goes to the log
 
 Both give a message like
-`storage 'journal' (raftkv-storage-journal): KeyError: 'nothing' in commit (journal.py:41): a fault of the plugin`.
+`storage 'journal' (raftkv-storage-journal): KeyError: 'nothing' in commit (journal.py:41): a bug in the plugin`.
 Errors of `raftkv_core.errors` already explain themselves and pass unchanged.
 """
 
@@ -24,7 +24,7 @@ from raftkv_core.errors import PluginError, RaftkvError, StorageError
 from raftkv_core.hookspecs import ConsensusPlugin, StoragePlugin, TransportPlugin
 from raftkv_core.registry import Registry
 
-__all__ = ["Blame", "Fatal"]
+__all__ = ["Fatal", "PluginErrorReporter"]
 
 _OUR_PACKAGES: Final = ("raftkv_core", "raftkv_server", "raftkv_testing")
 """RaftKV's own packages. A plugin that is defined in one is blamed only for errors in its own module."""
@@ -39,7 +39,7 @@ class Fatal(Protocol):
 
 
 @dataclass(frozen=True)
-class Blame:
+class PluginErrorReporter:
     """Attributes exceptions to one plugin, and formats error messages that name it."""
 
     what: str
@@ -49,8 +49,10 @@ class Blame:
     logger: Any
 
     @classmethod
-    def of(cls, plugin: StoragePlugin | ConsensusPlugin | TransportPlugin, registry: Registry, logger: Any) -> Blame:
-        """Create the `Blame` for `plugin`, whose code is its top-level package; in `_OUR_PACKAGES`, its module."""
+    def of(
+        cls, plugin: StoragePlugin | ConsensusPlugin | TransportPlugin, registry: Registry, logger: Any
+    ) -> PluginErrorReporter:
+        """Create the reporter for `plugin`, whose code is its top-level package; in `_OUR_PACKAGES`, its module."""
         row = registry.find(plugin.kind, plugin.name)
         owner = f" ({row.distribution})" if row else ""
         module = str(plugin.load).partition(":")[0]
@@ -58,7 +60,7 @@ class Blame:
         package = module.partition(".")[0]
         return cls(f"{plugin.kind} {plugin.name!r}{owner}", module if package in _OUR_PACKAGES else package, logger)
 
-    def touches(self, error: BaseException) -> bool:
+    def is_involved_in(self, error: BaseException) -> bool:
         """Return whether the plugin's code appears in the traceback."""
         return any(self._owns(frame.f_globals) for frame, _line in traceback.walk_tb(error.__traceback__))
 
@@ -71,7 +73,7 @@ class Blame:
         return line
 
     @contextmanager
-    def refusing(self, doing: str, *, sure: bool = False) -> Iterator[None]:
+    def as_plugin_error(self, doing: str, *, sure: bool = False) -> Iterator[None]:
         """Turn exceptions that the plugin must not raise into PluginError.
 
         OSError passes, because the operating system causes it.
@@ -83,19 +85,19 @@ class Blame:
         except (RaftkvError, OSError):
             raise
         except Exception as error:
-            if not sure and not self.touches(error):
+            if not sure and not self.is_involved_in(error):
                 raise
             raise PluginError(self.line(error, doing, sure=sure)) from error
 
     @contextmanager
-    def failing(self, doing: str) -> Iterator[None]:
+    def as_storage_error(self, doing: str) -> Iterator[None]:
         """Convert a storage plugin's unexpected exceptions to StorageError, for callers that must continue."""
         try:
             yield
         except (RaftkvError, OSError):
             raise
         except Exception as error:
-            if not self.touches(error):
+            if not self.is_involved_in(error):
                 raise
             raise StorageError(self.reason(error, doing)) from error
 

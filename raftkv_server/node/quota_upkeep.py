@@ -12,7 +12,7 @@ from raftkv_core import commands
 from raftkv_core.values import Finding
 from raftkv_server.fsm.quotas import WARNING_PERCENT, describe_prefix
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.writes.internal_commands import OwnCommands, Propose
+from raftkv_server.node.writes.internal_commands import InternalCommands, Propose
 
 __all__ = ["QuotaMonitor"]
 
@@ -27,7 +27,7 @@ class QuotaMonitor:
 
     def __init__(self, machine: StateMachine, propose: Propose) -> None:
         self._machine = machine
-        self._commands = OwnCommands(propose)
+        self._commands = InternalCommands(propose)
         self._round_robin = count()
         self.leads = False
 

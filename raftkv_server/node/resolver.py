@@ -20,21 +20,32 @@ REFRESH_WAIT_S: Final = 0.1
 
 class Resolver:
     def __init__(self) -> None:
-        self._addresses: dict[str, list[str]] = {}
+        self._cached_addresses: dict[str, list[str]] = {}
         self._lookups: dict[str, asyncio.Task[Exception | None]] = {}
 
     async def resolve(self, host: str) -> list[str]:
-        """Return the IP addresses of a host. Raises OSError, or ValueError for a malformed name."""
+        """Return the IP addresses of a host, or its cached ones if DNS is slow or fails.
+
+        Raises OSError, or ValueError for a malformed name.
+        """
+        # An IP address needs no lookup.
         with suppress(ValueError):
             return [str(ip_address(host))]
+
+        lookup = self._running_lookup(host)
+        timeout_s = REFRESH_WAIT_S if host in self._cached_addresses else LOOKUP_TIMEOUT_S
+        await asyncio.wait([lookup], timeout=timeout_s)
+        if host in self._cached_addresses:
+            return self._cached_addresses[host]
+        lookup_error = lookup.result() if lookup.done() else None
+        raise lookup_error or OSError(f"DNS did not resolve {host} within {LOOKUP_TIMEOUT_S:g} s")
+
+    def _running_lookup(self, host: str) -> asyncio.Task[Exception | None]:
+        """Return the task that is resolving `host` into the cache, after starting one if there is none."""
         lookup = self._lookups.get(host)
         if lookup is None or lookup.done():
             lookup = self._lookups[host] = asyncio.create_task(self._look_up(host))
-        await asyncio.wait([lookup], timeout=REFRESH_WAIT_S if host in self._addresses else LOOKUP_TIMEOUT_S)
-        if host in self._addresses:
-            return self._addresses[host]
-        error = lookup.result() if lookup.done() else None
-        raise error or OSError(f"DNS did not resolve {host} within {LOOKUP_TIMEOUT_S:g} s")
+        return lookup
 
     async def _look_up(self, host: str) -> Exception | None:
         """Resolve and cache `host`. Errors are returned, not raised, because all callers may have stopped waiting."""
@@ -42,5 +53,5 @@ class Resolver:
             records = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
         except (OSError, ValueError) as error:
             return error
-        self._addresses[host] = [str(address[0]) for *_, address in records]
+        self._cached_addresses[host] = [str(address[0]) for *_, address in records]
         return None

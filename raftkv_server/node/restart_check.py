@@ -65,7 +65,7 @@ class RestartCheck:
 
         `is_new` returns whether the store is empty.
         """
-        self._running = self._config = config
+        self._running_config = self._config = config
         """The configuration in use, and the last one that could be read."""
         self._registry = registry
         self._engine = engine
@@ -79,17 +79,17 @@ class RestartCheck:
         self._files_valid_until = time.monotonic() + FILES_TRUSTED_S
         self._refusal = ""
         """Why the node would not start."""
-        self._unreached: Mapping[str, str] = {}
-        self._gap: Finding | None = None
+        self._connection_errors: Mapping[str, str] = {}
+        self._incomplete_check: Finding | None = None
         """A finding about the part of the check that could not run, if any."""
-        self._filled: list[Path] = []
+        self._folders_with_files: list[Path] = []
         """The folders of the data directory in which the engines keep files."""
         self._engine_folders: list[Path] = []
         """Subdirectories of the consensus engine's directory. They may become empty, but must not disappear."""
-        self._was_waiting = False
+        self._was_waiting_to_bootstrap = False
         self._valid_until = -inf
         self._is_due = asyncio.Event()
-        self._runs = False
+        self._is_running = False
 
     @property
     def state(self) -> Literal["running", "done"]:
@@ -102,10 +102,14 @@ class RestartCheck:
         Does nothing if the last result is still valid, or if the background task `run` was not started, as in a
         simulation.
         """
-        if not self._runs:
+        if not self._is_running:
             return
         has_expired = time.monotonic() >= self._valid_until
-        if has_expired or self._was_waiting != self._is_waiting() or self._have_changed():
+        if (
+            has_expired
+            or self._was_waiting_to_bootstrap != self._is_waiting_to_bootstrap()
+            or self._have_files_changed()
+        ):
             self._is_due.set()
 
     def record_data_directories(self) -> None:
@@ -113,113 +117,133 @@ class RestartCheck:
 
         Engines keep running on open files that were deleted, so a deletion would otherwise go unnoticed.
         """
-        layout = Layout(self._running.node.data_dir)
-        self._filled = [*filter(_has_files, (layout.log, layout.storage, layout.consensus))]
+        layout = Layout(self._running_config.node.data_dir)
+        self._folders_with_files = [*filter(_has_files, (layout.log, layout.storage, layout.consensus))]
         self._engine_folders = [*filter(_has_files, layout.consensus.glob("*"))]
 
     async def run(self, on_waiting: Callable[[], None]) -> None:
         """Check periodically and on request whether this node could restart, until cancelled.
 
-        Calls `on_waiting` whenever the node is found to be waiting for other members.
+        Calls `on_waiting` whenever a check finds that the node's bootstrap waits for unreachable members.
         """
-        self._runs = True
+        self._is_running = True
         while True:
-            if self._is_waiting():
-                pause_s = WAITING_INTERVAL_S
-            elif self._refusal or self._unreached:
-                pause_s = CACHE_S
-            else:
-                pause_s = INTERVAL_S
-
-            timer = asyncio.get_running_loop().call_later(pause_s, self._is_due.set)
+            timer = asyncio.get_running_loop().call_later(self._interval_s(), self._is_due.set)
             await self._is_due.wait()
             timer.cancel()
 
-            began = time.monotonic()
-            try:
-                await self._check()
-            except Exception as error:  # a task that fails would stop the node
-                self._logger.exception("could not check whether this node can restart")
-                summary = f"could not check whether the node can restart: {error!r}"
-                self._gap = Finding("not_checked", "warning", summary, "See the node's log")
-
-            now = time.monotonic()
-            is_quick_failure = self._unreached and now - began < FAILURE_CACHE_S
-            self._valid_until = now + (FAILURE_CACHE_S if is_quick_failure else CACHE_S)
+            await self._check_and_cache()
             self._is_due.clear()
             if self.waiting_for():
                 on_waiting()
 
+    def _interval_s(self) -> float:
+        """Return the time until the next background check, which is shorter while something is wrong."""
+        if self._is_waiting_to_bootstrap():
+            return WAITING_INTERVAL_S
+        if self._refusal or self._connection_errors:
+            return CACHE_S
+        return INTERVAL_S
+
+    async def _check_and_cache(self) -> None:
+        """Run one check, and decide for how long its result is valid."""
+        began = time.monotonic()
+        try:
+            await self._check()
+        except Exception as error:
+            # An exception in this background task would stop the node.
+            self._logger.exception("could not check whether this node can restart")
+            summary = f"could not check whether the node can restart: {error!r}"
+            self._incomplete_check = Finding("not_checked", "warning", summary, "See the node's log")
+
+        now = time.monotonic()
+        is_quick_failure = self._connection_errors and now - began < FAILURE_CACHE_S
+        self._valid_until = now + (FAILURE_CACHE_S if is_quick_failure else CACHE_S)
+
     def waiting_for(self) -> list[str]:
         """Return the configured members that a node without a cluster cannot reach."""
-        return sorted(self._unreached) if self._was_waiting and self._is_waiting() else []
+        return (
+            sorted(self._connection_errors)
+            if self._was_waiting_to_bootstrap and self._is_waiting_to_bootstrap()
+            else []
+        )
 
     def findings(self) -> Iterator[Finding]:
-        """Report what would make a restart fail, and the members that a bootstrap waits for."""
-        yield from self.origin.findings(self._running)
-        if self._gap is not None:
-            yield self._gap
+        """Report to `raftkv doctor` what would make a restart fail, and the members that a bootstrap waits for."""
+        yield from self.origin.findings(self._running_config)
+        if self._incomplete_check is not None:
+            yield self._incomplete_check
 
         if self._refusal:
             remedy = "Correct that on the node's machine before you restart it"
             yield Finding("restart", "warning", f"the node would not start again: {self._refusal}", remedy)
 
-        for member in self.waiting_for():
-            remedy = (
-                "A new cluster starts once all of cluster.members respond. Start them, and make their ports "
-                "reachable. If one is gone for good, correct cluster.members in every node's file, and restart the "
-                "nodes"
-            )
-            yield Finding("waiting", "critical", f"bootstrap waits for {member} ({self._unreached[member]})", remedy)
-
-        if not self._was_waiting:
+        if self._was_waiting_to_bootstrap:
+            yield from self._bootstrap_findings()
+        else:
             yield from self._member_findings()
+
+    def _bootstrap_findings(self) -> Iterator[Finding]:
+        remedy = (
+            "A new cluster starts once all of cluster.members respond. Start them, and make their ports "
+            "reachable. If one is gone for good, correct cluster.members in every node's file, and restart the "
+            "nodes"
+        )
+        for member in self.waiting_for():
+            summary = f"bootstrap waits for {member} ({self._connection_errors[member]})"
+            yield Finding("waiting", "critical", summary, remedy)
 
     def _member_findings(self) -> Iterator[Finding]:
         """Report the members that new connections do not reach, and a `bootstrap` option that is left over."""
         voters = {member.node_id for member in self._engine.members()}
-        if len(voters) > 1 and self._config.node.bootstrap and len(self._config.cluster.members) == 1:
+        would_bootstrap_alone = self._config.node.bootstrap and len(self._config.cluster.members) == 1
+        if would_bootstrap_alone and len(voters) > 1:
             summary = "the node would bootstrap a second cluster if it lost its data while the other members are down"
             yield Finding("bootstrap", "note", summary, "Delete `bootstrap` from its file; that needs no restart")
 
-        for member in sorted(self._unreached.keys() & member_ids(self._engine)):
-            reason = self._unreached[member]
-            other = re.search(r"refused: this is node ([\w.-]+)", reason)
-            if other:
-                yield _other_node(member, other[1], self._engine)
-            if member in voters:  # no restart needs an observer
+        for member in sorted(self._connection_errors.keys() & member_ids(self._engine)):
+            reason = self._connection_errors[member]
+            wrong_node = re.search(r"refused: this is node (?P<id>[\w.-]+)", reason)
+            if wrong_node:
+                yield _wrong_node_finding(member, wrong_node["id"], self._engine)
+            # An unreachable observer does not endanger the quorum during a restart.
+            if member in voters:
                 summary = f"a new connection to {member} fails ({reason})"
                 remedy = f"Restart no node until this is fixed. {_connection_remedy(reason)}"
                 yield Finding("links", "warning", summary, remedy, member=member)
 
-    def _is_waiting(self) -> bool:
+    def _is_waiting_to_bootstrap(self) -> bool:
         """Return whether this node waits for the other configured members, to bootstrap a cluster with them."""
-        has_founders = len(self._running.cluster.members) > 1 and not self._running.node.auto_join
+        has_founders = len(self._running_config.cluster.members) > 1 and not self._running_config.node.auto_join
         return has_founders and self._is_new() and not self._engine.members()
 
-    def _have_changed(self) -> bool:
+    def _have_files_changed(self) -> bool:
         return fingerprint(self._config, self.origin.file) != self._fingerprint
 
     async def _check(self) -> None:
         """Check the node's files, its data directory, and new connections to the other members."""
-        if self._have_changed() or time.monotonic() >= self._files_valid_until:
+        if self._have_files_changed() or time.monotonic() >= self._files_valid_until:
             await self._check_files()
-        is_waiting = self._is_waiting()
-        self._gap = None
+        is_waiting = self._is_waiting_to_bootstrap()
+        self._incomplete_check = None
         refusal = self._files_refusal
         unreached = None
         if not refusal:
             try:
                 await asyncio.to_thread(
-                    _check_directory, self._config, self._running, self._filled, self._engine_folders
+                    _check_directory,
+                    self._config,
+                    self._running_config,
+                    self._folders_with_files,
+                    self._engine_folders,
                 )
                 unreached = await self._try_connections()
             except RaftkvError as error:
                 refusal = str(error)
 
         self._refusal = refusal
-        self._was_waiting = is_waiting
-        self._unreached = {member: "; ".join(why.splitlines()) for member, why in (unreached or {}).items()}
+        self._was_waiting_to_bootstrap = is_waiting
+        self._connection_errors = {member: "; ".join(why.splitlines()) for member, why in (unreached or {}).items()}
 
     async def _check_files(self) -> None:
         """Check in a subprocess whether the node could start from its current files, and record the result.
@@ -227,10 +251,12 @@ class RestartCheck:
         A file modified during the check is checked again next time.
         """
         file = self.origin.file
-        for _ in range(2):  # the first run may learn of other files
+        # The first run may discover further files in the configuration, which the fingerprint must then cover.
+        for _ in range(2):
             before = fingerprint(self._config, file)
-            verdict = await _run_preflight(self.origin, self._running)
-            with suppress(msgspec.ValidationError):  # none, or with the keys of a newer release
+            verdict = await _run_preflight(self.origin, self._running_config)
+            # The verdict may have no configuration, or one with the keys of a newer release.
+            with suppress(msgspec.ValidationError):
                 self._config = msgspec.convert(verdict.config, Config)
             if fingerprint(self._config, file) == before or verdict.refusal:
                 break
@@ -241,27 +267,31 @@ class RestartCheck:
 
     async def _try_connections(self) -> Mapping[str, str] | None:
         """Return why each unreachable member cannot be connected to; None if that cannot or need not be tested."""
-        if not self._is_waiting() and all(each == self._running.node.id for each in member_ids(self._engine)):
+        if not self._is_waiting_to_bootstrap() and all(
+            each == self._running_config.node.id for each in member_ids(self._engine)
+        ):
             return None
         chosen = self._config.consensus
         settings = self._registry.settings(self._registry.consensus(chosen.name), chosen.settings)
-        context = await asyncio.to_thread(self._context_for, self._config)  # it reads the secrets
+        # Building the context reads the secret files, which must not block the event loop.
+        context = await asyncio.to_thread(self._context_for, self._config)
         unreached = await self._engine.try_connections(context, settings)
         if unreached is None:
             summary = f"consensus {chosen.name!r} cannot test new connections to the other members"
-            self._gap = Finding(
+            self._incomplete_check = Finding(
                 "links", "note", summary, "After a change of secrets or certificates, restart one node"
             )
 
         return unreached
 
 
-def _other_node(member: str, other: str, engine: Consensus) -> Finding:
+def _wrong_node_finding(member: str, other: str, engine: Consensus) -> Finding:
     """Return the finding that the node `other` responds at the address of `member`."""
     summary = f"{other} answers at the address of {member}"
     if other in member_ids(engine):
         remedy = "Unless it is replacing that member, give each node its own volume, or correct cluster.members"
-    elif engine.status().leader is None:  # this node's own list may be the outdated one
+    elif engine.status().leader is None:
+        # Without a leader, this node's own member list may be the outdated one.
         remedy = (
             f"Run `raftkv doctor` at {other}. If that node was removed or has yet to join, give it the volume of "
             f"{member}. Otherwise keep all volumes: of the two nodes, the one at the higher revision has the "
@@ -298,7 +328,8 @@ async def _run_preflight(origin: Origin, config: Config) -> Verdict:
     environ = {name: value for name, value in os.environ.items() if name != RESOLVED}
     if origin.file:
         environ.pop(FILES, None)
-        if origin.files_variable is not None:  # restore the value that the supervisor was started with
+        # Restore the value that the supervisor was started with.
+        if origin.files_variable is not None:
             environ[FILES] = origin.files_variable
 
     command = without_current_folder((sys.executable, "-m", preflight.__name__, origin.file))
@@ -322,8 +353,9 @@ def _has_files(folder: Path) -> bool:
 
 
 def _check_directory(config: Config, running: Config, filled: list[Path], engine_folders: list[Path]) -> None:
-    """Raise the errors that a restart would hit for the data directory or audit log, or if it would abandon the
-    data.
+    """Raise an error if a restart with `config` would not find the data of the node that runs with `running`.
+
+    The directories in `filled` must still hold files, and those in `engine_folders` must still exist.
     """
     layout = Layout(config.node.data_dir)
     if config.node.data_dir != running.node.data_dir and not layout.holds_data():
@@ -342,12 +374,18 @@ def _check_directory(config: Config, running: Config, filled: list[Path], engine
         is_present = _has_files(folder) if folder in filled else folder.is_dir()
         if not is_present:
             raise ConfigError(f"the data files in {folder} are gone; make a backup now, and replace the node")
+    _check_writable_paths(config)
 
+
+def _check_writable_paths(config: Config) -> None:
+    """Raise ConfigError unless the node could write to its data directory, and to its audit log if it has one."""
     audit_file = config.security.audit_file
     if audit_file and Path(audit_file).is_dir():
         raise ConfigError(f"security.audit_file {audit_file} is a directory, not a file")
+    for option, name in (("node.data_dir", config.node.data_dir), ("security.audit_file", audit_file)):
+        if name and not _can_write_or_create(Path(name)):
+            raise ConfigError(f"{option} {Path(name)} cannot be written; make it writable for the node's user")
 
-    for key, name in (("node.data_dir", config.node.data_dir), ("security.audit_file", config.security.audit_file)):
-        path = Path(name)
-        if name and not os.access(path if path.exists() else path.parent, os.W_OK):
-            raise ConfigError(f"{key} {path} cannot be written; make it writable for the node's user")
+
+def _can_write_or_create(path: Path) -> bool:
+    return os.access(path if path.exists() else path.parent, os.W_OK)

@@ -15,7 +15,7 @@ from typing import Final
 from raftkv_core import commands
 from raftkv_core.interfaces.transport import NamesNews
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.writes.internal_commands import OwnCommands, Propose
+from raftkv_server.node.writes.internal_commands import InternalCommands, Propose
 
 __all__ = ["UserPublisher"]
 
@@ -59,41 +59,48 @@ class UserPublisher:
         means forever.
         """
         self._machine = machine
-        self._reports = OwnCommands(propose, TIMEOUT_S)
+        self._reports = InternalCommands(propose, TIMEOUT_S)
         self._node_id = node_id
         self._members = members
         self._now = now
         self._confirmed_at = confirmed_at
         self._cut_off_s = cut_off_s
         self._complete_at = now() + RECONNECT_S if machine.history_id else -inf
-        self._workers: dict[int, tuple[int, float]] = {}
+        self._worker_versions: dict[int, tuple[int, float]] = {}
         """The version of the user list that each worker enforces, and when the worker reported it."""
-        self._number = machine.users.number
+        self._announced_version = machine.users.number
         self._long_polls: set[asyncio.Future[None]] = set()
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
-        """Long-poll for a user database newer than version `known`. Implements `Store.names`.
+        """Return the user database, after a short wait for a change if the caller already has its version `known`.
 
-        A worker passes its id as `follower`, and so confirms that it enforces version `known`.
+        A worker passes its id as `follower`, and so confirms that it enforces `known`. Other callers pass 0.
         """
         if follower:
-            self._workers[follower] = known, self._now()
+            self._worker_versions[follower] = known, self._now()
             self.poll()
 
         if known == self._machine.users.number:
-            is_trusted = self._trusted_until() > self._now()
-            changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._long_polls.add(changed)
             try:
-                await asyncio.wait([changed], timeout=LONG_POLL_S if is_trusted or not known else POLL_INTERVAL_S)
-            except asyncio.CancelledError:  # the worker has exited
-                self._workers.pop(follower, None)
+                await self._wait_for_change(has_users=known != 0)
+            except asyncio.CancelledError:
+                # The worker has exited, so no change has to wait for its confirmation.
+                self._worker_versions.pop(follower, None)
                 raise
-            finally:
-                self._long_polls.discard(changed)
 
         users = self._machine.users
-        return NamesNews(users.number, b"" if known == users.number else users.row, self._trusted_until())
+        is_unchanged = known == users.number
+        return NamesNews(users.number, b"" if is_unchanged else users.row, self._trusted_until())
+
+    async def _wait_for_change(self, *, has_users: bool) -> None:
+        """Wait for the next change of the user database, but only briefly while workers cannot trust their copy."""
+        is_trusted = self._trusted_until() > self._now()
+        changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._long_polls.add(changed)
+        try:
+            await asyncio.wait([changed], timeout=LONG_POLL_S if is_trusted or not has_users else POLL_INTERVAL_S)
+        finally:
+            self._long_polls.discard(changed)
 
     def applied_changes(self) -> int:
         """Return how many changes of users this node has applied."""
@@ -106,7 +113,8 @@ class UserPublisher:
 
     def _trusted_until(self) -> float:
         if not self._cut_off_s:
-            return inf if self._machine.history_id else -inf  # an empty store would call every token unknown
+            # An empty store is never trusted, because it would reject every token as unknown.
+            return inf if self._machine.history_id else -inf
         confirmed_at = self._confirmed_at()
         return -inf if confirmed_at is None else confirmed_at + self._cut_off_s
 
@@ -117,37 +125,40 @@ class UserPublisher:
         """
         deadline = self._now() + timeout_s
         while True:
-            seen = {**self._machine.users_seen, self._node_id: self._enforced()}
+            seen = {**self._machine.users_seen, self._node_id: self._enforced_version()}
             missing = sorted(member for member in {self._node_id, *self._members()} if seen.get(member, 0) < number)
             if not missing or self._now() >= deadline:
                 return missing
             await asyncio.sleep(CONFIRM_S)
 
-    def _enforced(self) -> int:
+    def _enforced_version(self) -> int:
         """Return the newest version of the user list that all workers of this node enforce."""
         now = self._now()
         if now < self._complete_at:
             return 0
-        self._workers = {
-            worker: reported for worker, reported in self._workers.items() if now - reported[1] < FORGET_S
+        self._worker_versions = {
+            worker: reported for worker, reported in self._worker_versions.items() if now - reported[1] < FORGET_S
         }
-        return min([self._machine.users.number, *(known for known, _at in self._workers.values())])
+        return min([self._machine.users.number, *(known for known, _at in self._worker_versions.values())])
 
     def poll(self) -> None:
-        """Wake the workers' long polls after a change of users, and report the version that they enforce."""
-        machine = self._machine
-        number = machine.users.number
-        if not number:
+        """Wake the workers' long polls after a change of the user database, and report the version they enforce."""
+        version = self._machine.users.number
+        has_ever_had_users = version != 0
+        if not has_ever_had_users:
             return
-
-        if number != self._number:
-            self._number = number
+        if version != self._announced_version:
+            self._announced_version = version
             self.complete_long_polls()
+        self._report_enforced_version(newest=version)
 
-        reported = machine.users_seen.get(self._node_id, 0)
-        if self._reports.in_flight or reported >= number or not machine.accepts_commands:
+    def _report_enforced_version(self, newest: int) -> None:
+        """Tell the other members, through the log, once all workers here enforce a newer user database."""
+        reported = self._machine.users_seen.get(self._node_id, 0)
+        can_propose = not self._reports.in_flight and self._machine.accepts_commands
+        if reported >= newest or not can_propose:
             return
-
-        enforced = self._enforced()
+        enforced = self._enforced_version()
         if enforced > reported and len(self._members()) > 1:
+            # A still newer version may be enforced by the time that this report is applied.
             self._reports.send(commands.names_seen(self._node_id, enforced), lambda _outcome: self.poll())

@@ -50,10 +50,11 @@ plant(Feed, "_join")
 WARNS_AT_ONCE = "failure_streaks.FAILING_SECONDS_MIN = 1"
 HOLDS_CATCH_UP = """
 import asyncio
-from raftkv_server.node.fsm_adapter import NodeMachine
-from raftkv_server.node.storage.incoming_snapshot_monitor import SnapshotReceiver
+from raftkv_server.node.fsm_adapter import StateMachineAdapter
+from raftkv_server.node.storage.incoming_snapshot_monitor import IncomingSnapshotMonitor
 
-follow, room, wait_for_room = SnapshotReceiver.follow, NodeMachine.room.fget, NodeMachine.wait_for_room
+follow = IncomingSnapshotMonitor.follow
+room, wait_for_room = StateMachineAdapter.room.fget, StateMachineAdapter.wait_for_room
 
 def is_held():
     return "IS_SLOW" in os.environ and os.path.exists(f"{__file__}.hold")
@@ -72,10 +73,10 @@ async def wait_longer_for_room(self):
     await wait_for_room(self)
 
 if os.environ.get("IS_SLOW") == "snapshot":
-    SnapshotReceiver.follow = follow_slowly
+    IncomingSnapshotMonitor.follow = follow_slowly
 else:
-    NodeMachine.room = property(lambda self: 0 if is_held() and self.applied.index > 20 else room(self))
-    NodeMachine.wait_for_room = wait_longer_for_room
+    StateMachineAdapter.room = property(lambda self: 0 if is_held() and self.applied.index > 20 else room(self))
+    StateMachineAdapter.wait_for_room = wait_longer_for_room
 """
 ETCD = "node_figures_transports_etcd"
 

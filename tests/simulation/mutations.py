@@ -43,7 +43,7 @@ from raftkv_server.fsm.storage.buffer import WriteBuffer
 from raftkv_server.fsm.storage.meta import STATE_KEY
 from raftkv_server.locks import claims
 from raftkv_server.node.assembly.consensus import ConsensusParts
-from raftkv_server.node.fsm_adapter import NodeMachine
+from raftkv_server.node.fsm_adapter import StateMachineAdapter
 from raftkv_server.node.quota_upkeep import QuotaMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.digest_check import DigestCheck
@@ -280,7 +280,7 @@ def _() -> Patches:
             data += chunk
         return read_header(data).position
 
-    return [(NodeMachine, "restore", swallowing)]
+    return [(StateMachineAdapter, "restore", swallowing)]
 
 
 @bug(
@@ -293,7 +293,7 @@ def _() -> Patches:
     faults=("second_store",),
 )
 def _() -> Patches:
-    restore = NodeMachine.restore
+    restore = StateMachineAdapter.restore
     installed = SnapshotTransfer._installed
     on_append = Replicator._on_append
 
@@ -334,7 +334,7 @@ def _() -> Patches:
         installed(snapshots, position)
 
     return [
-        (NodeMachine, "restore", replacing),
+        (StateMachineAdapter, "restore", replacing),
         (SnapshotTransfer, "_installed", rewinding),
         (SnapshotTransfer, "_acknowledge", ending),
         (Replicator, "_on_append", taking),
@@ -470,15 +470,15 @@ def _() -> Patches:
     **{**MANY_HOLDERS, "step_s": 0.7},
 )
 def _() -> Patches:
-    ended = Ticker._ended
+    ended = Ticker._on_outcome
 
     def keeping(ticker: Any, term: int, outcome: Any) -> None:
-        counted_s, named_ms = ticker._counted_s, ticker._in_flight_ms
+        counted_s, named_ms = ticker._counted_until_s, ticker._in_flight_ms
         ended(ticker, term, outcome)
-        if term == ticker._term and not ticker._is_lost and ticker._machine.tick_allowed_ms is not None:
-            ticker._counted_s = counted_s + named_ms / 1_000
+        if term == ticker._term and not ticker._is_last_tick_in_doubt and ticker._machine.tick_allowed_ms is not None:
+            ticker._counted_until_s = counted_s + named_ms / 1_000
 
-    return [(Ticker, "_ended", keeping)]
+    return [(Ticker, "_on_outcome", keeping)]
 
 
 @bug(

@@ -348,7 +348,7 @@ class WholeNode(NodeRuntime):
         life.host.world.watchers.born(life.host, parts)
         parts.node_machine = Watched(parts.node_machine, life)  # type: ignore[assignment]
 
-    async def _settle(self) -> None:
+    async def _wait_until_ready_or_leaderless(self) -> None:
         """Clients ask as soon as the node answers, which is before it is ready."""
 
     def _fatal(self, reason: str, error: BaseException | None = None) -> None:

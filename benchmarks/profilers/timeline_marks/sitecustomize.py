@@ -31,7 +31,7 @@ MARKS: Final[dict[str, list[tuple[str, str]]]] = {
     "raftkv_server.node.writes.proposer": [("Proposer._send", "entry packed")],
     "raftkv_server.wal.log": [("DurableLog.append", "entry to the log"), ("DurableLog._on_report", "entry synced")],
     "raftkv_server.wal.disk": [("_RealFile.write", "write begins"), ("ThreadExecutor.call_soon", "write ended")],
-    "raftkv_server.node.fsm_adapter": [("NodeMachine.apply", "applied")],
+    "raftkv_server.node.fsm_adapter": [("StateMachineAdapter.apply", "applied")],
     _RAFT + "peer_transport": [("PeerTransport.send", "to a peer")],
     _RAFT + "replication": [
         ("Replicator.begin_round", "send entries"),

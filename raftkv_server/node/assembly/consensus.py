@@ -28,7 +28,7 @@ from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.corruption.peer_rpc import query_health
 from raftkv_server.node.health.peer_report import HealthReport
 from raftkv_server.node.join import find_member
-from raftkv_server.node.plugin_errors import Blame
+from raftkv_server.node.plugin_errors import PluginErrorReporter
 from raftkv_server.node.status_exchange import member_ids
 from raftkv_server.node.storage.log_consistency import (
     StoreLost,
@@ -112,7 +112,7 @@ def _make_engine(env: NodeEnvironment, context: ConsensusContext, make_engine: E
     plugin = registry.consensus(config.consensus.name)
     settings = registry.settings(plugin, config.consensus.settings)
     factory: EngineFactory = make_engine or registry.load(plugin)
-    with Blame.of(plugin, registry, env.logger).refusing("__init__", sure=True):
+    with PluginErrorReporter.of(plugin, registry, env.logger).as_plugin_error("__init__", sure=True):
         engine = factory(context, settings)
     check_engine(config.consensus.name, engine)
     return engine
@@ -156,12 +156,14 @@ async def inspecting_log(env: NodeEnvironment) -> AsyncIterator[SurvivingLog | N
 
     async with AsyncExitStack() as opened:
         found = None
-        tasks = opened.enter_context(ExitStack())  # cancels what `spawn` starts, after the engine has stopped
+        # This stack exits after the engine has stopped, and then cancels the tasks that `spawn` started.
+        tasks = opened.enter_context(ExitStack())
         with suppress(DirectoryFull, FileNotFoundError):
             if POINTER_NAME in env.log_disk.names(env.data.log):
                 log = _make_log(env, env.logger.error, env.config.log.segment_bytes, env.log_reserve_bytes)
                 found = describe_log(opened.enter_context(closing(log)))
-            else:  # the node has no log of its own, but the engine may keep one
+            else:
+                # The node has no log of its own, but the engine may keep one.
                 context = _make_context(env, env.config, b"", open_missing_log, spawn)
                 engine = _make_engine(env, context, None)
                 opened.push_async_callback(engine.stop, transfer=False, deadline_s=STOP_TIMEOUT_S)
@@ -192,7 +194,9 @@ class ConsensusParts:
         self._begins_log = begins_log
         self._log: DurableLog | None = None
         self._log_reserve_bytes = env.log_reserve_bytes
-        self.blame = Blame.of(env.registry.consensus(env.config.consensus.name), env.registry, env.logger)
+        self.plugin_errors = PluginErrorReporter.of(
+            env.registry.consensus(env.config.consensus.name), env.registry, env.logger
+        )
         self.capabilities = capabilities(env.config, env.registry)
         self.is_replicated = "replicated" in self.capabilities
         self._trimmer = LogTrimmer(env.config.log, is_replicated=self.is_replicated)
@@ -230,7 +234,8 @@ class ConsensusParts:
         """Return another member's health report, directly or through the member `via`; None without a response."""
         engine_can_ask = type(self.engine).ask_member is not Consensus.ask_member
         if self.stopping or not engine_can_ask or not self._is_queryable(via or member):
-            return HealthReport()  # the member cannot be queried, so its health is unknown
+            # An empty report means that the member's health is unknown, whereas None would mark it as unreachable.
+            return HealthReport()
         try:
             return await query_health(self.engine, member, HEALTH_TIMEOUT_S, via)
         except Unavailable:
@@ -266,7 +271,8 @@ class ConsensusParts:
         if not data.bootstrap_request_file.exists():
             return False
         address = await find_member(self._env.config.node)
-        if address and data.has_joined():  # a node that is not empty cannot join that cluster
+        # A node that already has data cannot join the cluster that was found.
+        if address and data.has_joined():
             data.mark_overtaken(address)
             data.refuse_if_overtaken()
         return not address
@@ -275,20 +281,24 @@ class ConsensusParts:
         """Start a new cluster of the configured members, if the engine agrees and the log is still unused."""
         members = configured_members(self._env.config)
         node = self._env.config.node
-        if node.auto_join:  # its `cluster.members` only says where members have moved
+        if node.auto_join:
+            # The other nodes will join by themselves. Here `cluster.members` only overrides their addresses.
             members = [member for member in members if member.node_id == node.id]
 
-        if not await self.engine.ask_before_bootstrap(members):
+        engine_agrees = await self.engine.ask_before_bootstrap(members)
+        if not engine_agrees:
             return
-        if not self._machine.revision and self._env.data.unrestored_file.exists():
+        is_store_empty = self._machine.revision == 0
+        if is_store_empty and self._env.data.unrestored_file.exists():
             raise DataDirectoryError(
                 f"a restore into {self._env.data.path} was interrupted: run `raftkv restore` again, or start "
                 "with an empty directory"
             )
 
         self._env.data.end_joining()
+        # After an early crash, the store may still be empty although the log shows that the cluster has started.
         if not self._is_log_in_use():
-            await self.engine.bootstrap(members, Position(0, 0))
+            await self.engine.bootstrap(members, Position(index=0, term=0))
 
     def _is_log_in_use(self) -> bool:
         """Return whether an engine has run on the node's log. After a kill, the store may be empty nonetheless."""
@@ -309,11 +319,12 @@ class ConsensusParts:
         return self._log
 
     def _open_log(self) -> DurableLog:
-        """Open the node's log for the engine, and reset it if it does not continue the store."""
+        """Open the node's Raft log for the consensus engine, and make sure that it continues from the store."""
         assert self._log is None, "an engine may open the log only once"
         config = self._env.config
         data = self._env.data
-        if not self._begins_log:
+        expects_existing_log = not self._begins_log
+        if expects_existing_log:
             check_log_exists(self._env.log_disk, data.log, self._machine.visible)
 
         self.resize_log()
@@ -321,18 +332,24 @@ class ConsensusParts:
         self._log = self._state.reserves.log = log
         self._opened.callback(log.close)
         log.on_sync_time = partial(log_slow_sync, self._env.logger, "the log")
-        if self._env.free_bytes(data.log) < config.limits.space_low_bytes:
-            log.release_reserve()
-        if self._state.triage.is_repairing:
-            return log
 
+        is_disk_nearly_full = self._env.free_bytes(data.log) < config.limits.space_low_bytes
+        if is_disk_nearly_full:
+            log.release_reserve()
+        # During a repair the store is an empty placeholder, which must not cause a reset of the log.
+        if not self._state.triage.is_repairing:
+            self._align_log_with_store(log)
+        return log
+
+    def _align_log_with_store(self, log: DurableLog) -> None:
+        """Reset `log` to the store's position unless it continues the store. Raises if the two are in conflict."""
         store_position = self._machine.visible
         history_id = self._machine.history_id
-        continues_store = not self._begins_log and check_core_log(log, data.log, store_position, history_id)
+        continues_store = not self._begins_log and check_core_log(log, self._env.data.log, store_position, history_id)
         self._machine.settle()
         if not continues_store:
-            log.reset(store_position, history_id)  # becomes durable before any later append, which is enough
-        return log
+            # The reset needs no sync of its own, because it becomes durable before any later append.
+            log.reset(store_position, history_id)
 
     async def surviving_log(self) -> SurvivingLog | None:
         """Describe the Raft log found on disk, before the engine starts; None if the engine does not expose it.
@@ -381,7 +398,8 @@ class ConsensusParts:
             self._callbacks.spawn(self._make_durable(index), "shortening the log")
 
     async def _make_durable(self, index: int) -> None:
-        with suppress(StorageError):  # the committer reports it
+        # The committer reports a storage error itself.
+        with suppress(StorageError):
             await self._state.committer.make_durable(index)
 
     def on_durable(self, durable: Position) -> None:

@@ -24,7 +24,7 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.registry import Registry
 from raftkv_server.auth.write_checks import MakeChecks, NoChecks
 from raftkv_server.node.engine_dependencies import SystemClock, SystemNetwork, one_thread
-from raftkv_server.node.storage.consensus_metadata import NotesFile
+from raftkv_server.node.storage.consensus_metadata import ConsensusMetadataFile
 from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.wal import Disk, RealDisk, SyncExecutor, ThreadExecutor
@@ -68,7 +68,7 @@ class NodeEnvironment:
     """
     make_checks: MakeChecks = NoChecks
     """The write checks of the node's own store. Only an embedded node needs them, as it has no workers."""
-    notes: Callable[[Path], Notes] = NotesFile
+    notes: Callable[[Path], Notes] = ConsensusMetadataFile
     begin_snapshot: SpoolSnapshot = SnapshotSender.begin
     free_bytes: Callable[[Path], int] = free_bytes
     used_bytes: Callable[[Path], int] = used_bytes

@@ -12,7 +12,7 @@ from raftkv_core.interfaces.consensus import (
 from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.corruption.peer_rpc import query_digests
-from raftkv_server.node.fsm_adapter import NodeMachine
+from raftkv_server.node.fsm_adapter import StateMachineAdapter
 from raftkv_server.node.health.monitor import HealthMonitor
 from raftkv_server.node.health.sample_aggregation import Sample
 from raftkv_server.node.reads.barrier import ReadBarrier
@@ -32,7 +32,7 @@ class ReadParts:
         state: StateParts,
         consensus: ConsensusParts,
         proposer: Proposer,
-        node_machine: NodeMachine,
+        node_machine: StateMachineAdapter,
         is_leaderless: Callable[[], bool],
     ) -> None:
         env = state.env

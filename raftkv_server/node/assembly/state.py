@@ -18,16 +18,16 @@ from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.corruption.failure_triage import Triage
 from raftkv_server.node.fsm_adapter import BeginSnapshot
-from raftkv_server.node.plugin_errors import Blame
+from raftkv_server.node.plugin_errors import PluginErrorReporter
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.incoming_snapshot_monitor import SnapshotReceiver
+from raftkv_server.node.storage.incoming_snapshot_monitor import IncomingSnapshotMonitor
 from raftkv_server.node.storage.log_consistency import (
     check_limits,
 )
 from raftkv_server.node.storage.non_durable_storage import SnapshotFile, make_storage
 from raftkv_server.node.storage.snapshot_sender import SenderLimits
-from raftkv_server.node.storage.space import Reserves, commit_bytes_max, low_bytes_of
+from raftkv_server.node.storage.space import DiskReserves, commit_bytes_max, low_bytes_of
 from raftkv_server.node.storage.sync_times import log_slow_sync
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 
@@ -45,14 +45,16 @@ class StateParts:
         data = env.data
         self.env = env
         self.triage = triage
-        self.blame = Blame.of(env.registry.storage(config.storage.name), env.registry, env.logger)
-        with self.blame.refusing("open"):
+        self.plugin_errors = PluginErrorReporter.of(
+            env.registry.storage(config.storage.name), env.registry, env.logger
+        )
+        with self.plugin_errors.as_plugin_error("open"):
             self.storage, self.snapshot_file = self._open_storage(opened)
 
         self.is_durable = self.snapshot_file is None
         self.reader = CheckedReader(self.storage.engine, triage.note)
         """The reader for client requests. Unlike apply, these fail where corruption may hide a row."""
-        with self.blame.refusing("read"):
+        with self.plugin_errors.as_plugin_error("read"):
             self.machine = machine = StateMachine(self.storage, storage_durable=self.is_durable, settled=False)
 
         if not self.is_durable:
@@ -66,7 +68,7 @@ class StateParts:
             commit_delay_s=config.limits.commit_delay_ms / 1_000,
             buffer_bytes=commit_bytes_max(config.limits, self.low_bytes),
             fatal=fail,
-            blame=self.blame,
+            plugin_errors=self.plugin_errors,
             thread=env.thread,
             snapshot_file=self.snapshot_file,
             on_exceeding=self._warn_of_excess if self.low_bytes else None,
@@ -81,9 +83,9 @@ class StateParts:
         self.watched = WatchRegistry(machine.revision, lambda: machine.revision, self.committer.commit_soon)
         self.watched.on_ranges = self._report_watch_state
 
-        self.reserves = Reserves(self.storage, self.snapshot_file, env.free_bytes)
+        self.reserves = DiskReserves(self.storage, self.snapshot_file, env.free_bytes)
         copies_go_to = data.storage if self.is_durable else data.streams
-        self.incoming = SnapshotReceiver(
+        self.incoming = IncomingSnapshotMonitor(
             config.node.id,
             low_bytes=config.limits.space_low_bytes,
             free=partial(env.free_bytes, copies_go_to),
@@ -98,24 +100,30 @@ class StateParts:
         """A reader process exited, and may have left stale readers in storage."""
 
     def _open_storage(self, opened: ExitStack) -> tuple[CheckedStorage, SnapshotFile | None]:
-        """Open the storage engine. A non-durable one is loaded from its snapshot file, which is returned too."""
+        """Open the storage engine, and return it with its snapshot file, which is None if the engine is durable."""
         config = self.env.config
-        data = self.env.data
-        if self.triage.is_repairing:
-            data.unreadable_tables_file.unlink(missing_ok=True)
-        # Keep the marker of corruption, but drop its list of tables: the store may have been replaced since.
-        if data.unreadable_tables_file.exists():
-            os.truncate(data.unreadable_tables_file, 0)
-
-        storage, snapshot_file = make_storage(config, self.env.registry, data, self.env.logger)
+        self._forget_unreadable_tables()
+        storage, snapshot_file = make_storage(config, self.env.registry, self.env.data, self.env.logger)
         opened.callback(storage.close)
         storage.on_damage = self.triage.note
         check_limits(config.storage.name, storage)
         if storage.space().free_bytes < config.limits.space_low_bytes:
-            storage.release_reserve()  # the replay may need the reserved space
+            # Replaying the log may need the space that is reserved for a full disk.
+            storage.release_reserve()
         if snapshot_file is not None:
             snapshot_file.load()
         return storage, snapshot_file
+
+    def _forget_unreadable_tables(self) -> None:
+        """Empty the file that lists the corrupt tables, because the store may have been replaced since.
+
+        The file itself marks the store as corrupt, so only a repair removes it.
+        """
+        marker = self.env.data.unreadable_tables_file
+        if self.triage.is_repairing:
+            marker.unlink(missing_ok=True)
+        if marker.exists():
+            os.truncate(marker, 0)
 
     def _warn_of_excess(self) -> None:
         self.env.logger.warning(

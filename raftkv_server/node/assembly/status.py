@@ -17,8 +17,8 @@ from raftkv_server.node.config_checksums import shared_options, unenforced_rules
 from raftkv_server.node.corruption.repair import Repair
 from raftkv_server.node.engine_dependencies import SystemNetwork
 from raftkv_server.node.health.symptoms import RepeatedElections
-from raftkv_server.node.history_window_report import HistoryReach
-from raftkv_server.node.leadership_transfer import Leadership
+from raftkv_server.node.history_window_report import HistoryWindowReport
+from raftkv_server.node.leadership_transfer import LeadershipTransfers
 from raftkv_server.node.removal_detection import RemovalCheck
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.status import NodeStatus, exposed_listeners, needs_named_admin
@@ -55,7 +55,7 @@ def make_status(
         capabilities=sorted(consensus.capabilities),
         insecure_listeners=insecure_listeners(config, env.registry),
         exposed_listeners=exposed_listeners(config, env.registry),
-        leadership=Leadership(
+        leadership=LeadershipTransfers(
             config.node,
             consensus.engine,
             env.clock,
@@ -88,7 +88,7 @@ def make_status(
             logged_bytes=lambda: state.committer.logged_bytes,
             store_format=lambda: machine.state.format_version,
         ),
-        history=HistoryReach(
+        history=HistoryWindowReport(
             machine,
             state.storage,
             leads=lambda: writes.timekeeper.leads,

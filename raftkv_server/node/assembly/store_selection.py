@@ -23,7 +23,7 @@ from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader, SnapshotSource
 from raftkv_server.fsm.storage.meta import Meta, read_meta
 from raftkv_server.node.assembly.consensus import inspecting_log
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
-from raftkv_server.node.plugin_errors import Blame
+from raftkv_server.node.plugin_errors import PluginErrorReporter
 from raftkv_server.node.storage.non_durable_storage import FILE_NAME, SnapshotFile, make_storage
 
 __all__ = ["select_store"]
@@ -37,95 +37,118 @@ _REBUILDING: Final = "discarding the store, to rebuild it from the snapshot file
 
 
 async def select_store(env: NodeEnvironment) -> None:
-    """Make it safe to load the snapshot file of a non-durable storage, or to trust the store of a durable one.
+    """At startup, decide whether the store on disk or its snapshot file holds the node's data.
 
-    Raises ConfigError, with nothing changed, if the file would replace the only copy of a write.
+    A non-durable storage engine is reloaded from that file, but the engine's durability may have changed since the
+    last start. Raises ConfigError, with nothing changed, if the file would replace the only copy of a write.
     """
     plugin = env.registry.storage(env.config.storage.name)
     is_durable = is_storage_durable(env.config, env.registry)
-    if env.data.damaged.exists():  # a repair replaces the store
+    will_be_replaced_by_repair = env.data.damaged.exists()
+    if will_be_replaced_by_repair:
         return
-    if is_durable and not (env.data.streams / FILE_NAME).exists():  # there is only the store to choose
+    if is_durable and not (env.data.streams / FILE_NAME).exists():
+        # Without a snapshot file, there is nothing to choose.
         return
 
-    blame = Blame.of(plugin, env.registry, env.logger)
+    plugin_errors = PluginErrorReporter.of(plugin, env.registry, env.logger)
     storage, _file = make_storage(env.config, env.registry, env.data, env.logger)
-    with closing(storage), blame.refusing("open"), suppress(StreamInvalid):  # `load` reports a corrupt file
-        file = SnapshotFile(env.data.streams, storage)
-        header = file.read_header()
-        stored = _unless_corrupt(env, lambda: _read_meta(storage))
-        if stored and stored.identity.cluster_id.hex() not in ("", env.data.identity.cluster_id):
-            return  # another cluster's store must not be saved to the file
-
-        is_covered = stored is not None and _covers(header, stored)
-        if is_durable:
-            reach = await _log_reach(env, header, stored)
-            _retire_file(env, file, reach, stored, is_covered=is_covered)
-        elif not is_covered:
-            reach = await _log_reach(env, header, stored)
-            _keep_or_rebuild(env, storage, file, reach, stored)
-        elif any(env.data.storage.glob("*")):  # an engine without files cannot be torn
-            _ensure_file(storage, file)
+    # A corrupt snapshot file (StreamInvalid) is reported later, when the node loads it.
+    with closing(storage), plugin_errors.as_plugin_error("open"), suppress(StreamInvalid):
+        await _reconcile_store_and_file(env, storage, is_durable=is_durable)
 
 
-def _retire_file(
+async def _reconcile_store_and_file(env: NodeEnvironment, storage: Storage, *, is_durable: bool) -> None:
+    """Leave the node's data where the next step reads it: in a durable store, or else in the snapshot file."""
+    file = SnapshotFile(env.data.streams, storage)
+    header = file.read_header()
+    stored = _unless_corrupt(env, lambda: _read_meta(storage))
+    if stored and stored.identity.cluster_id.hex() not in ("", env.data.identity.cluster_id):
+        # Another cluster's store must not be saved to the file.
+        return
+
+    file_has_all_writes = stored is not None and _snapshot_covers_store(header, stored)
+    if is_durable:
+        reach = await _log_reach(env, header, stored)
+        _remove_snapshot_file(env, file, reach, stored, is_covered=file_has_all_writes)
+    elif not file_has_all_writes:
+        reach = await _log_reach(env, header, stored)
+        _keep_or_rebuild(env, storage, file, reach, stored)
+    elif any(env.data.storage.glob("*")):
+        # The engine keeps files of its own, which a crash could tear, so the next start needs a snapshot file.
+        _ensure_file(storage, file)
+
+
+def _remove_snapshot_file(
     env: NodeEnvironment, file: SnapshotFile, reach: _Reach, stored: Meta | None, *, is_covered: bool
 ) -> None:
-    """Remove the file of a storage that has become durable. Load it first if that loses no write."""
+    """Remove the snapshot file of a storage that has become durable. Load it first if that loses no write.
+
+    `is_covered` says that the file has every write of the store.
+    """
     can_rebuild_store = reach == "complete" or (reach != "gap" and is_covered)
-    with suppress(StorageDamaged, StorageFull):  # the store is used as it is
+    is_store_newer_than_file = stored is not None and not is_covered
+    # If the file cannot be loaded, the store is used as it is.
+    with suppress(StorageDamaged, StorageFull):
         if can_rebuild_store:
             env.logger.info(_REBUILDING, log=reach)
             file.load()
             file.remove()
-        elif stored and not is_covered:  # the store is readable, and newer than the file
+        elif is_store_newer_than_file:
             file.remove()
 
 
 def _keep_or_rebuild(
     env: NodeEnvironment, storage: Storage, file: SnapshotFile, reach: _Reach, stored: Meta | None
 ) -> None:
-    """Handle a non-durable store that is unreadable, or has writes that the snapshot file lacks.
+    """Save a non-durable store to its snapshot file, or leave it to be rebuilt from that file and the Raft log.
 
-    An intact store that the log cannot rebuild is saved to the file. Any other is rebuilt from the file and the log,
-    if they allow that. Raises ConfigError if the log does not reach back to the file, unless the file is empty, or
-    has no epoch and the store is intact.
+    `reach` says how far the log leads from the file to the store. `stored` is the store's metadata, or None if
+    that is unreadable. Raises ConfigError if loading the file would lose writes.
     """
     header = file.read_header()
-    has_data = bool(header.history_id or header.revision)
-    if reach == "gap" and header.history_id:
-        raise _refusal(env)
+    file_belongs_to_a_log = bool(header.history_id)
+    file_has_data = file_belongs_to_a_log or header.revision > 0
+    log_starts_after_file = reach == "gap"
+    if log_starts_after_file and file_belongs_to_a_log:
+        raise _would_lose_writes(env)
 
     may_be_only_copy = reach != "complete" and stored is not None
-    if may_be_only_copy and _unless_corrupt(env, lambda: _read_all(storage)) is not None:
-        _save_store(file, has_data=has_data)
-        return
-
-    if reach == "gap":  # the store is corrupt, but nothing else has its writes
-        if has_data:
-            raise _refusal(env)
+    if may_be_only_copy and _is_intact(env, storage):
+        _save_store(file, has_data=file_has_data)
+    elif log_starts_after_file:
+        # The store is corrupt, but nothing else has its writes, so the file must not replace it.
+        if file_has_data:
+            raise _would_lose_writes(env)
         file.remove()
     elif reach != "unknown" or file.exists():
+        # With neither a known log nor a file, there would be nothing to rebuild the store from.
         env.logger.info(_REBUILDING, log=reach)
         _ensure_file(storage, file)
+
+
+def _is_intact(env: NodeEnvironment, storage: Storage) -> bool:
+    return _unless_corrupt(env, lambda: _read_all(storage)) is not None
 
 
 def _ensure_file(storage: Storage, file: SnapshotFile) -> None:
     """Without a file, empty the store and save that, so that no start trusts what a crash leaves."""
     if not file.exists():
-        with suppress(StorageFull):  # the node can still serve stale reads
+        # On a full disk the node should still start, to serve stale reads.
+        with suppress(StorageFull):
             storage.begin_restore().activate()
             file.write()
 
 
 def _save_store(file: SnapshotFile, *, has_data: bool) -> None:
-    """Write a store that may be the only copy to the file."""
+    """Write a store that may be the only copy to the file. `has_data` says whether the old file holds any."""
     try:
         file.write()
     except StorageFull:
         if has_data:
             raise
-        file.remove()  # the store is used as it is
+        # Without a file, the store is used as it is.
+        file.remove()
 
 
 def _unless_corrupt(env: NodeEnvironment, read: Callable[[], _T]) -> _T | None:
@@ -137,7 +160,8 @@ def _unless_corrupt(env: NodeEnvironment, read: Callable[[], _T]) -> _T | None:
         return read()
     try:
         return read()
-    except Exception as error:  # an engine may raise anything for a torn store
+    except Exception as error:
+        # An engine may raise any exception for a torn store.
         for each in (error, error.__cause__):
             if isinstance(each, (MemoryError, StorageFull)) or getattr(each, "errno", None) not in _TORN_ERRNOS:
                 raise
@@ -157,19 +181,24 @@ def _read_all(storage: Storage) -> int:
 
 
 async def _log_reach(env: NodeEnvironment, header: SnapshotHeader, stored: Meta | None) -> _Reach:
-    """Return how far a replay of the log leads from the snapshot file (`header`) towards the store (`stored`)."""
+    """Return how far a replay of the Raft log leads from the snapshot file (`header`) towards the store.
+
+    The result is "gap" if the log cannot be replayed on the file, and "short" if it ends before the store.
+    `stored` is the store's metadata, or None if that is unreadable.
+    """
     async with inspecting_log(env) as log:
         if log is None:
             return "unknown"
-        continues = await _continues(log, header, stored)
-        if continues is None:
+        can_replay = await _log_continues_snapshot(log, header, stored)
+        if can_replay is None:
             return "unknown"
-        if not continues:
+        if not can_replay:
             return "gap"
-        return "short" if stored and stored.state.index > log.last.index else "complete"
+        ends_before_store = stored is not None and log.last.index < stored.state.index
+        return "short" if ends_before_store else "complete"
 
 
-def _covers(header: SnapshotHeader, stored: Meta) -> bool:
+def _snapshot_covers_store(header: SnapshotHeader, stored: Meta) -> bool:
     """Return whether the snapshot has every write of the store. Only revisions can be compared across epochs."""
     state = stored.state
     if header.history_id and header.history_id == stored.identity.history_id:
@@ -183,34 +212,54 @@ def _covers(header: SnapshotHeader, stored: Meta) -> bool:
     return state.revision < header.revision
 
 
-async def _continues(log: SurvivingLog, header: SnapshotHeader, stored: Meta | None) -> bool | None:
-    """Return whether the log can be replayed on the snapshot: it reaches back to it, and is of the same epoch.
+async def _log_continues_snapshot(log: SurvivingLog, header: SnapshotHeader, stored: Meta | None) -> bool | None:
+    """Return whether the Raft log can be replayed on the snapshot with this `header`; None if that is unknown.
 
-    Returns None if neither has an epoch yet, as after a recovery.
+    The log must reach back to the snapshot, and both must have the same `history_id`. That id names one Raft log,
+    and is empty after a restore or recovery, until the new log's first command (`genesis`) is applied.
     """
-    base_index = max(log.first_index - 1, log.base.index if log.base else 0)
-    if header.position.index < base_index:
+    index_before_log = max(log.first_index - 1, log.base.index if log.base else 0)
+    if header.position.index < index_before_log:
         return False
     if header.history_id and log.history_id:
         return header.history_id == log.history_id
 
-    # One of them records no epoch, so let the log's first commands decide.
-    async for entries in log.read(min(base_index, log.last.index) + 1):
-        for entry in (decode_entry(each.data) for each in entries if each.kind == EntryKind.COMMAND):
-            if operation_of(entry.commands[0]) != Op.GENESIS:
-                return entry.history_id == header.history_id
-            if not header.history_id and entry.form > 1:  # no log has the data of a restore or recovery
-                genesis, _key = parse_command(entry.commands[0])
-                assert isinstance(genesis, Genesis)
-                base = Base(*genesis.base)
-                return base.revision == header.revision if header.revision else base == NO_BASE
-
+    verdict = await _judge_by_first_commands(log, header, first_index=min(index_before_log, log.last.index) + 1)
+    if verdict is not None:
+        return verdict
     if not header.history_id:
         return None
+    # The log has no command that names its id, so the id in the store's metadata stands in for it.
     return stored is None or stored.identity.history_id == header.history_id
 
 
-def _refusal(env: NodeEnvironment) -> ConfigError:
+async def _judge_by_first_commands(log: SurvivingLog, header: SnapshotHeader, *, first_index: int) -> bool | None:
+    """Return whether the log's first commands follow on from the snapshot; None if none of them tells.
+
+    An ordinary entry names its log's id. A `genesis` command names the data that its log starts from.
+    """
+    async for entries in log.read(first_index):
+        for entry in (decode_entry(each.data) for each in entries if each.kind == EntryKind.COMMAND):
+            first_command = entry.commands[0]
+            if operation_of(first_command) != Op.GENESIS:
+                return entry.history_id == header.history_id
+            # In entry format 1, `genesis` records only a digest of that data, and not its revision.
+            has_complete_base = entry.form > 1
+            snapshot_predates_log = not header.history_id
+            if snapshot_predates_log and has_complete_base:
+                return _genesis_starts_from(first_command, header)
+    return None
+
+
+def _genesis_starts_from(command: bytes, header: SnapshotHeader) -> bool:
+    """Return whether a `genesis` command expects the snapshot's data: the restored revision, or an empty store."""
+    genesis, _key = parse_command(command)
+    assert isinstance(genesis, Genesis)
+    base = Base(*genesis.base)
+    return base.revision == header.revision if header.revision else base == NO_BASE
+
+
+def _would_lose_writes(env: NodeEnvironment) -> ConfigError:
     name = env.config.storage.name
     return ConfigError(
         f"storage {name!r} is not `durable` now, but {env.data.storage} has writes that its snapshot file and the "

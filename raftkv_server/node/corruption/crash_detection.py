@@ -19,7 +19,7 @@ __all__ = ["read_crashes", "recording_crashes"]
 
 WINDOW_S: Final = 600.0
 """The record of earlier crashes is deleted at startup if the last crash is older than this."""
-_LOGGED: Final = b"\n(logged)\n"
+_LOGGED_MARKER: Final = b"\n(logged)\n"
 _FILE: Final = re.compile(r'^  File "(.*)"', re.MULTILINE)
 
 
@@ -29,24 +29,31 @@ def recording_crashes(path: Path, logger: Any) -> Iterator[None]:
 
     Logs the traceback that the previous process left. The file is removed if the block ends in any other way.
     """
-    with suppress(OSError):  # a full disk must not keep the node from starting
-        recorded = path.read_bytes() if path.exists() else b""
-        stack = recorded.rpartition(_LOGGED)[2].strip()  # what no earlier start has logged
-        if stack:
-            logger.error("the previous node process crashed", stack=stack.decode(errors="replace"))
-        if path.exists() and time.time() - path.stat().st_mtime > WINDOW_S:
-            path.unlink()
-
-        descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-        faulthandler.enable(descriptor, all_threads=False)
-        if stack:
-            os.write(descriptor, _LOGGED)
-
+    # A full disk must not keep the node from starting.
+    with suppress(OSError):
+        _start_recording(path, logger)
     try:
         yield
     finally:
         with suppress(OSError):
             path.unlink()
+
+
+def _start_recording(path: Path, logger: Any) -> None:
+    """Log the newest crash traceback in `path`, unless an earlier start has, and send future ones there too."""
+    recorded = path.read_bytes() if path.exists() else b""
+    _already_logged, _marker, rest = recorded.rpartition(_LOGGED_MARKER)
+    new_traceback = rest.strip()
+    if new_traceback:
+        logger.error("the previous node process crashed", stack=new_traceback.decode(errors="replace"))
+    is_outdated = path.exists() and time.time() - path.stat().st_mtime > WINDOW_S
+    if is_outdated:
+        path.unlink()
+
+    descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+    faulthandler.enable(descriptor, all_threads=False)
+    if new_traceback:
+        os.write(descriptor, _LOGGED_MARKER)
 
 
 def read_crashes(path: Path, package: str) -> list[set[str]]:

@@ -14,7 +14,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.fsm.storage.scrub import UNREADABLE, find_damage
 from raftkv_server.node.corruption.crash_detection import read_crashes
 from raftkv_server.node.corruption.repair_files import LOST, RepairFiles
-from raftkv_server.node.plugin_errors import Blame
+from raftkv_server.node.plugin_errors import PluginErrorReporter
 from raftkv_server.node.storage.log_consistency import StoreLost
 from raftkv_server.node.storage.non_durable_storage import make_storage
 from raftkv_server.process.datadir import DataDirectory
@@ -59,7 +59,7 @@ class Triage:
         self._logger = logger
         self._offered = capabilities(config, registry)
         self.files = RepairFiles(data, is_durable=is_storage_durable(config, registry))
-        self.met = ""
+        self.seen_damage = ""
         """Corruption that a read in this process has hit since the last scrub began. Any thread may set it."""
         self.is_repairing = False
         """Whether the corrupt store is quarantined, and the node runs on an empty store."""
@@ -72,42 +72,48 @@ class Triage:
         self._failures = 0
 
     def note(self, error: StorageDamaged) -> None:
-        self.met = str(error)
+        self.seen_damage = str(error)
 
     def before_start(self) -> None:
-        """Resume an unfinished repair of the store, or begin a repair if storage has crashed the process.
+        """Resume an unfinished repair of the store, or begin one if the storage engine keeps crashing the process.
 
         Raises StorageDamaged if a repair is needed but impossible.
         """
         if self.files.has_unrecorded_repair:
+            # A repair has just replaced the store, so what was known about the old store no longer holds.
             self.files.record_repair()
             self.scans_crash = False
             self._failures = 0
 
-        self.met = ""
+        self.seen_damage = ""
         self.is_repairing = self.files.is_set_aside
-        package = Blame.of(self._registry.storage(self._config.storage.name), self._registry, self._logger).package
+        storage_plugin = self._registry.storage(self._config.storage.name)
+        storage_package = PluginErrorReporter.of(storage_plugin, self._registry, self._logger).package
         if self.is_repairing:
+            # The corrupt store is in quarantine, and the repair must start from an empty one.
             self.files.clear_store()
-            return
+        else:
+            self.is_unusable = False
+            self._handle_repeated_crashes(storage_package)
 
-        self.is_unusable = False
-        crashes = read_crashes(self._data.crashes_file, package)
-        if len(crashes) >= FAILURES_MAX:
-            self._data.crashes_file.write_bytes(b"")
-            self.scans_crash = True
-            crashed_while_serving = any(_OPTIONAL_READERS.isdisjoint(files) for files in crashes)
-            if crashed_while_serving:
-                self._quarantine_store(CRASHED)
+    def _handle_repeated_crashes(self, storage_package: str) -> None:
+        """If the storage engine has crashed the process repeatedly, stop scanning the store, or quarantine it."""
+        crashes = read_crashes(self._data.crashes_file, storage_package)
+        if len(crashes) < FAILURES_MAX:
+            return
+        self._data.crashes_file.write_bytes(b"")
+        self.scans_crash = True
+        crashed_while_serving = any(_OPTIONAL_READERS.isdisjoint(files) for files in crashes)
+        if crashed_while_serving:
+            self._quarantine_store(CRASHED)
 
     def after_failure(self, error: BaseException | None) -> bool:
-        """Return whether to restart, because corruption caused the failure.
+        """Return whether the failed node should restart, to confirm or repair the corruption or loss of its store.
 
-        `error` is None if its type is unknown. Raises StorageDamaged if no repair is possible.
+        `error` is None if the failure came without an exception. Raises StorageDamaged if no repair is possible.
         """
-        if self.is_repairing:  # the repair itself has failed
-            if isinstance(error, StorageDamaged) and self.files.is_set_aside:
-                self.files.put_back()
+        if self.is_repairing:
+            self._abandon_repair(error)
             return False
 
         if self.repairs_loss(error):
@@ -119,11 +125,17 @@ class Triage:
             return False
 
         self._failures += 1
-        if self._failures < FAILURES_MAX:
-            self._logger.warning("the store seems damaged, so the node retries to confirm it", damage=damage)
-        else:
+        is_confirmed = self._failures >= FAILURES_MAX
+        if is_confirmed:
             self._quarantine_store(damage)
+        else:
+            self._logger.warning("the store seems damaged, so the node retries to confirm it", damage=damage)
         return True
+
+    def _abandon_repair(self, error: BaseException | None) -> None:
+        """Handle a failure during a repair. StorageDamaged means that none is possible, so the old store returns."""
+        if isinstance(error, StorageDamaged) and self.files.is_set_aside:
+            self.files.put_back()
 
     def repairs_loss(self, error: BaseException | None) -> bool:
         """Return whether the error means that the store is lost and can be restored from another member.
@@ -155,16 +167,24 @@ class Triage:
         self.is_unusable = True
 
     def _find_cause(self, error: BaseException | None) -> str:
-        """Describe the corruption that caused `error`; "" if there is none. May scan the whole store."""
+        """Describe the store corruption that caused the node's failure; "" if there is none. May scan the store.
+
+        `error` is None if the failure came without an exception.
+        """
+        # These storage errors have other causes, so they must not reach the checks below.
         if isinstance(error, (OtherEngine, StorageFull)):
             return ""
         if isinstance(error, StorageDamaged):
             return str(error)
         if error is None:
-            return self.met
-        if isinstance(error, (MachineFault, StorageError, AssertionError, *UNREADABLE)):
-            return self.met or (CRASHED if self.scans_crash else self._scrub())
-        return ""
+            return self.seen_damage
+
+        may_come_from_corrupt_row = isinstance(error, (MachineFault, StorageError, AssertionError, *UNREADABLE))
+        if not may_come_from_corrupt_row:
+            return ""
+        if self.seen_damage:
+            return self.seen_damage
+        return CRASHED if self.scans_crash else self._scrub()
 
     def _scrub(self) -> str:
         """Scan the store for corruption after an unexplained error.

@@ -16,13 +16,13 @@ import msgspec
 
 from raftkv_core.errors import RaftkvError, Unavailable
 from raftkv_core.interfaces.consensus import Consensus, Position, Snapshot
-from raftkv_server.node.corruption.bad_rows import NamedRows
+from raftkv_server.node.corruption.bad_rows import CommandRows
 from raftkv_server.node.health.peer_report import HealthReport
 from raftkv_server.node.storage.digest_check import Digests
 
 __all__ = [
     "TIMEOUT_S",
-    "MemberService",
+    "PeerRpcService",
     "Readability",
     "pull_snapshot",
     "query_digests",
@@ -51,7 +51,7 @@ class _Pull(msgspec.Struct, tag="pull", array_like=True):
 
 
 class _Rows(msgspec.Struct, tag="rows", array_like=True):
-    commands: list[NamedRows]
+    commands: list[CommandRows]
 
 
 class _Digests(msgspec.Struct, tag="digests", array_like=True):
@@ -71,7 +71,7 @@ class Readability(msgspec.Struct, array_like=True):
     bad_keys: list[bytes]
 
 
-class _Answer(msgspec.Struct, array_like=True):
+class _Response(msgspec.Struct, array_like=True):
     chunk: bytes = b""
     """The encoded response or a snapshot chunk; empty at the end of a snapshot."""
     refusal: str = ""
@@ -94,7 +94,7 @@ async def pull_snapshot(engine: Consensus, node_id: str) -> AsyncGenerator[bytes
         yield chunk
 
 
-async def query_rows(engine: Consensus, node_id: str, commands: list[NamedRows]) -> Readability:
+async def query_rows(engine: Consensus, node_id: str, commands: list[CommandRows]) -> Readability:
     """Query whether a member can read the rows of each command. Raises Unavailable."""
     return msgspec.msgpack.decode(await _ask(engine, node_id, _Rows(commands), TIMEOUT_S), type=Readability)
 
@@ -119,11 +119,11 @@ async def query_health(engine: Consensus, node_id: str, timeout_s: float, via: s
     return HealthReport() if answer.refusal else msgspec.msgpack.decode(answer.chunk, type=HealthReport)
 
 
-async def _exchange(engine: Consensus, node_id: str, request: _Request, timeout_s: float) -> _Answer:
+async def _exchange(engine: Consensus, node_id: str, request: _Request, timeout_s: float) -> _Response:
     encoded = await engine.ask_member(node_id, msgspec.msgpack.encode(request), timeout_s)
-    answer = _Answer(refusal="the member runs an older release")
+    answer = _Response(refusal="the member runs an older release")
     with suppress(msgspec.DecodeError):
-        answer = msgspec.msgpack.decode(encoded, type=_Answer)
+        answer = msgspec.msgpack.decode(encoded, type=_Response)
     return answer
 
 
@@ -134,7 +134,7 @@ async def _ask(engine: Consensus, node_id: str, request: _Request, timeout_s: fl
     return answer.chunk
 
 
-class MemberService:
+class PeerRpcService:
     """Handles peer requests for integrity checks, snapshots, rows, digests and health.
 
     Sends one snapshot at a time.
@@ -145,7 +145,7 @@ class MemberService:
         snapshot: Callable[[], Awaitable[Snapshot]],
         scrub: Callable[[], None],
         *,
-        can_read: Callable[[NamedRows], bool],
+        can_read: Callable[[CommandRows], bool],
         bad_keys: Callable[[], list[bytes]],
         digests_at: Callable[[bytes, Position], Digests | None],
     ) -> None:
@@ -157,61 +157,67 @@ class MemberService:
         self._bad_keys = bad_keys
         self._snapshot = snapshot
         self._scrub = scrub
-        self._copy: tuple[bytes, Snapshot, AsyncIterator[bytes]] | None = None
-        self._lock = asyncio.Lock()
+        self._transfer: tuple[bytes, Snapshot, AsyncIterator[bytes]] | None = None
+        self._transfer_lock = asyncio.Lock()
         self._now = asyncio.get_running_loop().time
         self._pulled_at = 0.0
 
     async def answer(self, request: bytes) -> bytes:
-        """Handle an encoded peer request. Implements `ConsensusContext.answer_member`."""
-        answer = _Answer()
+        """Handle another member's encoded request, and return the encoded result or the reason for a refusal."""
         try:
-            asked = _REQUESTS.decode(request)
-            if isinstance(asked, _Scrub):
-                self._scrub()
-            elif isinstance(asked, _Health):
-                report = await self.health_of(asked.of) if asked.of else self.health()
-                answer.chunk = msgspec.msgpack.encode(report or HealthReport())
-            elif isinstance(asked, _Rows):
-                answer.chunk = msgspec.msgpack.encode(await self._try_rows(asked))
-            elif isinstance(asked, _Digests):
-                answer.chunk = msgspec.msgpack.encode(self._digests_at(asked.history_id, asked.position))
-            else:
-                async with self._lock:
-                    answer.chunk = await self._next_chunk(asked)
+            response = _Response(chunk=await self._handle(_REQUESTS.decode(request)))
         except (RaftkvError, msgspec.DecodeError) as error:
-            answer.refusal = str(error)
+            response = _Response(refusal=str(error))
+        return msgspec.msgpack.encode(response)
 
-        return msgspec.msgpack.encode(answer)
+    async def _handle(self, request: _Request) -> bytes:
+        """Carry out another member's request, and return the payload of the response."""
+        encode = msgspec.msgpack.encode
+        if isinstance(request, _Scrub):
+            self._scrub()
+            return b""
+        if isinstance(request, _Health):
+            return encode(await self._health_report(request.of))
+        if isinstance(request, _Rows):
+            return encode(await self._check_readability(request))
+        if isinstance(request, _Digests):
+            return encode(self._digests_at(request.history_id, request.position))
+        async with self._transfer_lock:
+            return await self._next_chunk(request)
+
+    async def _health_report(self, member: str) -> HealthReport:
+        """Return the health report of `member`, or of this node if that is "". It is empty without a response."""
+        report = await self.health_of(member) if member else self.health()
+        return report or HealthReport()
 
     async def drop_if_abandoned(self) -> None:
-        if not self._lock.locked() and self._now() > self._pulled_at + CHUNK_TIMEOUT_S:
+        if not self._transfer_lock.locked() and self._now() > self._pulled_at + CHUNK_TIMEOUT_S:
             await self.drop_snapshot()
 
     async def drop_snapshot(self) -> None:
-        copy = self._copy
-        self._copy = None
+        copy = self._transfer
+        self._transfer = None
         if copy is not None:
             await copy[1].close()
 
-    async def _try_rows(self, asked: _Rows) -> Readability:
+    async def _check_readability(self, request: _Rows) -> Readability:
         readable = []
-        for rows in asked.commands:
+        for rows in request.commands:
             readable.append(self._can_read(rows))
             await asyncio.sleep(0)
         return Readability(readable, self._bad_keys())
 
-    async def _next_chunk(self, asked: _Pull) -> bytes:
+    async def _next_chunk(self, request: _Pull) -> bytes:
         """Return the next chunk of the snapshot for a peer, or b"" at its end. A first request starts one."""
-        if asked.is_first:
+        if request.is_first:
             await self.drop_snapshot()
             snapshot = await self._snapshot()
-            self._copy = asked.copy_id, snapshot, snapshot.chunks()
+            self._transfer = request.copy_id, snapshot, snapshot.chunks()
 
-        if self._copy is None or self._copy[0] != asked.copy_id:
+        if self._transfer is None or self._transfer[0] != request.copy_id:
             raise Unavailable("the member has abandoned this snapshot transfer")
         self._pulled_at = self._now()
-        _copy_id, _snapshot, chunks = self._copy
+        _copy_id, _snapshot, chunks = self._transfer
         chunk = await anext(chunks, b"")
         if not chunk:
             await self.drop_snapshot()

@@ -59,10 +59,10 @@ class Repair:
         self._repaired_s = self._files.read_repair_time()
         self._state = ""
         self._plan = ""
-        self._found = asyncio.Event()
-        self.scrubber.on_damage = self._found.set
+        self._damage_found = asyncio.Event()
+        self.scrubber.on_damage = self._damage_found.set
         self._installing = asyncio.Lock()
-        self._stand_in: PlaceholderMachine
+        self._placeholder: PlaceholderMachine
         if self.damage:
             self._announce("waiting", "looking for an intact member to repair from", is_faulty=True)
 
@@ -92,46 +92,49 @@ class Repair:
         """Return the placeholder state machine used during a repair. Raises StorageDamaged without a log."""
         if log is None or log.base is None or not log.begun:
             raise self.triage.refusal(self.damage)
-        self._stand_in = PlaceholderMachine(self.machine, log, self._install)
-        return self._stand_in
+        self._placeholder = PlaceholderMachine(self.machine, log, self._install)
+        return self._placeholder
 
     async def run(self) -> Callable[[], None]:
-        """Run until a repair step needs the node's components restarted.
+        """Handle corruption of the store, until the next step of a repair needs the node's components restarted.
 
-        Returns a function to call while they are closed.
+        Returns that step, to be called while they are closed. A repair quarantines the store, and then replaces it.
         """
         if self.triage.is_repairing:
-            return await self._refill()
+            return await self._fetch_replacement()
         while True:
-            await self._found.wait()
-            self._found.clear()
+            await self._damage_found.wait()
+            self._damage_found.clear()
             while self.damage:
-                others = await self._survey()
-                miscount = self.scrubber.miscount
-                # The same wrong digests on two members point to a bug, and not to a bad disk.
-                other_miscounts = (each.get("scrub", {}).get("miscount") for each in others.values())
-                is_bug = bool(miscount) and miscount in other_miscounts
-                if await self._decide(others, is_bug=is_bug):
+                peers = await self._query_peers()
+                is_bug = self._has_peer_same_wrong_digests(peers)
+                if await self._should_start_repair(peers, is_bug=is_bug):
                     return partial(self._files.set_aside, self.damage)
                 self.scrubber.keep_store(is_bug=is_bug)
                 await self.clock.sleep(POLL_INTERVAL_S)
 
-            self._announce("", "", is_faulty=False)
+            # The damage is gone, for example because a snapshot from the leader has replaced the store.
+            self._announce(state="", plan="", is_faulty=False)
+
+    def _has_peer_same_wrong_digests(self, peers: Mapping[str, Status]) -> bool:
+        """Return whether another member reports the same digest mismatch, which points to a bug and not a disk."""
+        miscount = self.scrubber.miscount
+        peer_miscounts = (status.get("scrub", {}).get("miscount") for status in peers.values())
+        return bool(miscount) and miscount in peer_miscounts
 
     # ---------------------------------------------------------------- with the damaged store
 
-    async def _decide(self, others: Mapping[str, Status], *, is_bug: bool) -> bool:
-        """Return whether to start replacing the corrupt store with another member's data.
+    async def _should_start_repair(self, peers: Mapping[str, Status], *, is_bug: bool) -> bool:
+        """Return whether to replace the corrupt store with another member's data now. If not, publish why.
 
-        `others` holds the other members' statuses. If the repair does not start, this node refuses client requests,
-        but only while another member can serve them.
+        `peers` holds the other members' statuses. `is_bug` says that one of them has the same wrong digests.
         """
         if not self.damage:
+            # The store was replaced while the peers were being queried.
             return False
         if not self.config.node.self_repair:
             self._announce("blocked", f"node.self_repair is off: turn it on, or {REPLACE}", is_faulty=False)
             return False
-
         if is_bug:
             plan = (
                 "another member recomputes the same digests, which points to a bug: report it. Nothing is overwritten"
@@ -139,22 +142,29 @@ class Repair:
             self._announce("blocked", plan, is_faulty=False)
             return False
 
-        sources = _sources(others)
-        if not sources:
-            plan = _why_no_source(others, self.damage)
-        elif (lacking := self.lacking_bytes()) > 0:
-            plan = f"repair starts once the disk has {lacking:,} more bytes for a snapshot"
-        else:
-            plan = self._repeat_repair_refusal()
-            if not plan:  # nothing blocks the repair
-                return True
+        obstacle = self._find_obstacle(peers)
+        if obstacle:
+            await self._leave_clients_to_peers(peers, obstacle)
+        return not obstacle
 
-        serving = [name for name in (*sources, *_older(others)) if others[name]["ready"]]
-        self._announce("blocked", plan, is_faulty=bool(serving))
+    def _find_obstacle(self, peers: Mapping[str, Status]) -> str:
+        """Explain why a repair cannot start yet; "" if it can."""
+        if not _intact_members(peers):
+            return _why_no_source(peers, self.damage)
+        lacking_bytes = self.lacking_bytes()
+        if lacking_bytes > 0:
+            return f"repair starts once the disk has {lacking_bytes:,} more bytes for a snapshot"
+        return self._repeat_repair_refusal()
+
+    async def _leave_clients_to_peers(self, peers: Mapping[str, Status], obstacle: str) -> None:
+        """Report the repair as blocked. If another member can serve, refuse requests and give up leadership."""
+        candidates = (*_intact_members(peers), *_members_of_older_releases(peers))
+        serving = [name for name in candidates if peers[name]["ready"]]
+        self._announce("blocked", obstacle, is_faulty=bool(serving))
         if serving and self.engine.status().role == "leader":
-            with suppress(RequestError):  # the next round tries again
+            # A failed transfer is tried again at the next poll.
+            with suppress(RequestError):
                 await self.engine.transfer_leadership(serving[0], TRANSFER_TIMEOUT_S)
-        return False
 
     def _repaired_today(self) -> bool:
         return self._repaired_s is not None and abs(self.now_s() - self._repaired_s) < DAY_S
@@ -166,31 +176,43 @@ class Repair:
 
     # ---------------------------------------------------------------- with an empty store
 
-    async def _refill(self) -> Callable[[], None]:
-        """Fetch another member's snapshot, retrying until that works or the old store must serve again."""
-        pause_s = POLL_INTERVAL_S
+    async def _fetch_replacement(self) -> Callable[[], None]:
+        """Replace the quarantined store with another member's snapshot, and retry until that works.
+
+        Gives up after `PATIENCE_S` without a member to copy from, if the node can still run on the old store.
+        Returns the final step, to be called while the node's components are closed.
+        """
+        backoff_s = POLL_INTERVAL_S
         give_up_at = self.clock.monotonic() + PATIENCE_S
         while self._files.is_set_aside:
-            refusal = self._repeat_repair_refusal()
-            others = {} if refusal else await self._survey()
-            sources = _sources(others)
-            if refusal:
-                self._announce("blocked", refusal, is_faulty=True)
-            elif not sources:
-                self._announce("waiting", _why_no_source(others, self.damage), is_faulty=True)
-            else:
-                if await self._claim_repair_slot(others):
-                    if await self._copy_from(self.random.choice(sources)):
+            peers = await self._peers_if_repair_is_possible()
+            if peers:
+                if await self._claim_repair_slot(peers):
+                    source = self.random.choice(_intact_members(peers))
+                    is_repaired = await self._copy_from(source)
+                    if is_repaired:
                         break
-                    pause_s = min(2 * pause_s, RETRY_INTERVAL_S_MAX)
+                    backoff_s = min(2 * backoff_s, RETRY_INTERVAL_S_MAX)
                 give_up_at = self.clock.monotonic() + PATIENCE_S
 
-            must_keep_trying = self.triage.is_unusable or self._installing.locked()
-            if self.clock.monotonic() > give_up_at and not must_keep_trying:
+            can_return_to_old_store = not self.triage.is_unusable and not self._installing.locked()
+            if self.clock.monotonic() > give_up_at and can_return_to_old_store:
                 break
-            await self.clock.sleep(pause_s * self.random.random())
+            await self.clock.sleep(backoff_s * self.random.random())
 
-        return self._finish
+        return self._put_back_unless_repaired
+
+    async def _peers_if_repair_is_possible(self) -> Mapping[str, Status] | None:
+        """Return the other members' statuses if a repair from one of them is possible. Otherwise publish why not."""
+        refusal = self._repeat_repair_refusal()
+        if refusal:
+            self._announce("blocked", refusal, is_faulty=True)
+            return None
+        peers = await self._query_peers()
+        if not _intact_members(peers):
+            self._announce("waiting", _why_no_source(peers, self.damage), is_faulty=True)
+            return None
+        return peers
 
     async def _claim_repair_slot(self, others: Mapping[str, Status]) -> bool:
         """Return whether this member may fetch a snapshot now, as only one repairs at a time.
@@ -199,7 +221,7 @@ class Repair:
         """
         if not _is_any_copying(others):
             self._announce("copying", "repairing the store from another member", is_faulty=True)
-            if not _is_any_copying(await self._survey()):
+            if not _is_any_copying(await self._query_peers()):
                 return True
         self._announce("waiting", "repair starts when another member has finished its repair", is_faulty=True)
         return False
@@ -218,8 +240,8 @@ class Repair:
     async def _wait_for_log(self, label: Position) -> None:
         """Wait until the log can be replayed on a snapshot at the position `label`. Raises Unavailable."""
         deadline = self.clock.monotonic() + PATIENCE_S
-        while not self._stand_in.continues(label):
-            if self.clock.monotonic() > deadline or label.index < self._stand_in.durable.index:
+        while not self._placeholder.continues(label):
+            if self.clock.monotonic() > deadline or label.index < self._placeholder.durable.index:
                 raise Unavailable("this member's Raft log does not continue from the snapshot's index yet")
             await self.clock.sleep(POLL_INTERVAL_S / 10)
 
@@ -227,7 +249,8 @@ class Repair:
         """Install a snapshot as the repaired store, record the repair, and return the snapshot's log position."""
         why = self._repeat_repair_refusal()
         if why:
-            raise StorageFull(why)  # after this error, leaders wait before they send the next snapshot
+            # This type of error makes a leader wait before it sends the next snapshot.
+            raise StorageFull(why)
         async with self._installing:
             position = await self.machine.restore(chunks)
             if self._files.is_set_aside:
@@ -236,7 +259,7 @@ class Repair:
                 self.logger.warning("the store was repaired from another member", index=position.index)
         return position
 
-    def _finish(self) -> None:
+    def _put_back_unless_repaired(self) -> None:
         if self._files.is_set_aside:
             self.logger.warning(
                 "repair from a peer is not possible now, so the node reopens its damaged store; run `raftkv doctor`"
@@ -245,7 +268,7 @@ class Repair:
 
     # ---------------------------------------------------------------- with either
 
-    async def _survey(self) -> dict[str, Status]:
+    async def _query_peers(self) -> dict[str, Status]:
         """Fetch the other members' statuses.
 
         If the member list was lost with the corrupt store, use the configured members, the leader and the connected
@@ -269,7 +292,7 @@ class Repair:
         self.set_faulty(f"{self._describe_damage()}; {plan}" if is_faulty else "")
 
 
-def _sources(others: Mapping[str, Status]) -> list[str]:
+def _intact_members(others: Mapping[str, Status]) -> list[str]:
     """Return the members that can supply a repair: they have data and passed their last integrity scan.
 
     A member qualifies even if it knows no leader.
@@ -283,7 +306,7 @@ def _sources(others: Mapping[str, Status]) -> list[str]:
     return [name for name, status in others.items() if is_source(status)]
 
 
-def _older(others: Mapping[str, Status]) -> list[str]:
+def _members_of_older_releases(others: Mapping[str, Status]) -> list[str]:
     return [name for name, status in others.items() if status and "scrub" not in status]
 
 
@@ -296,7 +319,7 @@ def _why_no_source(others: Mapping[str, Status], damage: str) -> str:
         scrub = status.get("scrub")
         if scrub and status["history_id"] and not (scrub["passes"] or scrub["damage"]):
             return f"repair starts once {name} has passed its scrub"
-    older = _older(others)
+    older = _members_of_older_releases(others)
     if older:
         return f"older releases cannot serve a repair: upgrade {older[0]}, or {REPLACE}"
     return f"no other member is known to be intact. Start those that are down. If none is, {last_resort(damage)}"

@@ -77,8 +77,8 @@ class Scrubber:
         """The storage generation that the last pass read."""
         self._passes = 0
         self._ended_s: int | None = None
-        self._ended_at = self._due_at = self._rested_at = clock.monotonic()
-        self._wanted = asyncio.Event()
+        self._ended_at = self._due_at = self._urgent_allowed_at = clock.monotonic()
+        self._requested = asyncio.Event()
         self._is_running = self._is_suspected = self._has_rewritten = False
         self._failure = ""
         self._logged_bytes = 0
@@ -87,7 +87,7 @@ class Scrubber:
     def request(self) -> None:
         """Start an integrity scan of the store now, or after the running scan."""
         if not self._triage.is_repairing:
-            self._wanted.set()
+            self._requested.set()
 
     def suspect(self) -> None:
         """Schedule an urgent integrity check of the store, after an event that suggests corruption."""
@@ -112,16 +112,16 @@ class Scrubber:
     def poll(self) -> None:
         """Request a scrub if the daily one is due, or if corruption is suspected."""
         now = self._clock.monotonic()
-        if self._triage.met:
+        if self._triage.seen_damage:
             self.suspect()
-        is_urgent = self._is_suspected and not self.damage and now >= self._rested_at
+        is_urgent = self._is_suspected and not self.damage and now >= self._urgent_allowed_at
         if not self._is_running and (is_urgent or now >= self._due_at):
             self.request()
 
     def status(self) -> ScrubStatus:
         """Return the status of the integrity check. `Repair` fills in the fields `repair` and `repaired_s`."""
         return {
-            "state": "running" if self._is_running or self._wanted.is_set() else "idle",
+            "state": "running" if self._is_running or self._requested.is_set() else "idle",
             "ended_s": self._ended_s,
             "passes": self._passes,
             "damage": self.damage,
@@ -143,28 +143,37 @@ class Scrubber:
     async def run(self) -> None:
         """Run each requested scrub, until cancelled. One that fails is retried after `RETRY_INTERVAL_S`."""
         while True:
-            await self._wanted.wait()
-            self._wanted.clear()
+            await self._requested.wait()
+            self._requested.clear()
             self._is_running = True
             try:
                 await self._scrub()
-            except (RaftkvError, OSError) as error:  # this error is no evidence of corrupt rows
+            except (RaftkvError, OSError) as error:
+                # Such an error is no evidence of corrupt rows.
                 self._logger.warning("the store's integrity scrub failed", reason=str(error))
                 self._failure = str(error)
-                self._due_at = self._rested_at = self._clock.monotonic() + RETRY_INTERVAL_S
+                self._due_at = self._urgent_allowed_at = self._clock.monotonic() + RETRY_INTERVAL_S
             self._is_running = False
 
     async def _scrub(self) -> None:
-        """Check the whole store, twice if it seems corrupt, and schedule the next check."""
+        """Scan the whole store for corruption, report what is found, and schedule the next scan."""
         began = self._clock.monotonic()
         is_urgent = self._is_suspected
-        self._triage.met = ""
+        self._triage.seen_damage = ""
         self._is_suspected = False
         scrub = await self._read_store(is_urgent=is_urgent)
         if scrub.damage:
             self._logger.warning("the store seems damaged, so the integrity check is repeated", damage=scrub.damage)
             scrub = await self._read_store(is_urgent=True)
 
+        self._publish_result(scrub)
+        await self._list_unreadable_rows()
+        if not self.damage and self._snapshot_file is not None:
+            await self._repair_snapshot_file(self._snapshot_file)
+        self._record_completion(began, was_urgent=is_urgent)
+
+    def _publish_result(self, scrub: Scrub) -> None:
+        """Record what a scan found, and raise the alarm if the store is corrupt."""
         # Anybody may read why a node is not ready, and only admins may see its digests.
         self.damage = "its rows do not match its digests" if scrub.miscount else scrub.damage
         self.miscount = scrub.miscount
@@ -172,24 +181,23 @@ class Scrubber:
             self._logger.error("the store is damaged", folder=str(self._triage.files.store), damage=scrub.damage)
             self.on_damage()
 
-        await self._take_census()
-        if not self.damage and self._snapshot_file is not None:
-            await self._repair_snapshot_file(self._snapshot_file)
-
+    def _record_completion(self, began: float, *, was_urgent: bool) -> None:
+        """Count a finished scan, and set when the next daily one is due and the next urgent one may start."""
         now = self._ended_at = self._clock.monotonic()
         self._passes += 1
         self._ended_s = int(self._now_s())
         self._failure = ""
 
         self._due_at = began + DAY_S
-        rest_s = REST_FACTOR * (now - began) if is_urgent else 0.0
-        self._rested_at = now + rest_s
+        rest_s = REST_FACTOR * (now - began) if was_urgent else 0.0
+        self._urgent_allowed_at = now + rest_s
 
-    async def _take_census(self) -> None:
+    async def _list_unreadable_rows(self) -> None:
         """List the unreadable rows of a corrupt store that stays in use, and publish the list."""
         census = Census()
         if self.damage and not self._triage.scans_crash:
-            await self._is_kept.wait()  # a census may crash the process, and must not hold up a repair
+            # Listing the rows may crash the process, so it waits until it is clear that no repair can start.
+            await self._is_kept.wait()
             census = await self._make_pass(Census, self._storage.engine, is_urgent=True)
         self._set_census(Census() if self._is_bug else census)
 

@@ -69,6 +69,11 @@ class FailingRequests:
         yield from self._streaks.reads.findings()
 
 
+def _had_unrequested_election(status: ConsensusStatus, *, after_term: int) -> bool:
+    """Return whether an election that was no leadership transfer took place after the term `after_term`."""
+    return after_term < status.figures.get("unrequested_term", 0) <= status.term
+
+
 class _LeaderLoss(NamedTuple):
     at: float
     is_election: bool
@@ -94,6 +99,7 @@ class RepeatedElections:
     def poll(self, status: ConsensusStatus) -> None:
         """Record a loss of the leader once there is a leader again, so that a long interruption counts once."""
         if status.role in ("starting", "stopped"):
+            # Finding the same leader after a restart of the engine is no sign of a broken link.
             self._leader_term = None
         if status.leader is None:
             self._is_leaderless = True
@@ -102,20 +108,25 @@ class RepeatedElections:
         has_found_same_leader = self._is_leaderless and status.term == self._leader_term
         self._is_leaderless = False
         self._leader_term = status.term
-
-        # A leader that was paused or cut off has missed the vote.
-        was_deposed = status.figures.get("transfer_term", inf) < self._led_term < status.term
+        was_deposed = self._was_deposed(status)
         self._led_term = status.term if status.role == "leader" else 0
-        if self._counted_term is None:  # the first leader after a start
-            self._counted_term = status.term
-            return
 
-        has_new_unrequested_election = self._counted_term < status.figures.get("unrequested_term", 0) <= status.term
-        if was_deposed or has_new_unrequested_election:
+        if self._counted_term is None:
+            # The election of the first leader after this node's start is no loss.
+            self._counted_term = status.term
+        elif was_deposed or _had_unrequested_election(status, after_term=self._counted_term):
             self._counted_term = status.term
             self._losses.append(_LeaderLoss(self._now(), is_election=True))
         elif has_found_same_leader:
             self._losses.append(_LeaderLoss(self._now(), is_election=False))
+
+    def _was_deposed(self, status: ConsensusStatus) -> bool:
+        """Return whether this member has lost its leadership without a transfer.
+
+        A leader that was paused or cut off misses the vote, so it cannot count the election itself.
+        """
+        last_transfer_term = status.figures.get("transfer_term", inf)
+        return last_transfer_term < self._led_term < status.term
 
     def findings(self) -> Iterator[Finding]:
         """Yield a warning about frequent losses, which describes their most common kind."""

@@ -5,6 +5,7 @@ judge(Facts(fsyncs_s=(0.5, 0.5, 0.6)))  # Impairment("slow_disk", "its disk is s
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from statistics import median
 from typing import Final, NamedTuple
 
@@ -68,29 +69,27 @@ class Impairment(NamedTuple):
 
 def judge(facts: Facts) -> Impairment | None:
     """Return the member's most serious impairment; None if it is healthy."""
-    slow_s = [seconds for seconds in facts.fsyncs_s if seconds > SLOW_FSYNC_S]
-    if facts.hung_storage:
-        reason = "hung_storage"
-        detail = facts.hung_storage
-    elif facts.commit_stalled_s >= STALL_S:
-        reason = "cannot_commit"
-        detail = "writes cannot commit: no majority acknowledges this leader's entries"
-    elif facts.no_requests_s >= STALL_S:
-        reason = "unreachable"
-        detail = "the other members cannot connect to this leader, or keep losing their connections"
-    elif facts.no_entries_s >= STALL_S:
-        reason = "no_entries"
-        detail = "the node receives no log entries from the leader"
-    elif len(slow_s) >= SLOW_POLLS:
-        reason = "slow_disk"
-        detail = f"its disk is slow: an fsync of the log takes {1_000 * median(slow_s):,.0f} ms"
-    elif facts.no_barrier_s >= STALL_S:
-        reason = "no_read_barrier"
-        detail = "the leader does not confirm its reads"
-    elif facts.lagging_s >= STALL_S:
-        reason = "lagging"
-        detail = "the node applies writes several seconds late"
-    else:
-        return None
+    return next(_impairments(facts), None)
 
-    return Impairment(reason, detail)
+
+def _impairments(facts: Facts) -> Iterator[Impairment]:
+    """Yield each health problem that a member's measurements show, the most serious first."""
+    if facts.hung_storage:
+        yield Impairment("hung_storage", facts.hung_storage)
+    if facts.commit_stalled_s >= STALL_S:
+        yield Impairment("cannot_commit", "writes cannot commit: no majority acknowledges this leader's entries")
+    if facts.no_requests_s >= STALL_S:
+        detail = "the other members cannot connect to this leader, or keep losing their connections"
+        yield Impairment("unreachable", detail)
+    if facts.no_entries_s >= STALL_S:
+        yield Impairment("no_entries", "the node receives no log entries from the leader")
+
+    slow_fsyncs_s = [seconds for seconds in facts.fsyncs_s if seconds > SLOW_FSYNC_S]
+    if len(slow_fsyncs_s) >= SLOW_POLLS:
+        typical_ms = 1_000 * median(slow_fsyncs_s)
+        yield Impairment("slow_disk", f"its disk is slow: an fsync of the log takes {typical_ms:,.0f} ms")
+
+    if facts.no_barrier_s >= STALL_S:
+        yield Impairment("no_read_barrier", "the leader does not confirm its reads")
+    if facts.lagging_s >= STALL_S:
+        yield Impairment("lagging", "the node applies writes several seconds late")

@@ -26,6 +26,7 @@ OVERLAP_MAX: Final = 4
 DISTANT_S: Final = 0.001
 """Rounds overlap only if the quickest recent round took at least this long."""
 RECENT_ROUNDS: Final = 32
+TIMEOUT_S_MIN: Final = 0.001
 GRACE_S: Final = 0.25
 """How long the engine may overrun a deadline. Its own error is more precise than ours."""
 
@@ -56,9 +57,9 @@ class ReadBarrier:
         self._loop = asyncio.get_running_loop()
         self._read_index = read_index
         self._visible = visible
-        self._gathering: dict[Level, _Round] = {}
-        self._asking: Counter[Level] = Counter()
-        self._recent_s = deque([0.0], maxlen=RECENT_ROUNDS)
+        self._next_rounds: dict[Level, _Round] = {}
+        self._running_counts: Counter[Level] = Counter()
+        self._recent_durations_s = deque([0.0], maxlen=RECENT_ROUNDS)
         """How long the newest linearizable rounds took."""
         self._tasks: Final[set[asyncio.Task[None]]] = set()
         self._running: Final[dict[Any, tuple[Level, _Round]]] = {}
@@ -86,14 +87,14 @@ class ReadBarrier:
             raise InvalidRequest("internal error: a read index was requested for a stale read", code="bad_level")
         self._readers += 1
         deadline = self._loop.time() + timeout_s
-        next_round = self._gathering.get(level)
+        next_round = self._next_rounds.get(level)
         if next_round is None:
-            next_round = self._gathering[level] = _Round(self._loop, deadline)
-            running_rounds = self._asking[level]
+            next_round = self._next_rounds[level] = _Round(self._loop, deadline)
+            running_rounds = self._running_counts[level]
             # Start the round now if none is running, or if rounds are slow. Otherwise a running one starts it.
-            if not running_rounds or (running_rounds < OVERLAP_MAX and min(self._recent_s) >= DISTANT_S):
-                self._asking[level] += 1
-                self._spawn(self._ask(level))
+            if not running_rounds or (running_rounds < OVERLAP_MAX and min(self._recent_durations_s) >= DISTANT_S):
+                self._running_counts[level] += 1
+                self._spawn(self._run_rounds(level))
         else:
             next_round.deadline = max(next_round.deadline, deadline)
 
@@ -104,12 +105,13 @@ class ReadBarrier:
 
         Call this periodically. A timer for each round would slow down every read.
         """
-        for task, (level, begun) in self._running.items():
-            if begun.deadline + GRACE_S < self._loop.time() and not begun.future.done():
-                _fail(begun, Unavailable("the consensus engine did not confirm the read in time; retry"))
+        for task, (level, round_) in self._running.items():
+            if round_.deadline + GRACE_S < self._loop.time() and not round_.future.done():
+                _fail(round_, Unavailable("the consensus engine did not confirm the read in time; retry"))
                 task.cancel()
-                self._asking[level] += 1  # a new task serves the readers that have arrived since
-                self._spawn(self._ask(level))
+                # A new task serves the readers that have arrived since.
+                self._running_counts[level] += 1
+                self._spawn(self._run_rounds(level))
 
     async def close(self) -> None:
         """Cancel all ReadIndex rounds; their readers get Unavailable."""
@@ -117,57 +119,63 @@ class ReadBarrier:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for left in self._gathering.values():
+        for left in self._next_rounds.values():
             _fail(left, node_stopping())
-        self._gathering.clear()
+        self._next_rounds.clear()
 
-    async def _ask(self, level: Level) -> None:
-        """Run one ReadIndex round after another while new readers arrive."""
+    async def _run_rounds(self, level: Level) -> None:
+        """Request one Raft read index after another, for as long as readers of this consistency level are waiting.
+
+        A round is one such request. It serves all readers that arrived before it began.
+        """
         task = asyncio.current_task(self._loop)
         try:
-            while (begun := self._gathering.pop(level, None)) is not None:
+            while level in self._next_rounds:
+                round_ = self._next_rounds.pop(level)
                 self._rounds += 1
-                self._running[task] = level, begun
-                began = self._loop.time()
+                self._running[task] = level, round_
+                started_at = self._loop.time()
 
                 try:
-                    index = await self._read_index(level, max(0.001, begun.deadline - began))
+                    index = await self._read_index(level, max(TIMEOUT_S_MIN, round_.deadline - started_at))
                 except RequestError as error:
-                    _fail(begun, error)
+                    _fail(round_, error)
                 except asyncio.CancelledError:
-                    _fail(begun, node_stopping())
+                    _fail(round_, node_stopping())
                     raise
-                except Exception as error:  # noqa: BLE001 - a read fails, not the node
-                    _fail(begun, Unavailable(f"the consensus engine failed in read_index: {error!r}"))
+                except Exception as error:  # noqa: BLE001 - a bug in the engine fails the read, not the node
+                    _fail(round_, Unavailable(f"the consensus engine failed in read_index: {error!r}"))
                 else:
                     if level == "linearizable":
-                        self._recent_s.append(self._loop.time() - began)
-                    self._show(begun, index)
+                        # Unlike lease reads, these rounds show the latency to the other members.
+                        self._recent_durations_s.append(self._loop.time() - started_at)
+                    self._finish_when_visible(round_, index)
         finally:
-            self._asking[level] -= 1
+            self._running_counts[level] -= 1
             self._running.pop(task, None)
 
-    def _show(self, begun: _Round, index: int) -> None:
-        """Complete the round `begun` as soon as its read index is readable."""
-        shown = self._visible(index)
-        if isinstance(shown, asyncio.Future) and shown.done() and shown.exception() is None:
-            _finish(begun, index)
-        else:  # the next round need not wait for this storage commit
-            self._spawn(self._wait_visible(begun, index, shown))
+    def _finish_when_visible(self, round_: _Round, index: int) -> None:
+        """Complete a round as soon as its read index is readable."""
+        visible = self._visible(index)
+        if isinstance(visible, asyncio.Future) and visible.done() and visible.exception() is None:
+            _finish(round_, index)
+        else:
+            # A separate task waits for the storage commit, so that the next round can begin.
+            self._spawn(self._wait_visible(round_, index, visible))
 
-    async def _wait_visible(self, begun: _Round, index: int, shown: Awaitable[None]) -> None:
-        """Complete the round `begun` when `shown` reports that `index` is readable; fail it at its deadline."""
+    async def _wait_visible(self, round_: _Round, index: int, visible: Awaitable[None]) -> None:
+        """Complete a round when `visible` reports that `index` is readable; fail it at its deadline."""
         try:
-            await asyncio.wait_for(shown, max(0.001, begun.deadline - self._loop.time()))
+            await asyncio.wait_for(visible, max(TIMEOUT_S_MIN, round_.deadline - self._loop.time()))
         except asyncio.TimeoutError:
-            _fail(begun, Unavailable(f"storage did not reach log index {index} in time; retry later"))
+            _fail(round_, Unavailable(f"storage did not reach log index {index} in time; retry later"))
         except StorageError as error:
-            _fail(begun, Unavailable(str(error)))
+            _fail(round_, Unavailable(str(error)))
         except asyncio.CancelledError:
-            _fail(begun, node_stopping())
+            _fail(round_, node_stopping())
             raise
         else:
-            _finish(begun, index)
+            _finish(round_, index)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)
@@ -175,12 +183,13 @@ class ReadBarrier:
         task.add_done_callback(self._tasks.discard)
 
 
-def _finish(begun: _Round, index: int) -> None:
-    if not begun.future.done():
-        begun.future.set_result(index)
+def _finish(round_: _Round, index: int) -> None:
+    if not round_.future.done():
+        round_.future.set_result(index)
 
 
-def _fail(begun: _Round, error: RequestError) -> None:
-    if not begun.future.done():
-        begun.future.set_exception(error)
-        begun.future.exception()  # marks the exception as retrieved, in case the reader is gone
+def _fail(round_: _Round, error: RequestError) -> None:
+    if not round_.future.done():
+        round_.future.set_exception(error)
+        # Retrieving the exception keeps asyncio from logging it if the reader is gone.
+        round_.future.exception()

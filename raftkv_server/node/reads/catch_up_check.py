@@ -40,8 +40,8 @@ class LagMonitor:
         self._machine = machine
         self._engine = engine
         self._clock = clock
-        self._alone = alone
-        self._in_step = alone
+        self._is_alone = alone
+        self._is_keeping_up = alone
         self.wanted = 0
         """The cluster's commit index at the last request."""
         self._complete_at: float | None = None
@@ -54,35 +54,49 @@ class LagMonitor:
 
     async def run(self) -> None:
         """Repeatedly fetch the leader's commit index, and measure whether this node applies it within `BEHIND_S`."""
-        asked_at = self._clock.boottime()
-        while not self._alone:
-            previous_at = asked_at
-            asked_at = self._clock.boottime()
-            was_paused = asked_at - previous_at > self._timeout_s + GRACE_S + BEHIND_S
-            self._was_absent |= was_paused or self._engine.status().leader is None
-            if self._waiting_since is None:
-                self._waiting_since = asked_at
-
-            try:
-                request = self._engine.read_index("linearizable", self._timeout_s)
-                self.wanted = await asyncio.wait_for(request, self._timeout_s + GRACE_S)
-            except Exception:  # noqa: BLE001 - a read reports this error itself; `reason` reports lasting failures
-                self._has_failed = True
+        requested_at = self._clock.boottime()
+        while not self._is_alone:
+            previously_requested_at = requested_at
+            requested_at = self._clock.boottime()
+            self._detect_absence(round_s=requested_at - previously_requested_at)
+            if not await self._fetch_commit_index(requested_at):
                 await self._clock.sleep(POLL_INTERVAL_S)
                 continue
 
-            self._waiting_since = None
-            self._has_failed = False
-            late_at = self._clock.monotonic() + BEHIND_S
-            while self._machine.applied.index < self.wanted:
-                await self._clock.sleep(POLL_INTERVAL_S)
-                self._in_step = self._in_step and self._clock.monotonic() < late_at
+            await self._wait_until_applied(requested_at)
+            # A node that took long has fallen behind again meanwhile, so it repeats the request at once.
+            if self._is_keeping_up:
+                await self._clock.sleep(max(0.0, requested_at + ROUND_S - self._clock.boottime()))
 
-            self._complete_at = asked_at
-            self._was_absent = False
-            self._in_step = self._clock.monotonic() < late_at
-            if self._in_step:  # otherwise many writes have arrived meanwhile, so repeat the request at once
-                await self._clock.sleep(max(0.0, asked_at + ROUND_S - self._clock.boottime()))
+    def _detect_absence(self, round_s: float) -> None:
+        """Record if this node has no leader, or if the last round took so long that it must have been paused."""
+        was_paused = round_s > self._timeout_s + GRACE_S + BEHIND_S
+        self._was_absent |= was_paused or self._engine.status().leader is None
+
+    async def _fetch_commit_index(self, requested_at: float) -> bool:
+        """Set `wanted` to the leader's commit index, and return whether that worked."""
+        if self._waiting_since is None:
+            self._waiting_since = requested_at
+        try:
+            request = self._engine.read_index("linearizable", self._timeout_s)
+            self.wanted = await asyncio.wait_for(request, self._timeout_s + GRACE_S)
+        except Exception:  # noqa: BLE001 - a read reports this error itself; `reason` reports lasting failures
+            self._has_failed = True
+            return False
+        self._waiting_since = None
+        self._has_failed = False
+        return True
+
+    async def _wait_until_applied(self, requested_at: float) -> None:
+        """Wait until the index `wanted` is applied. The node counts as lagging once that has taken `BEHIND_S`."""
+        late_at = self._clock.monotonic() + BEHIND_S
+        while self._machine.applied.index < self.wanted:
+            await self._clock.sleep(POLL_INTERVAL_S)
+            self._is_keeping_up = self._is_keeping_up and self._clock.monotonic() < late_at
+
+        self._complete_at = requested_at
+        self._was_absent = False
+        self._is_keeping_up = self._clock.monotonic() < late_at
 
     @property
     def lag(self) -> int:
@@ -95,13 +109,13 @@ class LagMonitor:
 
         In that time it may not even learn that index, as the response waits behind the entries that it lacks.
         """
-        return self._was_absent or not self._in_step
+        return self._was_absent or not self._is_keeping_up
 
     @property
     def complete_at(self) -> float | None:
         """Boot time before which every acknowledged write is applied here; None until the first check after a
         start."""
-        return self._clock.boottime() if self._alone else self._complete_at
+        return self._clock.boottime() if self._is_alone else self._complete_at
 
     @property
     def behind_s(self) -> float | None:
@@ -121,7 +135,7 @@ class LagMonitor:
         """Return why the node is not ready: it lags, or gets no read index from the leader; otherwise ""."""
         if self._has_failed and self.barrier_wait_s >= NO_BARRIER_S:
             return f"the leader has confirmed no read for over {NO_BARRIER_S:g} s"
-        if self._in_step:
+        if self._is_keeping_up:
             return ""
         applied = self._machine.applied.index
         return f"catching up: {applied} of {self.wanted}" if applied < self.wanted else "catching up"

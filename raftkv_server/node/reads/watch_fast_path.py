@@ -27,31 +27,35 @@ ReadChange = Callable[[int, int], Change]
 
 
 def fast_path_pages(
-    changes: Sequence[tuple[int, bytes]], places: Mapping[KeyRange, Sequence[int]], read: ReadChange
+    changes: Sequence[tuple[int, bytes]], indexes_by_range: Mapping[KeyRange, Sequence[int]], read: ReadChange
 ) -> dict[KeyRange, ChangesPage]:
-    """Return the changes of each watched range, for delivery before the storage commit; {} if they are too large.
+    """Return the events of each watched range, for delivery before the storage commit; {} if they are too large.
 
-    `changes` lists (revision, key) in order, and covers whole revisions. `places` maps each watched range to the
-    indexes of its changes in that list.
+    `changes` lists (revision, key) in order, and covers whole revisions. `indexes_by_range` points into that list.
     """
-    read_changes: dict[int, Change] = {}
-    size = 0
-    for indexes in places.values():
+    events: dict[int, Change] = {}
+    total_bytes = 0
+    for indexes in indexes_by_range.values():
         for index in indexes:
-            if index not in read_changes:
-                if len(read_changes) == CHANGES_MAX:
+            # Ranges may overlap, and a change that several of them share is read only once.
+            if index not in events:
+                if len(events) == CHANGES_MAX:
                     return {}
-                revision = changes[index][0]
-                first_of_revision = index
-                while first_of_revision and changes[first_of_revision - 1][0] == revision:
-                    first_of_revision -= 1
-                read_changes[index] = read(revision, index - first_of_revision)
-
-            size += bytes_of(read_changes[index])
-            if size > BYTES_MAX:
+                events[index] = _read_change(changes, index, read)
+            total_bytes += bytes_of(events[index])
+            if total_bytes > BYTES_MAX:
                 return {}
 
     return {
-        wanted: ChangesPage([read_changes[index] for index in indexes], changes[-1][0])
-        for wanted, indexes in places.items()
+        key_range: ChangesPage([events[index] for index in indexes], changes[-1][0])
+        for key_range, indexes in indexes_by_range.items()
     }
+
+
+def _read_change(changes: Sequence[tuple[int, bytes]], index: int, read: ReadChange) -> Change:
+    """Read the full event for `changes[index]`, which `read` finds by its revision and its number within that."""
+    revision = changes[index][0]
+    first_of_revision = index
+    while first_of_revision and changes[first_of_revision - 1][0] == revision:
+        first_of_revision -= 1
+    return read(revision, index - first_of_revision)

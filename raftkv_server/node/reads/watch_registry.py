@@ -56,7 +56,7 @@ class Watcher(Protocol):
         `spans` lists the revision intervals in which watched key ranges have changed since the last call.
         """
 
-    def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
+    def applied(self, key_range: KeyRange, after: int, page: ChangesPage) -> None:
         """Receive all changes to a range above revision `after`, possibly before storage has committed them."""
 
 
@@ -65,11 +65,11 @@ class _Subscriber:
 
     def __init__(self, reported: int) -> None:
         self.ranges: dict[KeyRange, None] = {}
-        self.due = RevisionSpans()
+        self.unreported = RevisionSpans()
         """The changes not reported yet."""
         self.reported = reported
         """The revision of the last report."""
-        self.awaited = 0
+        self.progress_wanted_until = 0
         """The watcher is notified of every commit until this revision is visible in storage."""
 
 
@@ -132,38 +132,48 @@ class WatchRegistry:
     def subscribe(
         self, watcher: Watcher, begin: Sequence[KeyRange], end: Sequence[KeyRange], wants_progress: bool
     ) -> None:
-        """Unsubscribe `watcher` from the key ranges in `end`, subscribe it to those in `begin`, and acknowledge.
+        """Unsubscribe `watcher` from the key ranges in `end`, subscribe it to those in `begin`, and confirm that.
 
-        With `wants_progress`, the newest revision is reported to the watcher soon.
+        With `wants_progress`, the watcher is soon notified of the newest revision, even if its keys have not changed.
         """
         subscriber = self._subscribers.setdefault(watcher, _Subscriber(self._visible_revision))
-        has_failed_report = subscriber.due and subscriber.reported < self._visible_revision
-        if has_failed_report:  # the confirmation must not overtake it
+        has_failed_notification = subscriber.unreported and subscriber.reported < self._visible_revision
+        if has_failed_notification:
+            # The confirmation promises that all earlier changes were reported, so it must not overtake them.
             self._notify(watcher, subscriber)
 
-        for wanted in end:
-            if wanted in subscriber.ranges:
-                del subscriber.ranges[wanted]
-                subscriber.due.discard(wanted)
-                self._remove(watcher, wanted)
-
-        applied = self._applied()
-        for wanted in begin:
-            if wanted not in self.ranges:
-                self.ranges[wanted] = _WatchedRange(applied)
-                self._index.add(wanted)
-            watched = self.ranges[wanted]
-            watched.watchers[watcher] = subscriber
-            subscriber.ranges[wanted] = None
-            # Changes that are applied but not yet visible were not recorded for this watcher.
-            subscriber.due.add(RevisionSpan(wanted, self._visible_revision, watched.last))
-
+        self._remove_ranges(watcher, subscriber, end)
+        applied_revision = self._applied()
+        self._add_ranges(watcher, subscriber, begin, applied_revision)
         self.on_ranges()
+
         if wants_progress:
-            subscriber.awaited = applied
-        if applied > self._visible_revision and (begin or wants_progress):
+            subscriber.progress_wanted_until = applied_revision
+        has_uncommitted_changes = applied_revision > self._visible_revision
+        if has_uncommitted_changes and (begin or wants_progress):
+            # The watcher can read these changes only from storage.
             self._commit_soon()
-        watcher.watching(self._visible_revision, applied)
+        watcher.watching(self._visible_revision, applied_revision)
+
+    def _remove_ranges(self, watcher: Watcher, subscriber: _Subscriber, key_ranges: Sequence[KeyRange]) -> None:
+        for key_range in key_ranges:
+            if key_range in subscriber.ranges:
+                del subscriber.ranges[key_range]
+                subscriber.unreported.discard(key_range)
+                self._remove(watcher, key_range)
+
+    def _add_ranges(
+        self, watcher: Watcher, subscriber: _Subscriber, key_ranges: Sequence[KeyRange], applied_revision: int
+    ) -> None:
+        for key_range in key_ranges:
+            if key_range not in self.ranges:
+                self.ranges[key_range] = _WatchedRange(applied_revision)
+                self._index.add(key_range)
+            watched = self.ranges[key_range]
+            watched.watchers[watcher] = subscriber
+            subscriber.ranges[key_range] = None
+            # Changes that are applied but not yet visible were not recorded for this watcher.
+            subscriber.unreported.add(RevisionSpan(key_range, self._visible_revision, watched.last))
 
     def leave(self, watcher: Watcher) -> None:
         """Remove all ranges of a watcher that is gone."""
@@ -178,132 +188,154 @@ class WatchRegistry:
             asyncio.get_running_loop().call_soon(self._remove_in_steps, watcher, subscriber)
         self.on_ranges()
 
-    def _remove(self, watcher: Watcher, wanted: KeyRange) -> None:
-        watchers = self.ranges[wanted].watchers
+    def _remove(self, watcher: Watcher, key_range: KeyRange) -> None:
+        watchers = self.ranges[key_range].watchers
         del watchers[watcher]
         if not watchers:
-            del self.ranges[wanted]
-            self._index.remove(wanted)
+            del self.ranges[key_range]
+            self._index.remove(key_range)
 
     # ---------------------------------------------------------------- after apply
 
     def changed(
         self, after: int, changed_since: Callable[[int], Sequence[tuple[int, bytes]]], read: ReadChange
     ) -> None:
-        """Record the changes above `after`, which were just applied.
+        """Find the watchers of the changes that were just applied above revision `after`, and notify them.
 
-        `changed_since(after)` returns them, as revision and key in order. The start of a new Raft log (epoch), as
-        after a restore, skips revisions. Watchers then learn from storage that their revisions are compacted.
+        `changed_since(after)` returns those changes as (revision, key) pairs in order. `read` returns one in full.
         """
         try:
             changes = changed_since(after)
-            if not changes or changes[0][0] > after + 1:
+            has_skipped_revisions = not changes or changes[0][0] > after + 1
+            if has_skipped_revisions:
+                # A restore skips revisions. Watchers must learn from storage that their revisions are compacted.
                 self._mark_all_changed(after, self._applied())
                 return
 
-            places = self._match_changes(changes)
-            if places is None:  # too many to match one by one
-                self._record_changes(self._search(changes), {})
+            indexes_by_range = self._match_changes(changes)
+            if indexes_by_range is None:
+                # There are too many changes to match one by one.
+                self._record_changes(self._search(changes), pages={})
                 return
 
             self.on_changes(after, changes)
-            if places:
-                spans = {
-                    wanted: spans_of(wanted, [changes[place][0] for place in indexes])
-                    for wanted, indexes in places.items()
-                }
-                pages = fast_path_pages(changes, places, read)
-                if pages:
-                    self.raise_floor(changes[-1][0])
-                self._record_changes(spans, pages)
+            if indexes_by_range:
+                self._push_changes(changes, indexes_by_range, read)
         except Exception:
             _logger.exception("failed to push changes to watches; they read them from storage instead")
             self._mark_all_changed(after, self._applied())
 
+    def _push_changes(
+        self, changes: Sequence[tuple[int, bytes]], indexes_by_range: dict[KeyRange, list[int]], read: ReadChange
+    ) -> None:
+        """Record the changes of each watched range, and send small ones ahead of the storage commit."""
+        spans = {
+            key_range: spans_of(key_range, [changes[index][0] for index in indexes])
+            for key_range, indexes in indexes_by_range.items()
+        }
+        pages = fast_path_pages(changes, indexes_by_range, read)
+        if pages:
+            # A client that has seen an event must not read an older state afterwards.
+            self.raise_floor(changes[-1][0])
+        self._record_changes(spans, pages)
+
     def _match_changes(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[int]] | None:
-        """Map each affected watched range to the indexes of its items in `changes`; None if that would be slow."""
+        """Map each watched key range that `changes` touch to the indexes of its changes in that list.
+
+        Returns None if there are so many changes or overlapping ranges that a sorted search would be faster.
+        """
         if len(changes) > LOOKUPS_MAX:
             return None
-        places: dict[KeyRange, list[int]] = {}
+        indexes_by_range: dict[KeyRange, list[int]] = {}
         matches = 0
-        for place, (_revision, key) in enumerate(changes):
-            for wanted in self._index.of(key):
-                places.setdefault(wanted, []).append(place)
+        for index, (_revision, key) in enumerate(changes):
+            for key_range in self._index.of(key):
+                indexes_by_range.setdefault(key_range, []).append(index)
                 matches += 1
-            if matches > MATCHES_MAX + len(places):
+            # One match for each range is work that a search could not avoid either.
+            avoidable_matches = matches - len(indexes_by_range)
+            if avoidable_matches > MATCHES_MAX:
                 return None
 
-        return places
+        return indexes_by_range
 
     def _search(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[RevisionSpan]]:
-        """Return the revision intervals in which each watched range changed, using a binary search of the sorted
-        keys.
+        """Map each watched key range that `changes` touch to the revision intervals in which it may have changed.
+
+        `changes` are (revision, key) pairs in revision order.
         """
-        by_key = sorted(changes, key=itemgetter(1))
-        revisions = [*map(itemgetter(0), by_key)]
-        keys = [*map(itemgetter(1), by_key)]
-        found = {}
-        for wanted in self.ranges:
-            start, end = wanted
+        changes_by_key = sorted(changes, key=itemgetter(1))
+        revisions = [revision for revision, _key in changes_by_key]
+        keys = [key for _revision, key in changes_by_key]
+        spans_by_range = {}
+        for key_range in self.ranges:
+            start, end = key_range
             low = bisect_left(keys, start)
             high = len(keys) if end is None else bisect_left(keys, end, low)
-            if high - low > EXACT_CHANGES_MAX:
-                found[wanted] = [RevisionSpan(wanted, changes[0][0] - 1, changes[-1][0])]
-            elif low < high:
-                found[wanted] = spans_of(wanted, sorted(revisions[low:high]))
+            change_count = high - low
+            if change_count > EXACT_CHANGES_MAX:
+                # Exact intervals would cost too much, and a wider interval only makes watchers read more.
+                first_revision, last_revision = changes[0][0], changes[-1][0]
+                spans_by_range[key_range] = [RevisionSpan(key_range, after=first_revision - 1, last=last_revision)]
+            elif change_count > 0:
+                spans_by_range[key_range] = spans_of(key_range, sorted(revisions[low:high]))
 
-        return found
+        return spans_by_range
 
     def _record_changes(self, spans: dict[KeyRange, list[RevisionSpan]], pages: dict[KeyRange, ChangesPage]) -> None:
         """Record at which revisions each watched range changed, for the notification after the next storage commit.
 
-        The events in `pages` are sent to their watchers at once. If a changed range has no page, an early commit is
-        requested.
+        `pages` has the events of some of these ranges, which are sent to their watchers at once.
         """
-        for wanted, range_spans in spans.items():
-            watched = self.ranges[wanted]
-            page = pages.get(wanted)
-            after = watched.last
+        for key_range, range_spans in spans.items():
+            watched = self.ranges[key_range]
+            page = pages.get(key_range)
+            previous_change_revision = watched.last
             watched.last = max(watched.last, range_spans[-1].last)
             for watcher, subscriber in watched.watchers.items():
                 for span in range_spans:
-                    subscriber.due.add(span)
+                    subscriber.unreported.add(span)
                 if page is not None:
-                    watcher.applied(wanted, after, page)
+                    watcher.applied(key_range, previous_change_revision, page)
 
-        if len(pages) < len(spans):
+        must_watchers_read_storage = len(pages) < len(spans)
+        if must_watchers_read_storage:
             self._commit_soon()
 
     def _mark_all_changed(self, after: int, last: int) -> None:
         """Mark all watched ranges as possibly changed in the revisions (`after`, `last`]."""
-        self._record_changes({wanted: [RevisionSpan(wanted, after, last)] for wanted in self.ranges}, {})
+        self._record_changes({key_range: [RevisionSpan(key_range, after, last)] for key_range in self.ranges}, {})
 
     # ---------------------------------------------------------------- after a commit
 
     def notify_visible(self, revision: int, compacted: int = 0, *, is_store_replaced: bool = False) -> None:
-        """Notify watchers that `revision` is visible in storage.
+        """Notify watchers that storage has committed `revision`: at once if it concerns them, and otherwise later.
 
-        If the store was replaced, any key may have changed.
+        `compacted` is the revision up to which the history has been discarded.
         """
-        before = self._visible_revision
+        previous_revision = self._visible_revision
         self._visible_revision = revision
         if is_store_replaced:
-            self._mark_all_changed(before, revision)
+            # A snapshot has replaced the store, so any key may have changed.
+            self._mark_all_changed(previous_revision, revision)
+
         for watcher, subscriber in list(self._subscribers.items()):
-            if subscriber.due or subscriber.reported < max(subscriber.awaited, compacted):
+            awaits_progress = subscriber.reported < subscriber.progress_wanted_until
+            is_behind_compaction = subscriber.reported < compacted
+            if subscriber.unreported or awaits_progress or is_behind_compaction:
                 self._notify(watcher, subscriber)
-        if revision != before:
+        if revision != previous_revision:
             self._notify_all_later()
 
     def _notify(self, watcher: Watcher, subscriber: _Subscriber) -> None:
         """Report a watcher's pending changes up to the visible revision. If that fails, keep them for a retry."""
-        spans = subscriber.due.take(self._visible_revision)
+        spans = subscriber.unreported.take(self._visible_revision)
         try:
             watcher.changed(self._visible_revision, spans)
         except Exception:
             _logger.exception("failed to notify watches of changes, retrying")
             for span in spans:
-                subscriber.due.add(span)
+                subscriber.unreported.add(span)
             self._notify_all_later()
         else:
             subscriber.reported = self._visible_revision

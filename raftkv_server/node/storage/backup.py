@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -16,6 +17,7 @@ from typing import Final, NamedTuple
 from raftkv_core._util.files import saving
 from raftkv_core.config import Config
 from raftkv_core.errors import DataDirectoryError, StreamInvalid
+from raftkv_core.interfaces.storage import Storage
 from raftkv_core.registry import Registry
 from raftkv_server._util.paced_writer import PacedWriter
 from raftkv_server.fsm.size_limits import held_by
@@ -84,26 +86,29 @@ def check_backup(source: Path, min_revision: int | None = None, *, short: bool =
 
 
 def read_backup(source: Path) -> Backup:
-    """Return the header and timestamps of a backup.
-
-    Raises OSError, or StreamInvalid if the file is not a complete backup.
-    """
+    """Return the header and timestamps of a backup. Raises OSError, or StreamInvalid if it is no complete backup."""
     with source.open("rb") as file:
-        begin = file.read(LABEL_BYTES_MAX)
-        if begin[16:20] == _BBOLT_MAGIC:
-            raise StreamInvalid(f"{source} is a snapshot of etcd; make a backup of it with `raftkv etcd convert`")
-        if begin.startswith(_ARCHIVE_MAGICS):
-            raise StreamInvalid(
-                f"{source} is in gzip or zip; unpack it, or use `raftkv etcd convert` if it is a snapshot of etcd"
-            )
-        header = read_header(begin)
+        head = file.read(LABEL_BYTES_MAX)
+        _refuse_foreign_format(source, head)
+        header = read_header(head)
         size = file.seek(0, os.SEEK_END)
 
+    # A backup that was downloaded with `etcdctl snapshot save` has padding and a hash at its end.
     if size not in (header.length_bytes, _size_from_etcdctl(header.length_bytes)):
         raise StreamInvalid(f"{source} has {size} bytes but should have {header.length_bytes}: copy it again")
     if not header.history_id:
         raise StreamInvalid(f"the store in {source} was never bootstrapped: there is nothing to restore")
-    return Backup(header, read_label(begin))
+    return Backup(header, read_label(head))
+
+
+def _refuse_foreign_format(source: Path, head: bytes) -> None:
+    """Raise StreamInvalid, with advice, if a file that begins with `head` is an etcd snapshot or an archive."""
+    if head[16:20] == _BBOLT_MAGIC:
+        raise StreamInvalid(f"{source} is a snapshot of etcd; make a backup of it with `raftkv etcd convert`")
+    if head.startswith(_ARCHIVE_MAGICS):
+        raise StreamInvalid(
+            f"{source} is in gzip or zip; unpack it, or use `raftkv etcd convert` if it is a snapshot of etcd"
+        )
 
 
 def read_members(source: Path) -> list[str]:
@@ -136,39 +141,42 @@ def restore(
     min_revision: int | None = None,
     short: bool = False,
 ) -> Meta:
-    """Fill the data directory of `config` from a backup and return its metadata. The next start of the node serves
-    it.
+    """Fill the empty data directory of `config` from the backup `source`, and return the backup's metadata.
 
     New revisions begin above `min_revision` and above those of the backup. Without `min_revision` they follow the
     clock; a clock that is behind the backup's is refused with ConfigError. `short` keeps them below 10^14.
 
-    A directory that holds data is refused. Two kinds of used directory count as empty. The first is that of a member
-    that was started before it was restored; it keeps its log and its identity, by which the other members know it.
-    The second is that of a node with `auto_join` that has never received data; at its next start, that node
-    bootstraps a single-node cluster. After any error (StreamInvalid, StorageError, OSError, or StorageTooSmall before
-    any key is written) the directory is as it was before.
+    After any error (StreamInvalid, StorageError, OSError, StorageTooSmall) the directory is as it was before.
     """
     layout = Layout(config.node.data_dir)
     was_empty = not layout.holds_data()
-    was_marked = layout.unrestored_file.exists()
-    counts_as_empty = was_empty or was_marked or (config.node.auto_join and not layout.has_joined())
+    # A member that was started before it was restored has a log and an identity, which it keeps, but no keys.
+    was_awaiting_restore = layout.unrestored_file.exists()
+    counts_as_empty = was_empty or was_awaiting_restore or (config.node.auto_join and not layout.has_joined())
     if not counts_as_empty:
-        raise _holds_data(layout)
+        raise _not_empty_error(layout)
 
     check_backup(source, min_revision, short=short)
     # `restoring` marks the directory, so that a node does not bootstrap from it if this process is killed.
     with DataDirectory.open(config, restoring=was_empty) as data:
         try:
-            return _fill(data, config, registry, source, progress, min_revision=min_revision or 0, short=short)
+            return _restore_into(
+                data, config, registry, source, progress, min_revision=min_revision or 0, short=short
+            )
         except BaseException:
             if was_empty:
-                data.forget()
-                if was_marked:
-                    data.mark_unrestored()
+                _undo_creation(data, was_awaiting_restore=was_awaiting_restore)
             raise
 
 
-def _fill(
+def _undo_creation(data: DataDirectory, *, was_awaiting_restore: bool) -> None:
+    """Empty a data directory again after a failed restore, except for a marker that it had before."""
+    data.forget()
+    if was_awaiting_restore:
+        data.mark_unrestored()
+
+
+def _restore_into(
     data: DataDirectory,
     config: Config,
     registry: Registry,
@@ -178,33 +186,22 @@ def _fill(
     min_revision: int,
     short: bool,
 ) -> Meta:
-    """Install the backup `source` into an empty store, as the start of a new epoch."""
+    """Install the backup `source` into the empty store of `data`, and prepare the directory for the next start."""
     storage, snapshot_file = make_storage(config, registry, data)
-    try:
+    with closing(storage):
+        # A non-durable engine keeps its data in the snapshot file, which is None for a durable one.
         if snapshot_file is not None:
             snapshot_file.load()
         with storage.read() as txn:
-            if read_meta(txn).state.revision:
-                raise _holds_data(data)
-
-        target = storage.begin_restore()
-        try:
-            meta = install(snapshot_in(source), target, progress, with_changes=False, held_sizes=held_by(storage))
-            with target.write() as txn:
-                begin_new_epoch(txn, min_revision, short=short)
-                txn.commit()
-        except BaseException:
-            target.discard()
-            raise
-
-        target.activate()
+            if read_meta(txn).state.revision > 0:
+                raise _not_empty_error(data)
+        meta = _replace_store(storage, source, progress, min_revision=min_revision, short=short)
         if snapshot_file is not None:
             snapshot_file.write()
-    finally:
-        storage.close()
 
     if config.node.auto_join:
-        data.clear_engine()  # a leader may have begun to admit it
+        # The node will bootstrap a cluster instead of joining one, although a leader may have begun to admit it.
+        data.clear_engine()
         data.request_bootstrap()
         data.end_joining()
 
@@ -212,7 +209,23 @@ def _fill(
     return meta
 
 
-def _holds_data(layout: Layout) -> DataDirectoryError:
+def _replace_store(storage: Storage, source: Path, progress: Progress, *, min_revision: int, short: bool) -> Meta:
+    """Build a new store from the backup `source`, as the base of a new Raft log, and make it the active one."""
+    target = storage.begin_restore()
+    try:
+        meta = install(snapshot_in(source), target, progress, with_changes=False, held_sizes=held_by(storage))
+        with target.write() as txn:
+            begin_new_epoch(txn, min_revision, short=short)
+            txn.commit()
+    except BaseException:
+        target.discard()
+        raise
+
+    target.activate()
+    return meta
+
+
+def _not_empty_error(layout: Layout) -> DataDirectoryError:
     return DataDirectoryError(
         f"{layout.path} holds data; restore into an empty directory (move this one away, or set node.data_dir)"
     )

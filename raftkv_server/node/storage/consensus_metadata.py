@@ -14,12 +14,12 @@ from typing import Final
 from raftkv_core._util.files import write_file
 from raftkv_server.node.engine_dependencies import one_thread
 
-__all__ = ["NotesFile"]
+__all__ = ["ConsensusMetadataFile"]
 
 _CHECKSUM_BYTES: Final = 4
 
 
-class NotesFile:
+class ConsensusMetadataFile:
     """Stores an engine's metadata in a file.
 
     It uses its own thread, so that it blocks neither the log nor the store.

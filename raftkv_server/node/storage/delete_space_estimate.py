@@ -82,25 +82,33 @@ def deletes_of(operation: TypedOperation) -> list[KeyDelete]:
 
 
 def needed_bytes(machine: StateMachine, operation: TypedOperation, page_bytes: int) -> Iterator[int]:
-    """Yield the space needed for each key that the operation may remove, in order, up to the limits of a command.
-    The store may change between two keys. Raises StorageError."""
-    if isinstance(operation, LeaseEnd):
-        ranges: Iterator[Bounds] = _ranges_of_lease(machine, operation.lease)
-    else:
-        ranges = iter(dict.fromkeys(each.bounds() for each in deletes_of(operation)))
+    """Yield the disk space needed to delete each key that the operation may remove, up to the limits of a command.
 
+    A delete needs space because the record moves into the history, and storage copies the page that held it.
+    The store may change between two keys. Raises StorageError.
+    """
+    ranges = _deleted_ranges(machine, operation)
     records_bytes = 0
-    uncopied_bytes = 2 * machine.state.live_bytes  # pages are at least half full
-    for key, size, follows_on in islice(_scan(machine, ranges), WIDE_KEYS_MAX):
-        # A key that starts a run of adjacent keys makes storage copy its page. All copies cannot exceed the store.
-        copied_bytes = 0 if follows_on else min(page_bytes, uncopied_bytes)
+    # The copies cannot exceed the whole store, whose pages are at least half full.
+    uncopied_bytes = 2 * machine.state.live_bytes
+    for key, record_bytes, is_adjacent in islice(_scan_record_sizes(machine, ranges), WIDE_KEYS_MAX):
+        # A run of adjacent keys copies only one page.
+        copied_bytes = 0 if is_adjacent else min(page_bytes, uncopied_bytes)
         uncopied_bytes -= copied_bytes
-        history_bytes = _HEADERS_BYTES + 2 * len(key) + size  # the change and the tombstone both hold the key
+        # The history row and the tombstone both hold the key.
+        history_bytes = _HEADERS_BYTES + 2 * len(key) + record_bytes
         yield copied_bytes + _stored_bytes(history_bytes, page_bytes)
 
-        records_bytes += size
+        records_bytes += record_bytes
         if records_bytes > WIDE_BYTES_MAX:
             return
+
+
+def _deleted_ranges(machine: StateMachine, operation: TypedOperation) -> Iterator[Bounds]:
+    """Return the distinct key ranges that an operation may delete."""
+    if isinstance(operation, LeaseEnd):
+        return _ranges_of_lease(machine, operation.lease)
+    return iter(dict.fromkeys(each.bounds() for each in deletes_of(operation)))
 
 
 def _stored_bytes(size: int, page_bytes: int) -> int:
@@ -118,24 +126,27 @@ def _ranges_of_lease(machine: StateMachine, lease: int) -> Iterator[Bounds]:
         start = keys[-1] + b"\0"
 
 
-def _scan(machine: StateMachine, ranges: Iterator[Bounds]) -> Iterator[tuple[bytes, int, bool]]:
+def _scan_record_sizes(machine: StateMachine, ranges: Iterator[Bounds]) -> Iterator[tuple[bytes, int, bool]]:
     """Yield (storage key, record size, whether adjacent to the previous key in storage) for each key in `ranges`.
 
-    No storage scan stays open across a yield.
+    Rows are read in small batches, so that no storage scan stays open while the caller pauses.
     """
-    previous = None
+    previous_key = None
     for start, end in ranges:
-        at = table_key(start)
+        cursor = table_key(start)
         stop = KEYS_END if end is None else table_key(end)
-        follows_on = previous is not None and _are_adjacent(machine, previous, at)
-        while at < stop:
-            rows = islice(machine.buffer.keys(at, stop, with_deleted=False), _SCANNED_ROWS_MAX)
-            sizes = [(key, len(row)) for key, row, _is_live in rows]
-            for key, size in sizes:
-                yield key, size, follows_on
-                previous = key
-                follows_on = True
-            at = sizes[-1][0] + b"\0" if len(sizes) == _SCANNED_ROWS_MAX else stop
+        is_adjacent = previous_key is not None and _are_adjacent(machine, previous_key, cursor)
+        while cursor < stop:
+            rows = islice(machine.buffer.keys(cursor, stop, with_deleted=False), _SCANNED_ROWS_MAX)
+            batch = [(key, len(row)) for key, row, _is_live in rows]
+            for key, size in batch:
+                yield key, size, is_adjacent
+                previous_key = key
+                is_adjacent = True
+            if len(batch) < _SCANNED_ROWS_MAX:
+                break
+            last_key, _size = batch[-1]
+            cursor = last_key + b"\0"
 
 
 def _are_adjacent(machine: StateMachine, first: bytes, second: bytes) -> bool:

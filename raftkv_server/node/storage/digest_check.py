@@ -40,7 +40,7 @@ INDEXES_KEPT: Final = 64
 Digests = tuple[int, int]
 
 
-class _Difference(NamedTuple):
+class _Mismatch(NamedTuple):
     """Describes a digest mismatch between members.
 
     `differing` names the members outside the majority or, if there is no majority, all members that reported.
@@ -75,7 +75,7 @@ class DigestCheck:
         self._machine = machine
         self._propose = propose
         self._node_id = node_id
-        self._members = members
+        self._voters = members
         self._has_observers = has_observers
         self._mark_faulty = mark_faulty
         self._on_faulty = on_faulty
@@ -85,12 +85,12 @@ class DigestCheck:
         self._reports: OrderedDict[int, dict[str, Digests]] = OrderedDict()
         self.was_repaired = False
         """Whether the log may hold checks of a store that this node no longer has."""
-        self._differs = faulty
+        self._divergence_reason = faulty
         self.faulty = faulty
         """Why this node is faulty; "" if it is not."""
         self.agreed_index = 0
         """Newest index at which all members reported the same digests."""
-        self._found = _Difference(0, False, [])
+        self._last_mismatch = _Mismatch(0, False, [])
 
     def begin(self) -> None:
         """If an earlier run marked this node's data as diverged, log that and notify the consensus engine.
@@ -103,7 +103,7 @@ class DigestCheck:
 
     def set_damaged(self, reason: str) -> None:
         """Mark the node as faulty (unfit to serve) because of the corruption `reason`; "" clears that mark."""
-        self.faulty = reason or self._differs
+        self.faulty = reason or self._divergence_reason
 
     def refuse(self) -> None:
         """Raise Unavailable if this node's data is corrupt or has diverged, because its responses may be wrong."""
@@ -117,11 +117,11 @@ class DigestCheck:
     def findings(self) -> Iterator[Finding]:
         """Yield an alarm while a node whose data hash differs from the others' is still a member."""
         differing = self._differing
-        if any(node_id in self._members() for node_id in differing):
+        if any(node_id in self._voters() for node_id in differing):
             yield Finding(
                 "digests",
                 "critical",
-                f"the data of {' and '.join(differing)} differs at index {self._found.index}",
+                f"the data of {' and '.join(differing)} differs at index {self._last_mismatch.index}",
                 "Compare all members before you replace one",
                 "raftkv doctor",
                 member=differing[0] if len(differing) == 1 else "",
@@ -131,7 +131,7 @@ class DigestCheck:
     @property
     def _differing(self) -> list[str]:
         """The members whose digests differ and have not matched again since."""
-        return self._found.differing if self._found.index > self.agreed_index else []
+        return self._last_mismatch.differing if self._last_mismatch.index > self.agreed_index else []
 
     def metrics(self) -> dict[str, int]:
         return {
@@ -147,7 +147,7 @@ class DigestCheck:
         index = self._machine.digest_index
         if index > self._proposed_index and not self._is_proposing:
             self._proposed_index = index
-            voters = self._members()
+            voters = self._voters()
             is_compared = self._node_id in voters and (len(voters) > 1 or self._has_observers())
             if is_compared and self._machine.accepts_commands:
                 self._propose_check(index, self._machine.digests()[index])
@@ -158,10 +158,9 @@ class DigestCheck:
         ask: Callable[[str, bytes, Position], Awaitable[Digests | None]],
         clock: Clock,
     ) -> None:
-        """Periodically compare digests with the members at the same applied entry.
+        """Periodically compare this node's data digests with those of the members that are at the same log entry.
 
-        A member that matches is not queried again before the next entry. `ask` returns a member's
-        `StateMachine.digests_at`, or raises Unavailable.
+        `ask` returns a member's digests at a log position, or None if it is at another one. It raises Unavailable.
         """
         machine = self._machine
         position = Position(0, 0)
@@ -178,20 +177,28 @@ class DigestCheck:
             peers = others()
             own = machine.digests_at(machine.history_id, machine.applied) if peers else None
             if own is None:
+                # There is no peer, or this node has no comparable digests at the moment.
                 continue
 
-            # Matching responses stay valid until the next entry is applied.
-            agreeing = [each for each in reported if reported[each] == own and position == machine.applied]
+            # A member that has matched is not queried again until the next entry is applied.
+            is_same_position = position == machine.applied
+            agreeing = [member for member, digests in reported.items() if is_same_position and digests == own]
             position = machine.applied
             reported = dict.fromkeys([self._node_id, *agreeing], own)
-            await asyncio.gather(*(collect_digests(each) for each in peers if each not in reported))
-            members = self._members()
-            voter_digests = {each: reported[each] for each in members if each in reported}
-            largest_group = max(Counter(voter_digests.values()).values(), default=0)
-            # If two digests differ, wait for a third, so that the alarm can name the member that diverged.
-            if len(voter_digests) == len(members) or largest_group > len(members) // 2:
-                self._compare(position.index, voter_digests, len(members))
-                self._compare_observer(position.index, own, voter_digests, members)
+            await asyncio.gather(*(collect_digests(peer) for peer in peers if peer not in reported))
+            self._compare_if_conclusive(position.index, own, reported)
+
+    def _compare_if_conclusive(self, index: int, own: Digests, reported: Mapping[str, Digests]) -> None:
+        """Compare the voters' digests once all have reported, or a majority agrees.
+
+        With only two digests that differ, the alarm could not name the member that diverged.
+        """
+        voters = self._voters()
+        voter_digests = {voter: reported[voter] for voter in voters if voter in reported}
+        largest_group = max(Counter(voter_digests.values()).values(), default=0)
+        if len(voter_digests) == len(voters) or largest_group > len(voters) // 2:
+            self._compare(index, voter_digests, len(voters))
+            self._compare_observer(index, own, voter_digests, voters)
 
     def _propose_check(self, index: int, digests: Digests) -> None:
         """Report this node's digests at `index` through the log."""
@@ -200,8 +207,10 @@ class DigestCheck:
         def ended(outcome: asyncio.Future[Outcome]) -> None:
             self._is_proposing = False
             if not outcome.cancelled():
-                outcome.exception()  # not applied, or unknown: a later check replaces it
-                self.poll()  # newer digests may be ready by now
+                # An error is ignored, because a later check replaces this one.
+                outcome.exception()
+                # Newer digests may be ready by now.
+                self.poll()
 
         self._propose(commands.check(self._node_id, index, digests), TIMEOUT_S).add_done_callback(ended)
 
@@ -209,14 +218,15 @@ class DigestCheck:
         """Store a member's report, and compare it with the other reports for the same index."""
         is_own = check.node_id == self._node_id
         if is_own and self.was_repaired and self._machine.digests().get(check.index) != check.digests:
-            return  # the report describes the store from before the repair
+            # The report describes the store from before the repair.
+            return
 
         reports = self._reports.setdefault(check.index, {})
         reports[check.node_id] = check.digests
         while len(self._reports) > INDEXES_KEPT:
             self._reports.popitem(last=False)
 
-        members = self._members()
+        members = self._voters()
         heard = {member: reports[member] for member in members if member in reports}
         self._compare(check.index, heard, len(members))
         own = self._machine.digests().get(check.index)
@@ -229,43 +239,52 @@ class DigestCheck:
         """On a non-voting node, mark the store as faulty if its digests differ from those of a majority of the
         voters.
         """
-        if self._node_id not in voters and not self._differs:
+        if self._node_id not in voters and not self._divergence_reason:
             for commonest, count in Counter(heard.values()).most_common(1):
                 if count > len(voters) // 2 and commonest != own:
                     self._logger.error("this observer's data differs from the voters'", index=index)
                     self._become_faulty(index)
 
-    def _compare(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
-        """Record agreement, or log the members that differ. A node that differs from a majority is faulty."""
-        counted = Counter(reported.values())
-        if len(counted) <= 1:
-            if len(reported) > members // 2 and index >= self._found.index:
-                self._record_agreement(index, reported, members)
+    def _compare(self, index: int, reported: Mapping[str, Digests], voter_count: int) -> None:
+        """Compare the data digests that voters have reported for the log index `index`, and record the result."""
+        majority = voter_count // 2 + 1
+        tally = Counter(reported.values())
+        do_all_agree = len(tally) <= 1
+        if do_all_agree:
+            # Only a majority can clear an alarm, and not with digests from before the mismatch.
+            if len(reported) >= majority and index >= self._last_mismatch.index:
+                self._record_agreement(index, reported, voter_count)
             return
 
-        [(commonest, count)] = counted.most_common(1)
-        majority = count > members // 2
-        differing = sorted(member for member, digests in reported.items() if not majority or digests != commonest)
-        found = _Difference(index, majority, differing)
-        is_outdated = index <= self.agreed_index or index < self._found.index
-        if is_outdated or found == self._found:
-            return
+        [(commonest, count)] = tally.most_common(1)
+        has_majority = count >= majority
+        # Without a majority, any of the members may be the one that has diverged.
+        suspects = [member for member, digests in reported.items() if not has_majority or digests != commonest]
+        self._record_mismatch(_Mismatch(index, has_majority, sorted(suspects)), reported)
 
-        is_already_logged = differing == self._differing and majority == self._found.majority
-        self._found = found
+    def _record_mismatch(self, mismatch: _Mismatch, reported: Mapping[str, Digests]) -> None:
+        """Raise the alarm for differing digests, and mark this node as faulty if it differs from a majority."""
+        is_outdated = mismatch.index <= self.agreed_index or mismatch.index < self._last_mismatch.index
+        if is_outdated or mismatch == self._last_mismatch:
+            return
+        is_already_logged = (
+            mismatch.differing == self._differing and mismatch.majority == self._last_mismatch.majority
+        )
+        self._last_mismatch = mismatch
         if is_already_logged:
             return
 
         self._logger.error(
             "members hold different data after the same entries",
-            index=index,
-            differing=differing,
+            index=mismatch.index,
+            differing=mismatch.differing,
             digests={
                 member: [f"{digest:016x}" for digest in digests] for member, digests in sorted(reported.items())
             },
         )
-        if majority and self._node_id in differing and not self._differs:
-            self._become_faulty(index)
+        is_outvoted = mismatch.majority and self._node_id in mismatch.differing
+        if is_outvoted and not self._divergence_reason:
+            self._become_faulty(mismatch.index)
 
     def _record_agreement(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
         """Clear the alarm for members whose digests match a majority, even while another member is down."""
@@ -273,13 +292,13 @@ class DigestCheck:
             self.agreed_index = max(self.agreed_index, index)
         still_differing = [each for each in self._differing if each not in reported]
         if still_differing != self._differing:
-            self._found = _Difference(
-                self._found.index if still_differing else index, self._found.majority, still_differing
+            self._last_mismatch = _Mismatch(
+                self._last_mismatch.index if still_differing else index, self._last_mismatch.majority, still_differing
             )
 
     def _become_faulty(self, index: int) -> None:
         """Mark this node as faulty, also on disk, because its data differs from the majority's at `index`."""
-        self.faulty = self._differs = (
+        self.faulty = self._divergence_reason = (
             f"the data of this node ({self._node_id}) differs from that of a majority of the members at index {index}"
         )
         try:

@@ -15,7 +15,7 @@ from raftkv_core.errors import StorageFull
 from raftkv_core.values import Finding
 from raftkv_server.fsm.snapshots.snapshot import BATCH_BYTES, HEAD, read_header
 
-__all__ = ["CopyStatus", "SnapshotReceiver"]
+__all__ = ["CopyStatus", "IncomingSnapshotMonitor"]
 
 STORED_FACTOR: Final = 1.125
 """Typical ratio of store size to snapshot size. A higher ratio is detected during the transfer."""
@@ -43,7 +43,7 @@ class CopyStatus(TypedDict):
     """If not 0, the member rejected the snapshot because it needs this much more disk space."""
 
 
-class SnapshotReceiver:
+class IncomingSnapshotMonitor:
     """Tracks the progress and disk space of incoming snapshots, one at a time. Use it on the event loop."""
 
     def __init__(
@@ -80,20 +80,19 @@ class SnapshotReceiver:
         self._failed_at = 0.0
 
     async def follow(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-        """Pass a snapshot's chunks through, raising StorageFull if the rest would not fit. Call `end` afterwards."""
+        """Pass a snapshot's chunks through, and record their progress. Call `end` afterwards.
+
+        Raises StorageFull as soon as the rest of the snapshot would not fit on the disk.
+        """
         if not self._is_failing:
+            # Old failures do not count as consecutive with a new one.
             self._failures = 0
 
         # The header gives the snapshot's length, so one that cannot fit is refused before anything is stored.
-        head = b""
-        async for chunk in chunks:
-            head = head + chunk
-            if len(head) >= HEAD.size:
-                break
-
+        head = await _read_head(chunks)
         self._total_bytes = read_header(head).length_bytes
         self._done_bytes = 0
-        floor_bytes = self._floor_bytes()
+        keep_free_bytes = self._floor_bytes()
         used_before_bytes = self._used()
         lacking = self.lacking_bytes(self._total_bytes)
         if lacking > 0:
@@ -104,20 +103,28 @@ class SnapshotReceiver:
         self._done_bytes = len(head)
         yield head
 
-        # The estimate may be too low, and free space may shrink, so check again before each chunk.
         async for chunk in chunks:
-            still_needed_bytes = _needed_bytes(self._total_bytes) - int(STORED_FACTOR * self._done_bytes)
-            lacking = floor_bytes + still_needed_bytes - self._free()
-            if lacking > 0:
-                self._extra_bytes = max(0, self._used() - used_before_bytes - int(STORED_FACTOR * self._done_bytes))
-                raise self._refuse(lacking)
-            self._done_bytes += len(chunk)
-            now = self._now()
-            if now >= self._samples[-1][0] + 1:  # one sample a second
-                self._samples.append((now, self._done_bytes))
+            self._check_rest_fits(keep_free_bytes, used_before_bytes)
+            self._record_progress(len(chunk))
             yield chunk
-
         self._extra_bytes = 0
+
+    def _check_rest_fits(self, keep_free_bytes: int, used_before_bytes: int) -> None:
+        """Raise StorageFull if the snapshot no longer fits: the estimate was too low, or free space has shrunk."""
+        estimated_stored_bytes = int(STORED_FACTOR * self._done_bytes)
+        still_needed_bytes = _needed_bytes(self._total_bytes) - estimated_stored_bytes
+        lacking = keep_free_bytes + still_needed_bytes - self._free()
+        if lacking > 0:
+            self._extra_bytes = max(0, self._used() - used_before_bytes - estimated_stored_bytes)
+            raise self._refuse(lacking)
+
+    def _record_progress(self, chunk_bytes: int) -> None:
+        """Count a chunk, and sample the progress once a second."""
+        self._done_bytes += chunk_bytes
+        now = self._now()
+        last_sampled_at, _done_bytes = self._samples[-1]
+        if now >= last_sampled_at + 1:
+            self._samples.append((now, self._done_bytes))
 
     def end(self, error: BaseException | None = None) -> None:
         """Record that the snapshot was installed, or the error with which it failed."""
@@ -178,24 +185,26 @@ class SnapshotReceiver:
         )
 
     def status(self) -> CopyStatus | None:
-        """Describe the snapshot that is arriving, or was refused; None if there is none."""
-        if not self._samples and not self._is_refusing:
+        """Describe the snapshot that is arriving, or was refused for lack of space; None if there is none."""
+        is_receiving = bool(self._samples)
+        if not is_receiving and not self._is_refusing:
             return None
-        rate = 0
-        if self._samples:
-            sampled_at, sampled_bytes = self._samples[0]
-            seconds = self._now() - sampled_at
-            if seconds > 0:
-                rate = int((self._done_bytes - sampled_bytes) / seconds)
-
+        rate_bytes = self._rate_bytes() if is_receiving else 0
+        remaining_bytes = max(0, self._total_bytes - self._done_bytes)
         return CopyStatus(
             node_id=self._node_id,
-            done_bytes=self._done_bytes if self._samples else 0,
+            done_bytes=self._done_bytes if is_receiving else 0,
             total_bytes=self._total_bytes,
-            rate_bytes=rate,
-            left_s=max(0, self._total_bytes - self._done_bytes) // rate if rate else None,
+            rate_bytes=rate_bytes,
+            left_s=remaining_bytes // rate_bytes if rate_bytes else None,
             lacking_bytes=self._lacking_bytes,
         )
+
+    def _rate_bytes(self) -> int:
+        """Return the bytes per second of the running transfer, since its oldest sample."""
+        sampled_at, sampled_bytes = self._samples[0]
+        seconds = self._now() - sampled_at
+        return int((self._done_bytes - sampled_bytes) / seconds) if seconds > 0 else 0
 
     def reason(self) -> str:
         """Describe the running or rejected snapshot transfer that keeps the node unready, or return ""."""
@@ -210,9 +219,9 @@ class SnapshotReceiver:
         return f"{text}, {copy['rate_bytes'] / _MIB:,.1f} MiB/s, {copy['left_s']:,} s left"
 
     def findings(self, store_bytes: int) -> Iterator[Finding]:
-        """Report failed or rejected snapshots, or too little space for a future snapshot.
+        """Report failed or rejected snapshots, or too little disk space for a future snapshot.
 
-        `store_bytes` is 0 without other members.
+        `store_bytes` is the expected size of such a snapshot, or 0 if there is no other member to send one.
         """
         if self._failures >= FAILURES_MIN and self._is_failing:
             yield Finding(
@@ -223,16 +232,28 @@ class SnapshotReceiver:
             )
 
         remedy = "A member keeps its old store until a snapshot is complete. Give it more space; no restart is needed"
+        is_receiving = bool(self._samples)
         if self._is_refusing:
             yield Finding("copy_room", "critical", self._refusal(), remedy)
-        elif store_bytes and not self._samples:
-            spare = self._free() - self._low_bytes  # below 0, there is an alarm already
-            if 0 <= spare < store_bytes:
+        elif store_bytes and not is_receiving:
+            spare_bytes = self._free() - self._low_bytes
+            has_low_space_alarm = spare_bytes < 0
+            if spare_bytes < store_bytes and not has_low_space_alarm:
                 summary = (
-                    f"its disk lacks about {(store_bytes - spare) / _MIB:,.0f} MiB to receive a snapshot, so it "
-                    "could not catch up after a long outage"
+                    f"its disk lacks about {(store_bytes - spare_bytes) / _MIB:,.0f} MiB to receive a snapshot, "
+                    "so it could not catch up after a long outage"
                 )
                 yield Finding("copy_room", "warning", summary, remedy)
+
+
+async def _read_head(chunks: AsyncIterator[bytes]) -> bytes:
+    """Read and join a snapshot's first chunks, until they hold its header."""
+    head = b""
+    async for chunk in chunks:
+        head += chunk
+        if len(head) >= HEAD.size:
+            break
+    return head
 
 
 def _needed_bytes(length_bytes: int) -> int:

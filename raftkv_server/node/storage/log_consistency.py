@@ -49,7 +49,7 @@ class StoreLost(DataDirectoryError):
 def check_log_exists(disk: Disk, directory: Path, store: Position) -> None:
     """Raise DataDirectoryError if the store has data but there is no log. Call it before creating a log."""
     if store.index and POINTER_NAME not in disk.names(directory):
-        raise _lost(f"the log in {directory}", "is missing", store)
+        raise _log_lost_error(f"the log in {directory}", "is missing", store)
 
 
 def describe_log(log: Log) -> SurvivingLog:
@@ -80,10 +80,11 @@ def check_core_log(log: Log, directory: Path, store: Position, store_history: by
     """
     name = f"the log in {directory}"
     if store_history and not log.history_id:
-        raise _lost(name, "does not record which cluster it belongs to", store)
+        raise _log_lost_error(name, "does not record which cluster it belongs to", store)
     check_log(describe_log(log), name, store, store_history)
     term = log.term_at(store.index)
-    if term is None or term < store.term:  # a leader of a newer term has every committed entry
+    # A snapshot was installed past the log's end, or over entries that were never committed.
+    if term is None or term < store.term:
         return False
     _check_term(name, term, store)
     return True
@@ -99,23 +100,30 @@ def check_log(log: SurvivingLog, name: str, store: Position, store_history: byte
             f"{name} (epoch {log.history_id.hex()}) is from another cluster or restore than the store (epoch "
             f"{store_history.hex()}); {REPLACE}"
         )
-    if store.index + 1 < log.first_index:
-        error_type = DataDirectoryError if store.index else StoreLost
+    has_gap_before_log = store.index + 1 < log.first_index
+    if has_gap_before_log:
+        # An empty store gets its own error type, because another member can repair that.
+        error_type = StoreLost if store.index == 0 else DataDirectoryError
         raise error_type(
             f"the store holds data up to index {store.index}, but {name} begins after {log.first_index - 1}: the "
             f"store was lost or put back from an older copy; put the newest store back, or {REPLACE}"
         )
-    if log.may_lag:
-        return
-    if store.index and not log.begun:
-        raise _lost(name, "is missing or empty", store)
+    # Some logs may end before the store, if a crash came right after a snapshot was installed.
+    if not log.may_lag:
+        _check_log_reaches_store(log, name, store)
+
+
+def _check_log_reaches_store(log: SurvivingLog, name: str, store: Position) -> None:
+    """Raise DataDirectoryError if the log ends before the store's position, or at it but in another term."""
+    if store.index > 0 and not log.begun:
+        raise _log_lost_error(name, "is missing or empty", store)
     if store.index > log.last.index:
-        raise _lost(name, f"ends at {log.last.index}", store)
+        raise _log_lost_error(name, f"ends at {log.last.index}", store)
     if store.index == log.last.index:
         _check_term(name, log.last.term, store)
 
 
-def _lost(name: str, how: str, store: Position) -> DataDirectoryError:
+def _log_lost_error(name: str, how: str, store: Position) -> DataDirectoryError:
     return DataDirectoryError(
         f"{name} {how}, but the store holds data up to index {store.index}: the latest acknowledged writes are lost; "
         f"{REPLACE}"

@@ -26,7 +26,7 @@ from raftkv_server._util.paced_writer import PacedWriter
 from raftkv_server.fsm.size_limits import held_by
 from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader, SnapshotSource, install, read_header, read_rows
 from raftkv_server.fsm.storage.checksums import CheckedStorage
-from raftkv_server.node.plugin_errors import Blame
+from raftkv_server.node.plugin_errors import PluginErrorReporter
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.wal.segments import is_full
 
@@ -51,7 +51,7 @@ def make_storage(
     settings = registry.settings(plugin, config.storage.settings)
     durable = is_storage_durable(config, registry)
     make = registry.load(plugin)
-    with Blame.of(plugin, registry, logger).refusing("__init__", sure=True):
+    with PluginErrorReporter.of(plugin, registry, logger).as_plugin_error("__init__", sure=True):
         storage = CheckedStorage(make(data.storage, settings))
     return storage, None if durable else SnapshotFile(data.streams, storage)
 

@@ -28,12 +28,10 @@ DATE_MAX_S: Final = 1 << 37
 
 
 def check_revisions(revision: int, made_s: int = 0, *, min_revision: int | None, short: bool) -> None:
-    """Raise ConfigError if a restore or recovery could reuse revisions of another cluster that had this data.
+    """Raise ConfigError if a restore of data at `revision`, copied at the time `made_s`, could reuse revisions.
 
-    With `short`, also raise it if the new revisions cannot stay below 10^14.
-
-    The first revision follows the clock. So without `min_revision`, the clock must be ahead of the data's `revision`,
-    and of the time the data was copied (`made_s`).
+    New revisions begin above `min_revision`, or are derived from the clock if that is None. With `short`, they must
+    also stay below 10^14.
     """
     reached = max(revision, min_revision or 0)
     if short and reached + REVISIONS_SKIPPED > SHORT_BASE_MAX:
@@ -41,11 +39,14 @@ def check_revisions(revision: int, made_s: int = 0, *, min_revision: int | None,
             f"revisions must continue above {reached}, so they cannot stay below 10^14. Leave out --short-revisions; "
             "to get short revisions, then copy the keys into a new cluster with `raftkv export` and `raftkv import`"
         )
-    if min_revision is not None:
-        return
+    if min_revision is None:
+        revisions_per_s = SHORT_REVISIONS_PER_S if short else REVISIONS_PER_S
+        _check_clock_is_after(max(made_s, revision // revisions_per_s))
 
+
+def _check_clock_is_after(earliest_s: int) -> None:
+    """Raise ConfigError if this machine's clock is behind the time that the data is known to have reached."""
     now_s = time.time()
-    earliest_s = max(made_s, revision // (SHORT_REVISIONS_PER_S if short else REVISIONS_PER_S))
     required_s = earliest_s - CLOCK_SKEW_MAX_S
     is_date_plausible = required_s < DATE_MAX_S
     if now_s < required_s and is_date_plausible:

@@ -84,7 +84,7 @@ class SnapshotSender:
         self._pin: _Pin | None = None
         self._sent_bytes = 0
         self._check_at = 0.0
-        self._window = (time.monotonic(), 0)
+        self._rate_window = (time.monotonic(), 0)
         """Time and `_sent_bytes` from which the receiver's rate is measured."""
         self.label = Position(0, 0)
         self.length_bytes = 0
@@ -104,7 +104,8 @@ class SnapshotSender:
         StoreThread(lambda: sender._run(read), "raftkv-stream").start()
         try:
             await sender._begun
-        except asyncio.CancelledError:  # the caller never gets the snapshot, so it cannot close it
+        except asyncio.CancelledError:
+            # The caller never gets the snapshot, so it cannot close it.
             sender._closing.set()
             sender._slots.release()
             raise
@@ -135,7 +136,7 @@ class SnapshotSender:
                     self._read(txn, spool)
                 self._pin = None
                 while self._sent_bytes < self.length_bytes and self._send_spooled(spool, CHECK_INTERVAL_S):
-                    self._check()
+                    self._check_limits()
         except BaseException as error:  # noqa: BLE001 - the caller on the event loop gets it
             self._error = error
 
@@ -156,7 +157,7 @@ class SnapshotSender:
             while not self.spooled and not self._take_slot(wait_s):
                 self.spooled = pin.is_costly and self._allocate(spool)
                 wait_s = CHECK_INTERVAL_S
-                self._check()
+                self._check_limits()
 
             if self.spooled:
                 spool.write(chunk)
@@ -164,7 +165,7 @@ class SnapshotSender:
             else:
                 self._send(chunk)
 
-            self._check()
+            self._check_limits()
 
     def _allocate(self, spool: IO[bytes]) -> bool:
         """Preallocate the temporary file `spool`, which buffers the rest of the snapshot for a slow receiver.
@@ -192,23 +193,30 @@ class SnapshotSender:
             self._send(system.read_at(spool.fileno(), size, self._sent_bytes))
         return size > 0
 
-    def _check(self) -> None:
-        """Abort the snapshot if the receiver is too slow, or if it takes disk space that writes need."""
+    def _check_limits(self) -> None:
+        """Abort the snapshot if its receiver is too slow, or if it takes disk space that writes need."""
         now = time.monotonic()
         if now < self._check_at:
             return
-
         self._check_at = now + CHECK_INTERVAL_S
-        limits = self._limits
-        since, sent_bytes = self._window
-        if now - since >= RATE_WINDOW_S:
-            if self._sent_bytes - sent_bytes < RATE_BYTES_MIN * RATE_WINDOW_S:
-                raise StorageError(
-                    f"the snapshot receiver read less than {RATE_BYTES_MIN >> 10} KiB a second for {RATE_WINDOW_S:g} "
-                    "s; use a faster link or destination"
-                )
-            self._window = now, self._sent_bytes
+        self._check_receiver_rate(now)
+        self._check_disk_space()
 
+    def _check_receiver_rate(self, now: float) -> None:
+        """At the end of each `RATE_WINDOW_S`, raise StorageError if the receiver has read too little in it."""
+        window_began_at, sent_before_bytes = self._rate_window
+        if now - window_began_at < RATE_WINDOW_S:
+            return
+        if self._sent_bytes - sent_before_bytes < RATE_BYTES_MIN * RATE_WINDOW_S:
+            raise StorageError(
+                f"the snapshot receiver read less than {RATE_BYTES_MIN >> 10} KiB a second for {RATE_WINDOW_S:g} "
+                "s; use a faster link or destination"
+            )
+        self._rate_window = now, self._sent_bytes
+
+    def _check_disk_space(self) -> None:
+        """Raise StorageFull if the spool file, or the pages that the read transaction pins, crowd out writes."""
+        limits = self._limits
         is_spool_full = self.spooled and free_bytes(limits.spool_directory) < limits.keep_free_bytes
         if is_spool_full or (self._pin is not None and self._pin.endangers_writes(is_spooled=self.spooled)):
             raise StorageFull(
@@ -230,7 +238,8 @@ class SnapshotSender:
     def _call_on_loop(self, callback: Callable[..., None], *arguments: bytes) -> None:
         try:
             self._loop.call_soon_threadsafe(callback, *arguments)
-        except RuntimeError:  # the event loop has ended, and the receiver with it
+        except RuntimeError:
+            # The event loop has ended, and the receiver with it.
             self._closing.set()
 
     # ---------------------------------------------------------------- on the loop

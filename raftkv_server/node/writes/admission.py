@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv_core import limits
-from raftkv_core.commands.decode import BadCommand, decode_command
+from raftkv_core.commands.decode import BadCommand, DecodedCommand, decode_command
 from raftkv_core.commands.entries import operation_of
 from raftkv_core.commands.opcodes import Op, format_of
 from raftkv_core.commands.principal import (
@@ -39,11 +39,11 @@ from raftkv_server.node.corruption.write_gate import WriteGate
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.batches import Batch, Sink
-from raftkv_server.node.writes.delete_space_gate import RemovalGate
+from raftkv_server.node.writes.delete_space_gate import DeleteSpaceGate
 from raftkv_server.node.writes.idempotency_lookup import recall
 from raftkv_server.node.writes.proposer import Proposer
-from raftkv_server.node.writes.revoke_format_gate import RevokeGate
-from raftkv_server.node.writes.size_limit_upgrade import SizeGate, has_short_key
+from raftkv_server.node.writes.revoke_format_gate import RevokeFormatGate
+from raftkv_server.node.writes.size_limit_upgrade import SizeLimitGate, has_short_key
 from raftkv_server.node.writes.txn_throttle import CostEstimator, cost_of_bytes
 
 __all__ = ["Admission"]
@@ -56,11 +56,46 @@ Each row that is scanned to estimate a range's cost also counts as one part.
 PART_BYTES: Final = 256
 """This many bytes of a command count as one more part: attributes take long to check."""
 
-_SEQUENCED: Final = int(Op.IN_TURN)
-_AS_USER: Final = int(Op.BY)
+_SEQUENCE_WRAPPER: Final = int(Op.IN_TURN)
+_USER_WRAPPER: Final = int(Op.BY)
 _USERS_FORMAT: Final = format_of(Op.BY)
-_INNER_OPERATION: Final = INNER_OFFSET + 1
+_OPCODE_AT: Final = 1
+_INNER_OPCODE_AT: Final = INNER_OFFSET + _OPCODE_AT
 _SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)
+
+
+class _SharedBatch:
+    """Collects consecutive ordinary commands, and queues them as one batch.
+
+    Lease renewals share batches only with each other, because they may overtake other commands.
+    """
+
+    def __init__(self, proposer: Proposer, sink: Sink, deadline: float) -> None:
+        self._proposer = proposer
+        self._sink = sink
+        self._deadline = deadline
+        self._first_token = 0
+        self._commands: list[bytes] = []
+        self._weights: list[int] = []
+        self._renews = False
+
+    def add(self, token: int, command: bytes, weight: int, *, renews: bool) -> None:
+        if renews != self._renews:
+            self.flush()
+            self._renews = renews
+        if not self._commands:
+            self._first_token = token
+        self._commands.append(command)
+        self._weights.append(weight)
+
+    def flush(self) -> None:
+        """Queue the collected commands, so that no later command is queued or rejected ahead of them."""
+        if self._commands:
+            batch = Batch(self._sink, self._first_token, self._commands, self._deadline, self._weights)
+            batch.renews = self._renews
+            self._proposer.add(batch)
+            self._commands = []
+            self._weights = []
 
 
 class Admission:
@@ -72,10 +107,10 @@ class Admission:
         machine: StateMachine,
         space: SpaceMonitor,
         digest_check: DigestCheck,
-        revokes: RevokeGate,
+        revokes: RevokeFormatGate,
         *,
-        size_gate: SizeGate,
-        removals: RemovalGate,
+        size_gate: SizeLimitGate,
+        removals: DeleteSpaceGate,
         value_bytes: int,
         check_format: Callable[..., None],
         logger: Any,
@@ -107,39 +142,45 @@ class Admission:
         self._revokes = revokes
         self._removals = removals
         self._checked_parts = 0
-        self._unchecked: deque[Callable[[], None]] = deque()
+        self._deferred_checks: deque[Callable[[], None]] = deque()
 
     def propose(self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float) -> None:
-        """Validate `commands`, and queue or reject each of them.
+        """Validate encoded client commands, and queue or reject each of them. A batch of plain puts is not decoded.
 
-        `sink` receives one outcome or error per command. The commands are identified by consecutive numbers that
-        start at `token`.
-
-        The fast path queues a batch of valid puts without decoding it. It reads each command's opcode, which is the
-        second byte, looking inside wrappers for a user or a sequence number. Audit labels that the store cannot
-        record, and sequence numbers that a member does not support, are removed first.
+        `sink` receives one outcome or error per command, under consecutive numbers that start at `token`.
+        A command may be inside a wrapper that adds its user or its client's sequence number.
         """
         if self._digest_check.faulty:
+            # This node's data is corrupt or has diverged.
             sink.failed(Batch(sink, token, commands, deadline), self._digest_check.refusal())
             return
 
+        # This code runs for every put, so it is inlined to avoid function calls.
+        format_version = self._machine.state.format_version
         try:
-            opcodes = [command[1] for command in commands]
-            if _AS_USER in opcodes and self._machine.state.format_version < PERSONS_FORMAT:
+            opcodes = [command[_OPCODE_AT] for command in commands]
+            if _USER_WRAPPER in opcodes and format_version < PERSONS_FORMAT:
+                # The store's data format is too old to record some of the details about the sender.
                 commands = [*map(self._without_label, commands)]
-                opcodes = [command[1] for command in commands]
+                opcodes = [command[_OPCODE_AT] for command in commands]
 
-            if _AS_USER in opcodes and self._machine.state.format_version >= _USERS_FORMAT:
+            if _USER_WRAPPER in opcodes and format_version >= _USERS_FORMAT:
                 opcodes = [*map(operation_of, commands)]
-            elif _SEQUENCED in opcodes:
-                if self._machine.state.format_version < _SEQUENCES_FORMAT and not self._supports_sequences():
+            elif _SEQUENCE_WRAPPER in opcodes:
+                if format_version < _SEQUENCES_FORMAT and not self._supports_sequences():
+                    # A member's release cannot read sequence numbers, so the commands are unwrapped.
                     commands = [
-                        command[INNER_OFFSET:] if command[1] == _SEQUENCED else command for command in commands
+                        command[INNER_OFFSET:] if command[_OPCODE_AT] == _SEQUENCE_WRAPPER else command
+                        for command in commands
                     ]
-                opcodes = [command[_INNER_OPERATION if command[1] == _SEQUENCED else 1] for command in commands]
+                opcodes = [
+                    command[_INNER_OPCODE_AT if command[_OPCODE_AT] == _SEQUENCE_WRAPPER else _OPCODE_AT]
+                    for command in commands
+                ]
 
             are_valid_puts = opcodes.count(Op.PUT) == len(commands) and self._are_within_limits(commands)
-        except IndexError:  # a command is truncated; the slow path reports that
+        except IndexError:
+            # A command is truncated, which the slow path reports.
             are_valid_puts = False
 
         needs_no_checks = are_valid_puts and self.write_gate is None and not self._machine.is_sealed
@@ -191,69 +232,70 @@ class Admission:
             return False
         return True
 
-    def _admit_individually(self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float) -> None:
-        """Slow path: validate each command separately, and report invalid commands to `sink` as failed.
+    def _admit_individually(self, sink: Sink, first_token: int, commands: Sequence[bytes], deadline: float) -> None:
+        """Decode and validate each command, and queue it in order or report it to `sink` as failed.
 
-        Consecutive ordinary commands (a run) are queued as one batch; lease renewals form runs of their own. A
-        command that is costly, or must pass a gate, gets its own batch.
+        Consecutive ordinary commands share a batch. One that is slow to apply, or needs a further check, goes alone.
         """
-        run: list[bytes] = []
-        weights: list[int] = []
-        renews = False
-
-        def end_run(end: int) -> None:
-            if run:
-                batch = Batch(sink, end - len(run), [*run], deadline, [*weights])
-                batch.renews = renews
-                self._proposer.add(batch)
-                run.clear()
-                weights.clear()
-
-        for number, command in enumerate(commands, token):
+        shared = _SharedBatch(self._proposer, sink, deadline)
+        for token, command in enumerate(commands, first_token):
             if self._checked_parts >= STEP_PARTS:
-                end_run(number)
-                self._defer(partial(self._admit_individually, sink, number, commands[number - token :], deadline))
+                # Validation has held the event loop for long enough, so the rest waits for the next iteration.
+                shared.flush()
+                self._defer(partial(self._admit_individually, sink, token, commands[token - first_token :], deadline))
                 return
 
             try:
-                principal_id, operation, lacking_sizes = self._check(command)
+                principal_id, operation, lacking_sizes = self._validate(command)
                 weight = operation.weight()
                 cost = self._cost_estimator.cost_of(operation)
                 growth = self._cost_estimator.make_growth_estimator(operation, cost) if cost else None
             except Exception as error:  # noqa: BLE001 - even a bug fails only this command
-                end_run(number)
-                sink.failed(Batch(sink, number, [command], deadline), self._refusal_for(error))
+                shared.flush()
+                sink.failed(Batch(sink, token, [command], deadline), self._refusal_for(error))
                 continue
 
             self._checked_parts += self._cost_estimator.take_scanned_rows()
-            is_revoke = isinstance(operation, LeaseRevoke)
-            needs_space = self._removals.concerns(operation)
-            needs_own_gate = is_revoke or needs_space or lacking_sizes
-            if not (cost or needs_own_gate or self.write_gate):
-                if renews != isinstance(operation, LeaseKeepalive):
-                    end_run(number)
-                    renews = not renews
-                run.append(command)
-                weights.append(weight)
-                continue
-
-            end_run(number)
-            alone = Batch(sink, number, [command], deadline, [weight])
-            alone.cost = max(cost, cost_of_bytes(len(command))) if cost else 0
-            alone.growth = growth
-            alone.renews = isinstance(operation, LeaseKeepalive) and not cost
-            forward = partial(self._queue_alone, operation, principal_id, lacking_sizes)
-            if needs_space:
-                submit = partial(self._removals.add, alone, operation, forward, partial(self._was_applied, command))
+            is_slow_to_apply = cost > 0
+            needs_space_check = self._removals.concerns(operation)
+            needs_other_check = isinstance(operation, LeaseRevoke) or lacking_sizes or self.write_gate is not None
+            if is_slow_to_apply or needs_space_check or needs_other_check:
+                shared.flush()
+                alone = Batch(sink, token, [command], deadline, [weight], cost=cost, growth=growth)
+                self._admit_alone(alone, operation, principal_id, lacking_sizes, needs_space_check=needs_space_check)
             else:
-                submit = partial(forward, alone)
+                shared.add(token, command, weight, renews=isinstance(operation, LeaseKeepalive))
 
-            if self.write_gate is None:
-                submit()
-            else:
-                self.write_gate.add(alone, operation, submit)
+        shared.flush()
 
-        end_run(token + len(commands))
+    def _admit_alone(
+        self,
+        batch: Batch,
+        operation: TypedOperation,
+        principal_id: bytes,
+        lacking_sizes: int,
+        *,
+        needs_space_check: bool,
+    ) -> None:
+        """Queue a batch of one valid command, after the checks for corrupt rows and for disk space if they apply."""
+        [command] = batch.commands
+        if batch.cost:
+            # Costly commands bypass the limit on bytes in flight, so their size counts as a cost too.
+            batch.cost = max(batch.cost, cost_of_bytes(len(command)))
+        else:
+            batch.renews = isinstance(operation, LeaseKeepalive)
+
+        enqueue = partial(self._queue_alone, operation, principal_id, lacking_sizes)
+        if needs_space_check:
+            submit = partial(self._removals.add, batch, operation, enqueue, partial(self._was_applied, command))
+        else:
+            submit = partial(enqueue, batch)
+
+        if self.write_gate is None:
+            submit()
+        else:
+            # The store is corrupt, so the members must first confirm that they can read the command's rows.
+            self.write_gate.add(batch, operation, submit)
 
     def _was_applied(self, data: bytes) -> bool:
         """Return whether a valid command is a retry of an applied one, which returns a stored result and needs no
@@ -286,29 +328,52 @@ class Admission:
 
     def _defer(self, check: Callable[[], None]) -> None:
         """Yield to the event loop before validating more commands. Deferred batches are served round-robin."""
-        if not self._unchecked:
+        if not self._deferred_checks:
             asyncio.get_running_loop().call_soon(self._resume_checks)
-        self._unchecked.append(check)
+        self._deferred_checks.append(check)
 
     def _resume_checks(self) -> None:
         """Continue the deferred validations, for up to `STEP_PARTS` parts in this event loop iteration."""
         self._checked_parts = 0
         try:
-            while self._unchecked and self._checked_parts < STEP_PARTS:
+            while self._deferred_checks and self._checked_parts < STEP_PARTS:
                 try:
-                    self._unchecked[0]()
+                    self._deferred_checks[0]()
                 finally:
-                    self._unchecked.popleft()  # only now, so that `_defer` schedules no second call
-        finally:  # a check that raises must not block the other batches
-            if self._unchecked:
+                    # The check is removed only now, so that `_defer` schedules no second call meanwhile.
+                    self._deferred_checks.popleft()
+        finally:
+            # A check that raises must not block the other batches.
+            if self._deferred_checks:
                 asyncio.get_running_loop().call_soon(self._resume_checks)
 
-    def _check(self, data: bytes) -> tuple[bytes, TypedOperation, int]:
-        """Validate a command, and return its principal, its operation, and the size limits that must be raised first.
+    def _validate(self, data: bytes) -> tuple[bytes, TypedOperation, int]:
+        """Decode a client's command, and raise the error for the client if it must be rejected.
 
-        Raises the error for the client if the command is rejected.
+        Returns its user's id, its operation, and a bit mask of the store's size limits that must be raised for it.
         """
         principal_id, command = split_user(data)
+        decoded = self._decode(command)
+        operation = decoded.operation
+        may_be_retry = decoded.idempotency_key is not None
+
+        needed_format = max(_USERS_FORMAT, decoded.format_version) if principal_id else decoded.format_version
+        self._check_format(needed_format, is_finishing=isinstance(operation, FinishUpgrade))
+        # A retry must reach the log even if the store has become read-only, to get the result of its first attempt.
+        if not may_be_retry:
+            self.refuse_if_sealed()
+        self._check_value_size(command, operation)
+        self._check_space(data, operation, may_be_retry=may_be_retry)
+
+        lacking_sizes = required_sizes(decoded) & ~self._machine.state.sizes
+        if lacking_sizes:
+            # A read-only store cannot raise its limits.
+            self.refuse_if_sealed()
+            self._size_gate.check(lacking_sizes)
+        return principal_id, operation, lacking_sizes
+
+    def _decode(self, command: bytes) -> DecodedCommand:
+        """Decode a command and count the work. Raises unless it is well-formed, and one that clients may send."""
         if len(command) > limits.COMMAND_BYTES_MAX:
             raise InvalidRequest(
                 f"the command has {len(command)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",
@@ -317,22 +382,19 @@ class Admission:
 
         self._checked_parts += len(command) // PART_BYTES
         decoded = decode_command(command)
-        operation = decoded.operation
-        key = decoded.idempotency_key
-        self._checked_parts += operation.count_parts()
-        if decoded.data[1] != operation.op:  # members check this byte to see whether they know the command
+        self._checked_parts += decoded.operation.count_parts()
+        if decoded.data[_OPCODE_AT] != decoded.operation.op:
+            # Members read only this byte to see whether they know the command.
             raise BadCommand("the command's operation code must be encoded as one byte")
-        if operation.sender is Sender.NODE:
+        if decoded.operation.sender is Sender.NODE:
             raise InvalidRequest(
                 "this command is reserved for nodes; use put, delete, txn, compact or settings",
                 code="internal_command",
             )
+        return decoded
 
-        format_version = max(_USERS_FORMAT, decoded.format_version) if principal_id else decoded.format_version
-        self._check_format(format_version, is_finishing=isinstance(operation, FinishUpgrade))
-        if key is None:  # a command with an idempotency key may have been applied before the seal
-            self.refuse_if_sealed()
-
+    def _check_value_size(self, command: bytes, operation: TypedOperation) -> None:
+        """Raise InvalidRequest if a value exceeds this node's limit. A short command cannot hold such a value."""
         largest = largest_value(operation) if len(command) > self._value_bytes else 0
         if largest > self._value_bytes:
             raise InvalidRequest(
@@ -340,27 +402,22 @@ class Admission:
                 code="value_too_large",
             )
 
-        self._check_space(data, operation, may_be_retry=key is not None)
-
-        lacking = required_sizes(decoded) & ~self._machine.state.sizes
-        if lacking:
-            self.refuse_if_sealed()
-            self._size_gate.check(lacking)
-        return principal_id, operation, lacking
-
     def _check_space(self, data: bytes, operation: TypedOperation, *, may_be_retry: bool) -> None:
-        """Raise NoSpace if the command would add data while space is low."""
+        """Raise NoSpace if the command would add data while a member is low on disk space."""
         growth = operation.growth()
         if not growth:
             return
-        reason = self._space.growth_refused()
-        if not reason:
+        why_refused = self._space.growth_refused()
+        if not why_refused:
             return
 
         if may_be_retry and self._was_applied(data):
+            # A retry only returns the stored result.
             return
-        if growth is Growth.CLAIM and self._space.accepts_claims():
+        is_lease_or_lock = growth is Growth.CLAIM
+        if is_lease_or_lock and self._space.accepts_claims():
             return
-        if not self._machine.state.revision and is_put_then_delete(operation):  # see `first_revision_command`
+        if self._machine.state.revision == 0 and is_put_then_delete(operation):
+            # This command only gives an empty store its first revision, and leaves no key behind.
             return
-        raise NoSpace(f"{reason}, then retry")
+        raise NoSpace(f"{why_refused}, then retry")

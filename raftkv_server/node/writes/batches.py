@@ -164,51 +164,54 @@ class Proposal(Struct, eq=False):
 
 
 def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: int | None = None) -> Proposal:
-    """Remove as many commands from `queue` as fit into one log entry, and return them as a proposal.
+    """Remove as many commands from the non-empty `queue` as fit into one log entry, and return them as a proposal.
 
-    `queue` must not be empty. Only the entry's first command may exceed `bytes_max`. The engine has one timeout for
-    the whole entry, so a batch stays in the queue if no timeout suits both that batch and those already taken.
+    An entry is limited in commands, in bytes, and in weight, which is the memory needed to apply it. `bytes_max`
+    lowers the limit on bytes, but the first command always fits.
     """
     commands: list[bytes] = []
     batches: list[Batch] = []
-    size = 0
-    room_commands = limits.ENTRY_COMMANDS_MAX
-    room_bytes = limits.ENTRY_BYTES_MAX - header_bytes
+    total_bytes = 0
+    commands_left = limits.ENTRY_COMMANDS_MAX
+    weight_left = ENTRY_WEIGHT_MAX
+    bytes_left = limits.ENTRY_BYTES_MAX - header_bytes
     if bytes_max is not None:
-        room_bytes = min(room_bytes, max(bytes_max, len(queue[0].commands[0]) + COMMAND_OVERHEAD_BYTES))
+        first_command_bytes = len(queue[0].commands[0]) + COMMAND_OVERHEAD_BYTES
+        bytes_left = min(bytes_left, max(bytes_max, first_command_bytes))
 
-    room_weight = ENTRY_WEIGHT_MAX
-    deadline_max = now + ENOUGH_TIME_S
-    earliest = inf
-    latest = -inf
+    # An entry has a single timeout, so its batches need similar deadlines. All distant ones count as equal.
+    distant_deadline = now + ENOUGH_TIME_S
+    earliest_deadline = inf
+    latest_deadline = -inf
     skipped: list[Batch] = []
     while queue:
         batch = queue.popleft()
-        deadline = min(batch.deadline, deadline_max)
-        # Skip a batch whose deadline is too far from those of the batches already taken.
-        if batches and not latest - OVERDUE_S_MAX <= deadline <= earliest + OVERDUE_S_MAX:
+        deadline = min(batch.deadline, distant_deadline)
+        has_similar_deadline = latest_deadline - OVERDUE_S_MAX <= deadline <= earliest_deadline + OVERDUE_S_MAX
+        if batches and not has_similar_deadline:
             skipped.append(batch)
             continue
 
         count = len(batch.commands)
         weight = count if batch.weights is None else sum(batch.weights)
-        if count > room_commands or batch.bytes > room_bytes or weight > room_weight:
-            # Put the batch back, split if a part fits. The next iteration takes that part.
-            fitting = batch.fitting(room_commands, room_bytes, room_weight)
-            queue.extendleft(reversed(batch.cut(fitting)) if fitting else (batch,))
-            if fitting:
-                continue
-            assert batches, "every admitted command fits into an empty entry"
-            break
+        if count > commands_left or batch.bytes > bytes_left or weight > weight_left:
+            fitting_count = batch.fitting(commands_left, bytes_left, weight_left)
+            if fitting_count == 0:
+                queue.appendleft(batch)
+                assert batches, "every admitted command fits into an empty entry"
+                break
+            # Both parts go back to the queue, and the next iteration takes the part that fits.
+            queue.extendleft(reversed(batch.cut(fitting_count)))
+            continue
 
         commands += batch.commands
         batches.append(batch)
-        size += batch.bytes
-        room_commands -= count
-        room_bytes -= batch.bytes
-        room_weight -= weight
-        earliest = min(earliest, deadline)
-        latest = max(latest, deadline)
+        total_bytes += batch.bytes
+        commands_left -= count
+        bytes_left -= batch.bytes
+        weight_left -= weight
+        earliest_deadline = min(earliest_deadline, deadline)
+        latest_deadline = max(latest_deadline, deadline)
 
     queue.extendleft(reversed(skipped))
-    return Proposal(batches, commands, size)
+    return Proposal(batches, commands, total_bytes)

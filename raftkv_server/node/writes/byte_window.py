@@ -47,24 +47,20 @@ class ByteWindow:
         self._ended_at = 0.0
 
     def take_expiring(self, queue: deque[Batch], now: float) -> list[Batch]:
-        """Remove and return the large batches at the head of the queue that would expire in flight.
+        """Remove and return the large batches at the head of the queue that could not replicate by their deadline.
 
-        Under sustained overload, every batch reaches the head shortly before its deadline, so the link would carry
-        only writes that time out. The end of a single burst needs no safety margin, as no newer write would gain.
+        Otherwise an overloaded link would carry only writes that time out.
         """
-        if not self.in_flight and now - self._ended_at > LATENCY_AGE_S_MAX:
+        is_estimate_outdated = not self.in_flight and now - self._ended_at > LATENCY_AGE_S_MAX
+        if is_estimate_outdated:
             self._latencies_s = deque([0.0], maxlen=RECENT_ENTRIES)
-        hopeless = []  # never the last batch, whose latency keeps the estimate current
         latency_s = median_low(self._latencies_s)
-        while len(queue) > 1 and not _may_pass(queue[0]):
-            head = queue[0]
-            newest = next(batch for batch in reversed(queue) if not _may_pass(batch))
-            margin = LATENCY_MARGIN if newest.deadline - head.deadline >= BURST_S else 1
-            if head.deadline >= now + margin * latency_s:
-                break
-            hopeless.append(queue.popleft())
 
-        return hopeless
+        expiring = []
+        # The last batch is always sent, because its latency keeps the estimate current.
+        while len(queue) > 1 and _would_head_expire(queue, now, latency_s):
+            expiring.append(queue.popleft())
+        return expiring
 
     def take_next(self, queue: deque[Batch], now: float) -> Proposal | None:
         """Dequeue at least one command as the next log entry, within the limit on bytes in flight.
@@ -82,12 +78,12 @@ class ByteWindow:
         """Build an entry that overtakes large batches, from lease renewals first and then other small commands."""
         if len(self.passing) >= PASSING_ENTRIES:
             return None
-        small = deque(sorted(filter(_may_pass, queue), key=lambda batch: not batch.renews))
+        small = deque(sorted(filter(_may_overtake, queue), key=lambda batch: not batch.renews))
         if not small:
             return None
 
         proposal = take_entry(small, now, self._header_bytes, PASSING_BYTES)
-        left = [*(batch for batch in queue if not _may_pass(batch)), *small]
+        left = [*(batch for batch in queue if not _may_overtake(batch)), *small]
         queue.clear()
         queue += left
         self.passing.add(proposal)
@@ -115,5 +111,17 @@ class ByteWindow:
         self._size_bytes = max(fitting, BYTES_MIN if applied_after_s > TARGET_S else self._size_bytes)
 
 
-def _may_pass(batch: Batch) -> bool:
+def _would_head_expire(queue: deque[Batch], now: float, latency_s: float) -> bool:
+    """Return whether the queue's first batch is large, and has too little time left for replication."""
+    head = queue[0]
+    if _may_overtake(head):
+        return False
+    newest_large = next(batch for batch in reversed(queue) if not _may_overtake(batch))
+    # A safety margin is worth its refusals only if a newer write can use the link instead.
+    has_newer_write = newest_large.deadline - head.deadline >= BURST_S
+    margin = LATENCY_MARGIN if has_newer_write else 1
+    return head.deadline < now + margin * latency_s
+
+
+def _may_overtake(batch: Batch) -> bool:
     return batch.renews or batch.bytes <= SMALL_BYTES

@@ -12,12 +12,12 @@ from raftkv_core import commands
 from raftkv_core.commands.opcodes import Op, format_of
 from raftkv_core.errors import RequestError
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.writes.internal_commands import OwnCommands, Propose
+from raftkv_server.node.writes.internal_commands import InternalCommands, Propose
 
-__all__ = ["Advertiser"]
+__all__ = ["ClientUrlPublisher"]
 
 
-class Advertiser:
+class ClientUrlPublisher:
     """Publishes this node's client URLs through the log. Call `poll` about once a second."""
 
     def __init__(
@@ -35,7 +35,7 @@ class Advertiser:
         `transports` names the configured client protocols; the URLs of any other are withdrawn.
         """
         self._machine = machine
-        self._commands = OwnCommands(propose)
+        self._commands = InternalCommands(propose)
         self._node_id = node_id
         self._transports = transports
         self._members = members

@@ -28,7 +28,7 @@ from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.batches import Batch, Sink
 from raftkv_server.node.writes.revoke_format_gate import catch_up
 
-__all__ = ["RemovalGate"]
+__all__ = ["DeleteSpaceGate"]
 
 SMALL_KEYS_MAX: Final = 256
 """A small removal fits into the lowest budget. On a nearly full store, it also has at most this many keys."""
@@ -83,7 +83,7 @@ class _Group:
         self.last: _SignallingSink | None = None
 
 
-class RemovalGate:
+class DeleteSpaceGate:
     def __init__(
         self,
         machine: StateMachine,
@@ -103,7 +103,7 @@ class RemovalGate:
         self._committer = committer
         self._barrier = barrier
         self._now = now
-        self._large = asyncio.Lock()
+        self._large_delete_lock = asyncio.Lock()
         self._small_expiries = _Group()
         self._small_deletes = _Group()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -133,7 +133,7 @@ class RemovalGate:
         bytes_max = len(deletes) * ONE_KEY_BYTES_MAX
         surely_fits = deletes and bytes_max <= self._budget and not any(each.is_range() for each in deletes)
         if surely_fits:
-            forward(self._weigh(batch, bytes_max))
+            forward(self._with_space_weight(batch, bytes_max))
         elif self._waiting_bytes >= WAITING_BYTES_MAX and not isinstance(operation, Expire):
             batch.fail(Overloaded("too many deletes are waiting while free space is short; retry later"))
         else:
@@ -154,7 +154,7 @@ class RemovalGate:
     def _budget(self) -> int:
         return self._space.removal_budget or AMPLE_BYTES
 
-    def _weigh(self, batch: Batch, size_bytes: int) -> Batch:
+    def _with_space_weight(self, batch: Batch, size_bytes: int) -> Batch:
         """Raise the batch's weight to its share of the space budget, so that an entry's deletes fit together."""
         share = min(ENTRY_WEIGHT_MAX, -(-size_bytes * ENTRY_WEIGHT_MAX // self._budget))
         batch.weights = [max(share, *(batch.weights or [1]))]
@@ -174,21 +174,37 @@ class RemovalGate:
     async def _admit(
         self, batch: Batch, operation: TypedOperation, forward: Forward, was_applied: Callable[[], bool]
     ) -> None:
-        """Measure a delete and forward it. Small ones share an entry; large ones go one at a time, if they fit."""
-        if not isinstance(operation, Expire) and not await catch_up(self._barrier, batch.deadline, self._now):
-            raise _deadline_error()
-        keys_max = max(SMALL_KEYS_MAX, self._budget // _BUDGET_BYTES_PER_SMALL_KEY)
-        fit = await self._measure(operation, ONE_KEY_BYTES_MAX, keys_max)
-        if fit.is_whole:
-            if isinstance(operation, Expire):
-                await self._join_group(self._small_expiries, batch, fit.size_bytes)
-            elif fit.keys > 1:  # a lock's release never waits
-                await self._before(batch.deadline, self._join_group(self._small_deletes, batch, fit.size_bytes))
-            self._unsent.remove(batch)
-            forward(self._weigh(batch, fit.size_bytes))
-            return
+        """Estimate the disk space that a delete or a lease's end needs, and call `forward` once it has that space."""
+        # A client's delete may cover keys that this node has not applied yet. Only the leader proposes an expiry.
+        if not isinstance(operation, Expire):
+            is_up_to_date = await catch_up(self._barrier, batch.deadline, self._now)
+            if not is_up_to_date:
+                raise _deadline_error()
 
-        await self._before(batch.deadline, self._large.acquire())
+        small_keys_max = max(SMALL_KEYS_MAX, self._budget // _BUDGET_BYTES_PER_SMALL_KEY)
+        fit = await self._measure(operation, ONE_KEY_BYTES_MAX, small_keys_max)
+        is_small = fit.is_whole
+        if is_small:
+            await self._admit_small(batch, operation, forward, fit)
+        else:
+            await self._admit_large(batch, operation, forward, was_applied)
+
+    async def _admit_small(self, batch: Batch, operation: TypedOperation, forward: Forward, fit: _Fit) -> None:
+        """Forward a small delete once its group has space. A single key, such as a lock's, never waits."""
+        if isinstance(operation, Expire):
+            await self._join_group(self._small_expiries, batch, fit.size_bytes)
+        elif fit.keys > 1:
+            await self._wait_until_deadline(
+                batch.deadline, self._join_group(self._small_deletes, batch, fit.size_bytes)
+            )
+        self._unsent.remove(batch)
+        forward(self._with_space_weight(batch, fit.size_bytes))
+
+    async def _admit_large(
+        self, batch: Batch, operation: TypedOperation, forward: Forward, was_applied: Callable[[], bool]
+    ) -> None:
+        """Forward a large delete if it fits, and keep the next large one waiting until it has ended."""
+        await self._wait_until_deadline(batch.deadline, self._large_delete_lock.acquire())
         try:
             fitting = await self._fit_large(batch, operation, was_applied)
             fitting.sink = sink = _SignallingSink(batch.sink)
@@ -196,9 +212,9 @@ class RemovalGate:
             forward(fitting)
             await sink.ended.wait()
         finally:
-            self._large.release()
+            self._large_delete_lock.release()
 
-    async def _before(self, deadline: float, waiting: Awaitable[object]) -> None:
+    async def _wait_until_deadline(self, deadline: float, waiting: Awaitable[object]) -> None:
         try:
             await asyncio.wait_for(waiting, deadline - self._now())
         except asyncio.TimeoutError:
@@ -218,24 +234,27 @@ class RemovalGate:
             batch.sink = group.last = _SignallingSink(batch.sink)
 
     async def _fit_large(self, batch: Batch, operation: TypedOperation, was_applied: Callable[[], bool]) -> Batch:
-        """Return the batch to propose for a large delete, splitting a lease expiry that does not fit.
+        """Return the batch to propose for a large delete. Raises RequestError if the disk has no space for it.
 
-        Raises RequestError.
+        A lease's expiry is never refused. If it does not fit, it is replaced by one that removes only some keys.
         """
         await self._wait_for_space(batch.deadline)
         budget = self._budget
         can_split = isinstance(operation, Expire) and self._machine.state.format_version >= ExpirePart.format_version
-        bytes_max = budget // _EXHAUSTED_SHARE if can_split and self._space.is_exhausted() else budget
+        needs_safety_margin = can_split and self._space.is_exhausted()
+        bytes_max = budget // _EXHAUSTED_SHARE if needs_safety_margin else budget
         fit = await self._measure(operation, bytes_max, WIDE_KEYS_MAX)
+        # The retry of an applied delete only returns the stored result, however large its range is now.
         if fit.is_whole or was_applied():
-            return self._weigh(batch, fit.size_bytes)
+            return self._with_space_weight(batch, fit.size_bytes)
         if not isinstance(operation, Expire):
             raise _too_large(operation, fit, budget)
 
         if can_split:
             part = commands.expire_part(operation.lease, operation.expiry_ms, max(1, fit.keys))
             batch = Batch(batch.sink, batch.token, [part], batch.deadline)
-        return self._weigh(batch, budget)
+        # Claiming the whole budget keeps other deletes out of the same log entry.
+        return self._with_space_weight(batch, budget)
 
     async def _wait_for_space(self, deadline: float) -> None:
         """Wait until the space of earlier deletes is reclaimed, and measure the free space. Raises Unavailable."""

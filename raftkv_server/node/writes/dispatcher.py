@@ -76,7 +76,7 @@ class Dispatcher:
         self._deadlines = deadlines
         self._send = send
         self._refuse = refuse
-        self._window = window
+        self._entries_max = window
         self._header_bytes = header_bytes
 
         self._cooldown_timer: asyncio.TimerHandle | None = None
@@ -98,12 +98,13 @@ class Dispatcher:
             self.schedule()
 
     def on_removed(self, proposal: Proposal, latency_s: float | None) -> None:
-        """Update flow control after `proposal` was applied or failed, and schedule the waiting commands.
+        """Update flow control after the log entry `proposal` was applied or failed, and schedule waiting commands.
 
-        `latency_s` is None if the entry was not applied.
+        `latency_s` is None if the entry was not applied. Costly commands are those that may take long to apply.
         """
         backlog = self._backlog
-        if self.byte_window.in_flight or self.byte_window.passing:
+        is_byte_window_in_use = self.byte_window.in_flight or self.byte_window.passing
+        if is_byte_window_in_use:
             self.byte_window.end(proposal, latency_s, self._deadlines.now())
         if backlog.queue or backlog.costly.queues:
             self.schedule()
@@ -112,7 +113,9 @@ class Dispatcher:
 
         self._is_uncontended = len(proposal.commands) == 1 and not backlog.commands
         self._latencies_s.append(latency_s)
-        if latency_s > SLOW_S and proposal.batches[0].cost and self._cooldown_timer is None:
+        was_slow_and_costly = latency_s > SLOW_S and proposal.batches[0].cost > 0
+        if was_slow_and_costly and self._cooldown_timer is None:
+            # Without a pause before the next costly entry, slower members would fall ever further behind.
             cooldown_s = min(COOLDOWN_S_MAX, latency_s * COOLDOWN_FRACTION)
             self._cooldown_timer = self._loop.call_later(cooldown_s, self._end_cooldown)
 
@@ -136,8 +139,12 @@ class Dispatcher:
                 timer.cancel()
 
     def _dispatch(self, *, is_overdue: bool = False) -> None:
-        """Send the queued commands, unless their group is still too small beside the entries in flight."""
+        """Send the queued commands as log entries, unless they are so few that waiting for more is cheaper.
+
+        With `is_overdue`, even a small group is sent. An entry "in doubt" may be lost, so it is not counted.
+        """
         if self._backoff_until:
+            # The engine has refused an entry, as during an election.
             if self._loop.time() < self._backoff_until:
                 self._loop.call_at(self._backoff_until, self._dispatch)
                 return
@@ -145,51 +152,59 @@ class Dispatcher:
 
         self._is_scheduled = False
         now = self._deadlines.now()
-        if now >= self._deadlines.due_at:  # the timer is late, for example because the process was suspended
+        if now >= self._deadlines.due_at:
+            # The deadline timer is late, as after a suspension of the process. Expired commands must not be sent.
             self._deadlines.fire()
         if not self.history_id:
+            # The cluster has not been bootstrapped yet.
             return
 
         backlog = self._backlog
         in_flight = self._in_flight
-        queued = backlog.commands - in_flight.commands
-        if backlog.bytes > BYTES_MIN:
-            self._dispatch_by_bytes(now)
-        elif (  # the group is worth an entry
-            GROUP_RATIO * queued >= in_flight.commands - in_flight.commands_in_doubt
-            or is_overdue
-            or queued >= GROUP_COMMANDS
+        queued_commands = backlog.commands - in_flight.commands
+        is_group_worth_an_entry = (
+            GROUP_RATIO * queued_commands >= in_flight.commands - in_flight.commands_in_doubt
+            or queued_commands >= GROUP_COMMANDS
             or backlog.bytes - in_flight.bytes >= GROUP_BYTES
-        ):  # otherwise the queue grows until an entry in flight completes
+        )
+        if backlog.bytes > BYTES_MIN:
+            # So much data is waiting that the bandwidth to the other members sets the limit.
+            self._dispatch_by_bytes(now)
+        elif is_group_worth_an_entry or is_overdue:
             if self._group_timer is not None:
                 self._group_timer.cancel()
                 self._group_timer = None
-            while backlog.queue and len(in_flight.proposals) - in_flight.entries_in_doubt < self._window:
+            while backlog.queue and len(in_flight.proposals) - in_flight.entries_in_doubt < self._entries_max:
                 self._send(self.history_id, take_entry(backlog.queue, now, self._header_bytes))
         elif backlog.queue and self._group_timer is None and backlog.commands < GROUP_COMMANDS:
+            # The group waits for an entry in flight to complete. Under light load, a timer may shorten that wait.
             self._start_group_timer()
 
         if backlog.costly.queues and self._cooldown_timer is None:
             self._dispatch_costly(now)
 
     def _dispatch_by_bytes(self, now: float) -> None:
-        """Send as much as the link can carry in time, and let small writes overtake large ones."""
+        """Send as many queued bytes as the link can carry in time, and let small writes overtake the rest."""
         window = self.byte_window
-        backlog = self._backlog
-        in_flight = self._in_flight
-        hopeless = window.take_expiring(backlog.queue, now)
-        if hopeless:
+        queue = self._backlog.queue
+        expiring = window.take_expiring(queue, now)
+        if expiring:
             report("overload", "writes were refused, as they could not be replicated before their deadline")
-            self._refuse(hopeless, Overloaded("this write cannot be replicated in time; retry later"))
+            self._refuse(expiring, Overloaded("this write cannot be replicated in time; retry later"))
 
-        while len(in_flight.proposals) - in_flight.entries_in_doubt < self._window + len(window.passing):
-            proposal = window.take_next(backlog.queue, now)
-            if not proposal:
+        while self._has_free_entry_slot(window):
+            proposal = window.take_next(queue, now)
+            if proposal is None:
                 break
             self._send(self.history_id, proposal)
 
-        while proposal := window.take_priority_entry(backlog.queue, now):
-            self._send(self.history_id, proposal)
+        while overtaking := window.take_priority_entry(queue, now):
+            self._send(self.history_id, overtaking)
+
+    def _has_free_entry_slot(self, window: ByteWindow) -> bool:
+        """Return whether another entry may be in flight. Those that may be lost, or that overtake, do not count."""
+        counted = len(self._in_flight.proposals) - self._in_flight.entries_in_doubt - len(window.passing)
+        return counted < self._entries_max
 
     def _dispatch_costly(self, now: float) -> None:
         """Send batches that may take long to apply.
@@ -209,7 +224,7 @@ class Dispatcher:
         """
         round_trip_s = min(self._latencies_s)
         if round_trip_s >= DISTANT_S:
-            delay_s = round_trip_s / self._window if self._backlog.commands > self._window else 0.0
+            delay_s = round_trip_s / self._entries_max if self._backlog.commands > self._entries_max else 0.0
             self._group_timer = self._loop.call_later(delay_s, self._send_small_group)
 
     def _send_small_group(self) -> None:

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftkv_core.values import Outcome
 
-__all__ = ["OwnCommands", "Propose"]
+__all__ = ["InternalCommands", "Propose"]
 
 TIMEOUT_S: Final = 10.0
 
@@ -16,7 +16,7 @@ Propose = Callable[[bytes, float], asyncio.Future[Outcome]]
 """Takes a command and its timeout in seconds."""
 
 
-class OwnCommands:
+class InternalCommands:
     """Proposes the internal commands of one background task, and counts those in flight."""
 
     def __init__(self, propose: Propose, timeout_s: float = TIMEOUT_S) -> None:

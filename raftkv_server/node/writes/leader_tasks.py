@@ -36,6 +36,8 @@ LOST_PART: Final = 0.1
 The time since the last tick is lost when the leader changes, so this bounds how much later leases expire.
 """
 NO_TERM: Final = 0
+_SEARCH_AGAIN: Final = -1
+"""A time that the cluster's clock never shows, so that the next poll searches for expired leases."""
 
 
 class Genesis:
@@ -90,9 +92,9 @@ class Genesis:
             base_revision=base_revision(state.revision, self._machine.identity, self._now_s()),
             base=state.base,
         )
-        self._begin_epoch(command, history_id, TIMEOUT_S).add_done_callback(self._ended)
+        self._begin_epoch(command, history_id, TIMEOUT_S).add_done_callback(self._on_outcome)
 
-    def _ended(self, outcome: asyncio.Future[Outcome]) -> None:
+    def _on_outcome(self, outcome: asyncio.Future[Outcome]) -> None:
         """Log a failed proposal of `genesis`, the first command of a new log.
 
         The next poll proposes another. If both proposals are applied, the second is rejected.
@@ -125,67 +127,79 @@ class Ticker:
         self._machine = machine
         self._clock = clock
         self._propose = propose
-        self._leads = False
+        self._is_leader = False
         self._term = NO_TERM
         """The newest term that this node led."""
-        self._began_s = 0.0
+        self._term_began_s = 0.0
         """Boot time at which that term began."""
         self._proposed_s = 0.0
         self._latency_ms = 0.0
         """How long the last tick took until it was applied."""
-        self._counted_s = 0.0
+        self._counted_until_s = 0.0
         """This node's boot time up to which time has been counted."""
         self._in_flight_ms: int | None = None
         """The time carried by the tick in flight; None if there is none."""
-        self._is_lost = False
+        self._is_last_tick_in_doubt = False
         """The outcome of the last tick is unknown: it may still be applied."""
 
     def on_leadership(self, term: int | None) -> None:
         """Note that this node leads in `term`, or does not lead (None)."""
-        self._leads = term is not None
+        self._is_leader = term is not None
         # Leading the same term again continues it: a tick in flight still counts.
         if term is not None and term != self._term:
             self._term = term
-            self._began_s = self._counted_s = self._clock.boottime()
+            self._term_began_s = self._counted_until_s = self._clock.boottime()
             # A tick of an earlier term counts time before this one. It is applied before all ticks of this term, or
             # has no effect.
             self._in_flight_ms = None
-            self._is_lost = False
+            self._is_last_tick_in_doubt = False
 
     def poll(self) -> None:
-        """Propose a command that advances the replicated clock, if one is due."""
+        """On the leader, propose a tick if one is due. A tick is a command that advances the replicated clock."""
         machine = self._machine
-        if not self._leads or self._in_flight_ms is not None or not machine.accepts_commands:
+        has_tick_in_flight = self._in_flight_ms is not None
+        if not self._is_leader or has_tick_in_flight or not machine.accepts_commands:
             return
 
         now_s = self._clock.boottime()
-        if not (machine.state.dedupe_keys or machine.state.leases):
-            self._counted_s = now_s  # nothing can expire, so this time needs no tick
+        can_anything_expire = machine.state.dedupe_keys or machine.state.leases
+        if not can_anything_expire:
+            self._counted_until_s = now_s
             return
 
+        uncounted_ms = int((now_s - self._counted_until_s) * 1_000)
+        if uncounted_ms < self._interval_ms(now_s):
+            return
+
+        self._in_flight_ms = min(uncounted_ms, machine.settings["tick_ms"])
+        self._proposed_s = now_s
+        # If the last tick may still be applied, time could be counted twice. A tick without a term advances nothing,
+        # but once it is applied, the earlier tick's outcome is settled.
+        term = NO_TERM if self._is_last_tick_in_doubt else self._term
+        proposed = self._propose(commands.tick(term, self._in_flight_ms), TIMEOUT_S)
+        proposed.add_done_callback(partial(self._on_outcome, self._term))
+
+    def _interval_ms(self, now_s: float) -> float:
+        """Return how long to wait between two ticks of the replicated clock."""
+        machine = self._machine
         tick_ms = machine.settings["tick_ms"]
-        # A tick removes a limited number of expired idempotency keys: tick faster while some are left.
+        # A tick removes only a limited number of expired idempotency keys, so ticks speed up while some are left.
         interval_ms = INTERVAL_MIN_MS if machine.idempotency.has_expired else tick_ms * INTERVAL_PART
-        if self._latency_ms < tick_ms:  # otherwise, ticking sooner would only add more late ticks
+        # The interval and the tick's latency should fit into `tick_ms`. If they cannot, haste adds only late ticks.
+        if self._latency_ms < tick_ms:
             interval_ms = min(interval_ms, tick_ms - self._latency_ms)
         if machine.state.leases:
-            interval_ms = min(interval_ms, (now_s - self._began_s) * 1_000 * LOST_PART)
+            # Uncounted time is lost when the leader changes, so a new leader ticks more often.
+            led_ms = (now_s - self._term_began_s) * 1_000
+            interval_ms = min(interval_ms, led_ms * LOST_PART)
+        return max(INTERVAL_MIN_MS, interval_ms)
 
-        waited_ms = int((now_s - self._counted_s) * 1_000)
-        if waited_ms < max(INTERVAL_MIN_MS, interval_ms):
-            return
-
-        self._in_flight_ms = min(waited_ms, tick_ms)
-        self._proposed_s = now_s
-        # A tick without a term advances nothing, but once it is applied, so are all ticks whose outcome was unknown.
-        command = commands.tick(NO_TERM if self._is_lost else self._term, self._in_flight_ms)
-        self._propose(command, TIMEOUT_S).add_done_callback(partial(self._ended, self._term))
-
-    def _ended(self, term: int, outcome: asyncio.Future[Outcome]) -> None:
-        """Count the time that an applied tick has covered. After a lost tick, the next one covers it."""
+    def _on_outcome(self, term: int, outcome: asyncio.Future[Outcome]) -> None:
+        """Record how much time a tick of the replicated clock, proposed in `term`, has accounted for."""
         error = None if outcome.cancelled() else outcome.exception()
         assert error is None or isinstance(error, RequestError)
         if term != self._term:
+            # This node has begun a new term as the leader, which counts time from its own start.
             return
 
         proposed_ms = self._in_flight_ms
@@ -193,19 +207,22 @@ class Ticker:
         assert proposed_ms is not None
         now_s = self._clock.boottime()
         self._latency_ms = (now_s - self._proposed_s) * 1_000
-        self._is_lost = outcome.cancelled() or error is not None
-        if self._is_lost:
+        self._is_last_tick_in_doubt = outcome.cancelled() or error is not None
+        if self._is_last_tick_in_doubt:
+            # The time stays uncounted, for a later tick to cover.
             return
 
         allowed_ms = self._machine.tick_allowed_ms
         if allowed_ms is None:
-            self._counted_s = now_s
+            # The tick had no effect. It is unknown how much time earlier ticks covered, so counting restarts now.
+            self._counted_until_s = now_s
             return
 
         # Time beyond what one tick may cover is dropped, so that nothing expires early.
-        too_late_s = now_s - self._counted_s - allowed_ms / 1_000
-        self._counted_s += min(proposed_ms, allowed_ms) / 1_000 + max(0.0, too_late_s)
-        self.poll()  # after a slow tick the next one is due
+        dropped_s = max(0.0, now_s - self._counted_until_s - allowed_ms / 1_000)
+        self._counted_until_s += min(proposed_ms, allowed_ms) / 1_000 + dropped_s
+        # After a slow tick, the next one is already due.
+        self.poll()
 
 
 class LeaseExpirer:
@@ -231,69 +248,80 @@ class LeaseExpirer:
         self._can_raise_format = can_raise_format
         self._machine = machine
         self._propose = propose
-        self._leads = False
-        self._searched_ms = -1
+        self._is_leader = False
+        self._searched_at_ms = _SEARCH_AGAIN
         """The cluster clock at the last search for expired leases. No more can expire until it advances."""
         self._due: deque[tuple[int, int]] = deque()
         """Id and expiry time of leases found expired but not yet proposed."""
         self._in_flight: set[int] = set()
-        self._large: set[int] = set()
+        self._large_in_flight: set[int] = set()
         """The leases in `_in_flight` that may have many keys."""
         self.is_store_damaged = False
         """While set, leases with a corrupt row are not expired, since that would stop this node."""
 
     def on_leadership(self, leads: bool) -> None:
-        self._leads = leads
-        self._searched_ms = -1
+        self._is_leader = leads
+        self._searched_at_ms = _SEARCH_AGAIN
         self._due.clear()
 
     def poll(self) -> None:
         """As the leader, find expired leases and propose their expiry, within the limits on commands in flight."""
         machine = self._machine
-        in_flight = self._in_flight
-        if not self._leads or not machine.accepts_commands or machine.is_moving:
+        can_propose = self._is_leader and machine.accepts_commands and not machine.is_moving
+        if not can_propose:
             return
-        if len(in_flight) > EXPIRIES_MAX // 2:
+        # Waiting until half of the expiries have completed lets the next ones share log entries.
+        if len(self._in_flight) > EXPIRIES_MAX // 2:
             return
 
-        if not self._due and machine.state.clock_ms != self._searched_ms:
-            found = machine.leases.due(FETCHED_MAX)
-            found_all = len(found) < FETCHED_MAX
-            self._searched_ms = machine.state.clock_ms if found_all else -1  # -1 allows another search
-            self._due.extend(due for due in found if due[0] not in in_flight)
+        has_clock_advanced = machine.state.clock_ms != self._searched_at_ms
+        if not self._due and has_clock_advanced:
+            self._find_expired()
 
-        while self._due and len(in_flight) < EXPIRIES_MAX and len(self._large) < LARGE_MAX:
+        while self._due and len(self._in_flight) < EXPIRIES_MAX and len(self._large_in_flight) < LARGE_MAX:
             lease, expiry_ms = self._due.popleft()
-            if self.is_store_damaged and not machine.leases.is_readable(lease):
-                continue
+            would_hit_corruption = self.is_store_damaged and not machine.leases.is_readable(lease)
+            if not would_hit_corruption:
+                self._propose_expiry(lease, expiry_ms)
 
-            in_flight.add(lease)
-            weight = machine.leases.weight(lease)
-            if weight >= COMMAND_WEIGHT_MAX:
-                self._large.add(lease)
-                if self._can_raise_format() and machine.leases.needs_format_5(lease):
-                    raised = self._propose(commands.format_5(), TIMEOUT_S, 1)
-                    raised.add_done_callback(partial(self._raised, lease, expiry_ms))
-                    continue
+    def _find_expired(self) -> None:
+        """Queue the expired leases whose expiry is not in flight yet."""
+        expired = self._machine.leases.due(FETCHED_MAX)
+        has_found_all = len(expired) < FETCHED_MAX
+        self._searched_at_ms = self._machine.state.clock_ms if has_found_all else _SEARCH_AGAIN
+        self._due.extend((lease, expiry_ms) for lease, expiry_ms in expired if lease not in self._in_flight)
 
-            ended = self._propose(commands.expire(lease, expiry_ms), TIMEOUT_S, weight)
-            ended.add_done_callback(partial(self._ended, lease))
+    def _propose_expiry(self, lease: int, expiry_ms: int) -> None:
+        """Propose the expiry of a lease, or first the upgrade of the data format that a large lease needs."""
+        leases = self._machine.leases
+        self._in_flight.add(lease)
+        weight = leases.weight(lease)
+        is_large = weight >= COMMAND_WEIGHT_MAX
+        if is_large:
+            self._large_in_flight.add(lease)
 
-    def _raised(self, lease: int, expiry_ms: int, outcome: asyncio.Future[Outcome]) -> None:
+        if is_large and self._can_raise_format() and leases.needs_format_5(lease):
+            upgrade = self._propose(commands.format_5(), TIMEOUT_S, 1)
+            upgrade.add_done_callback(partial(self._on_format_raised, lease, expiry_ms))
+        else:
+            expiry = self._propose(commands.expire(lease, expiry_ms), TIMEOUT_S, weight)
+            expiry.add_done_callback(partial(self._on_outcome, lease))
+
+    def _on_format_raised(self, lease: int, expiry_ms: int, outcome: asyncio.Future[Outcome]) -> None:
         """Queue a lease's expiry again, after the upgrade of the data format that it needed."""
-        if self._leads and not outcome.cancelled() and outcome.exception() is None:
+        if self._is_leader and not outcome.cancelled() and outcome.exception() is None:
             self._due.appendleft((lease, expiry_ms))
-        self._ended(lease, outcome)
+        self._on_outcome(lease, outcome)
 
-    def _ended(self, lease: int, outcome: asyncio.Future[Outcome]) -> None:
+    def _on_outcome(self, lease: int, outcome: asyncio.Future[Outcome]) -> None:
         """Handle the result of a command that expires `lease`, and propose the next expiries.
 
         These remove further leases, or further keys of this lease. A failed expiry is retried when the replicated
         clock advances.
         """
         self._in_flight.discard(lease)
-        self._large.discard(lease)
+        self._large_in_flight.discard(lease)
         if not outcome.cancelled() and outcome.exception() is None:
             if not self._in_flight and not self._due:
-                self._searched_ms = -1
+                self._searched_at_ms = _SEARCH_AGAIN
             self.poll()

@@ -121,8 +121,10 @@ class Proposer:
         return any(command in each.commands for each in groups)
 
     def add(self, batch: Batch, *, always: bool = False) -> None:
-        """Queue as many commands as the limits allow, or all of them with `always`. The rest fail at once with
-        Overloaded."""
+        """Queue a batch of commands for the log. Those beyond the queue's limits fail at once with Overloaded.
+
+        The node's own commands pass `always`, which ignores those limits.
+        """
         if self._stopping:
             self._refuse(batch, node_stopping())
             return
@@ -134,11 +136,11 @@ class Proposer:
 
         if not always:
             batch.queued_at = now
-            fitting = self._backlog.count_fitting(batch)
-            if fitting < len(batch.commands):
-                batch, excess = batch.cut(fitting)
+            fitting_count = self._backlog.count_fitting(batch)
+            if fitting_count < len(batch.commands):
+                batch, excess = batch.cut(fitting_count)
                 self._refuse_excess(excess)
-                if not fitting:
+                if fitting_count == 0:
                     return
 
         self._backlog.append(batch)
@@ -177,7 +179,10 @@ class Proposer:
             self._dispatcher.schedule()
 
     def applied(self, results: Iterable[AppliedEntry], position: Position) -> None:
-        """Deliver the outcomes of applied entries to their callers. The state machine is now at `position`."""
+        """Deliver the outcomes of applied log entries to the callers that proposed them through this process.
+
+        The state machine is now at `position`.
+        """
         in_flight = self._in_flight
         in_flight.applied = max(in_flight.applied, position)
         if not in_flight.proposals:
@@ -186,16 +191,20 @@ class Proposer:
         for result in results:
             origin = result.proposal
             if origin is None or origin.incarnation != self._incarnation or origin.node_id != self._node_id:
+                # The entry comes from the engine itself, from an earlier run of this node, or from another node.
                 continue
             proposal = in_flight.proposals.get(origin.sequence)
-            if proposal is not None:
-                latency_s = self._loop.time() - proposal.sent_at
-                self._remove(proposal, latency_s)
-                self._stats.count_applied(proposal, latency_s)
-                proposal.resolve(result.outcomes)
-                self._stats.log_if_slow(proposal.batches, "applied", proposal)
+            if proposal is None:
+                # Its callers have already been sent an error, as after a timeout.
+                continue
+            latency_s = self._loop.time() - proposal.sent_at
+            self._remove(proposal, latency_s)
+            self._stats.count_applied(proposal, latency_s)
+            proposal.resolve(result.outcomes)
+            self._stats.log_if_slow(proposal.batches, "applied", proposal)
 
         if in_flight.proposals:
+            # Another leader's entries may have taken the places of those that remain.
             self._detect_lost()
 
     def restored(self, position: Position) -> None:
@@ -254,22 +263,30 @@ class Proposer:
                 task.add_done_callback(self._tasks.discard)
 
     async def _submit(self, proposal: Proposal, data: bytes) -> None:
-        """Submit an entry, and record its position. Its outcome comes from apply."""
+        """Submit a log entry to the consensus engine. Its callers get their results only when it is applied."""
         timeout_s = self._submit_timeout_s(proposal)
         try:
             position = await self.engine.submit(data, timeout_s)
         except NotApplied as error:
             self._retry_or_fail(proposal, error)
         except OutcomeUnknown:
-            self._set_in_doubt(proposal)  # apply may still give the outcome before the deadline
-        except Exception as error:  # noqa: BLE001 - report an engine's bug
+            # The callers keep waiting, because the entry may still be applied before their deadline.
+            self._set_in_doubt(proposal)
+        except Exception as error:  # noqa: BLE001 - any other exception is a bug in the engine
             self._report_engine_bug(proposal, "submit", error)
         else:
-            if position is not None and proposal.sequence in self._in_flight.proposals:
-                proposal.position = position
-                if position.index == 0:  # the engine knows only the term in which it forwarded the entry
-                    self._set_in_doubt(proposal)
-                self._detect_lost()
+            self._record_position(proposal, position)
+
+    def _record_position(self, proposal: Proposal, position: Position | None) -> None:
+        """Record an entry's log position, if the engine knows it, so that a loss of the entry can be detected."""
+        is_still_in_flight = proposal.sequence in self._in_flight.proposals
+        if position is None or not is_still_in_flight:
+            return
+        proposal.position = position
+        if position.index == 0:
+            # The engine knows only the term in which it forwarded the entry.
+            self._set_in_doubt(proposal)
+        self._detect_lost()
 
     def _submit_timeout_s(self, proposal: Proposal) -> float:
         """Wait for the most patient caller, unless that makes the least patient one too late."""
@@ -301,7 +318,8 @@ class Proposer:
         They are retried if certainly lost, and fail with OutcomeUnknown if an installed snapshot may contain them.
         `in_flight.py` explains the rule.
         """
-        for proposal in reversed(self._in_flight.list_superseded()):  # each goes to the head of the queue
+        # Each retry goes to the head of the queue, so going backwards keeps their order.
+        for proposal in reversed(self._in_flight.list_superseded()):
             if self._in_flight.may_be_in_snapshot(proposal):
                 why = f"the node installed a snapshot that may or may not contain this command; {UNKNOWN_REMEDY}"
                 self._fail(proposal, OutcomeUnknown(why))
@@ -350,23 +368,25 @@ class Proposer:
 
     def _expire(self) -> None:
         """Fail all commands whose deadline has passed, and set the timer for the next deadline."""
-        backlog = self._backlog
         now = self._now()
-        expired = backlog.take_expired(now)
-        if expired:
-            self._refuse_queued(expired, _deadline_error())
-
-        expired = backlog.costly.take_expired(now)
-        if expired:
-            self._refuse_queued(expired, _deadline_error())
-            self._dispatcher.schedule()  # another costly batch may be next now
-
-        deadlines = [batch.deadline for batch in (*backlog.queue, *backlog.costly)]
+        self._expire_queued(now)
+        deadlines = [batch.deadline for batch in (*self._backlog.queue, *self._backlog.costly)]
         for proposal in list(self._in_flight.proposals.values()):
             deadlines += self._expire_proposal(proposal, now)
-
         if deadlines:
             self._deadlines.arm(min(deadlines))
+
+    def _expire_queued(self, now: float) -> None:
+        """Fail the overdue batches in the ordinary queue, and in the queue of commands that are slow to apply."""
+        expired = self._backlog.take_expired(now)
+        if expired:
+            self._refuse_queued(expired, _deadline_error())
+
+        expired_costly = self._backlog.costly.take_expired(now)
+        if expired_costly:
+            self._refuse_queued(expired_costly, _deadline_error())
+            # An expired batch may have blocked a cheaper one behind it.
+            self._dispatcher.schedule()
 
     def _expire_proposal(self, proposal: Proposal, now: float) -> list[float]:
         """Fail the expired batches of an entry in flight. Return the times at which to check the entry again."""
@@ -376,7 +396,8 @@ class Proposer:
 
         deadlines = [batch.deadline for batch in proposal.batches if not batch.ended]
         is_large = proposal in self._dispatcher.byte_window.in_flight
-        if is_large or any(batch.cost for batch in proposal.batches):  # it keeps its capacity for `LINGER_S`
+        # Members may still have to apply the entry, so it counts as in flight for a while longer.
+        if is_large or any(batch.cost for batch in proposal.batches):
             linger_ends = [batch.deadline + LINGER_S for batch in proposal.batches]
             deadlines += [end for end in linger_ends if end > now]
         if not deadlines:

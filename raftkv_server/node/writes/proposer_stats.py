@@ -45,20 +45,25 @@ class ProposerStats:
             self._counts["overloaded_total"] += commands
 
     def log_if_slow(self, batches: list[Batch], outcome: str, proposal: Proposal | None = None) -> None:
-        """Log one line if any of these completing batches was slow. `proposal` is None if they were never sent."""
+        """Write one line to the log of slow writes, if that is enabled and any of these completing batches was slow.
+
+        `proposal` is the log entry that carried the batches, or None if they were never sent to the consensus engine.
+        """
         slow_writes = self.slow_writes
         if slow_writes is None:
             return
 
         now = self._now()
-        slow_before = now - slow_writes.threshold_s
+        slow_if_queued_by = now - slow_writes.threshold_s
         for batch in batches:
-            if batch.queued_at <= slow_before and not batch.ended:
-                commands = sum(len(each.commands) for each in batches)
-                duration_s = now - batch.queued_at
-                if proposal is None:
-                    slow_writes.report(outcome, commands, duration_s)
-                else:
-                    engine_s = self._loop.time() - proposal.sent_at
-                    slow_writes.report(outcome, commands, duration_s, engine_s, proposal.totals)
-                return
+            # A batch that has already failed was considered at that time.
+            if batch.ended or batch.queued_at > slow_if_queued_by:
+                continue
+            command_count = sum(len(each.commands) for each in batches)
+            duration_s = now - batch.queued_at
+            if proposal is None:
+                slow_writes.report(outcome, command_count, duration_s)
+            else:
+                engine_s = self._loop.time() - proposal.sent_at
+                slow_writes.report(outcome, command_count, duration_s, engine_s, proposal.totals)
+            return

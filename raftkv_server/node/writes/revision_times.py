@@ -16,9 +16,9 @@ from raftkv_core.interfaces.consensus import Clock
 from raftkv_core.limits import TIME_MS_MAX
 from raftkv_server.fsm.revision_times import TIMES_FORMAT
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.writes.internal_commands import OwnCommands, Propose
+from raftkv_server.node.writes.internal_commands import InternalCommands, Propose
 
-__all__ = ["Timekeeper"]
+__all__ = ["RevisionTimeRecorder"]
 
 INTERVAL_S: Final = 1.0
 """Least time between two `time` commands."""
@@ -36,7 +36,7 @@ The oldest member decides the version: for example, 5 for release 0.1.3, 6 for 0
 """
 
 
-class Timekeeper:
+class RevisionTimeRecorder:
     """Proposes wall-clock timestamps for recent revisions.
 
     Call `poll` several times a second, and on followers after each `wait_for_role_change`, because a new leader
@@ -58,7 +58,7 @@ class Timekeeper:
         due.
         """
         self._machine = machine
-        self._commands = OwnCommands(propose)
+        self._commands = InternalCommands(propose)
         self._clock = clock
         self._now_s = now_s
         self._can_raise_format = can_raise_format

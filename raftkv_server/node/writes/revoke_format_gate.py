@@ -20,10 +20,10 @@ from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.writes.batches import Batch
 from raftkv_server.node.writes.proposer import RETRY_INTERVAL_S, Proposer
 
-__all__ = ["RevokeGate", "catch_up"]
+__all__ = ["RevokeFormatGate", "catch_up"]
 
 
-class RevokeGate:
+class RevokeFormatGate:
     def __init__(
         self,
         machine: StateMachine,

@@ -76,21 +76,25 @@ class Sealing:
         )
 
     async def seal(self, timeout_s: float) -> Sealed:
-        """Make the store read-only for a change of engine, retrying during an election.
+        """Make the store read-only for a change of consensus engine, and return its final log position.
 
         Raises NotApplied or OutcomeUnknown; the caller may then try again.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         while not self._machine.is_sealed:
+            next_log_id = self._draw_id()
             try:
-                outcome = await self._propose(commands.seal(self._draw_id()), deadline - loop.time())
+                outcome = await self._propose(commands.seal(next_log_id), deadline - loop.time())
             except NotApplied as error:
-                if not error.retryable or loop.time() + RETRY_INTERVAL_S >= deadline:
+                # An election, for example, causes an error that is worth retrying.
+                has_time_to_retry = loop.time() + RETRY_INTERVAL_S < deadline
+                if not (error.retryable and has_time_to_retry):
                     raise
                 await asyncio.sleep(RETRY_INTERVAL_S)
                 continue
-            if outcome.status != Status.SEALED:  # otherwise another caller sealed it first
+            was_sealed_by_another_caller = outcome.status == Status.SEALED
+            if not was_sealed_by_another_caller:
                 raise_for_status(outcome)
 
         sealed = await self.now()

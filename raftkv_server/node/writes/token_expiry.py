@@ -13,7 +13,7 @@ from typing import Any, Final
 from raftkv_core import commands
 from raftkv_core.values import Outcome
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.writes.internal_commands import OwnCommands, Propose
+from raftkv_server.node.writes.internal_commands import InternalCommands, Propose
 
 __all__ = ["TokenExpirer"]
 
@@ -43,7 +43,7 @@ class TokenExpirer:
         `now_s` returns the wall-clock time, by which tokens expire.
         """
         self._machine = machine
-        self._commands = OwnCommands(propose)
+        self._commands = InternalCommands(propose)
         self._now_s = now_s
         self._audit = audit
         self._monotonic = monotonic
@@ -54,26 +54,32 @@ class TokenExpirer:
         self.leads = False
 
     def poll(self) -> None:
-        """Detect a jump of the wall clock and, as the leader, propose the removal of the next expired token."""
+        """As the leader, propose the removal of the next expired access token."""
         now_s = self._now_s()
         monotonic = self._monotonic()
-        if abs(now_s - monotonic - self._offset_s) > JUMP_S:
-            self._steady_since_s = now_s
-            self._grace_ends = monotonic + GRACE_S
-
-        self._offset_s = now_s - monotonic
-        if not self.leads or self._commands.in_flight or not self._machine.accepts_commands:
+        self._detect_clock_jump(now_s, monotonic)
+        can_propose = self.leads and not self._commands.in_flight and self._machine.accepts_commands
+        if not can_propose:
             return
 
-        # During the grace period, skip the tokens that may seem expired only because the clock is wrong.
-        after_s = self._steady_since_s if monotonic < self._grace_ends else 0
-        first = self._machine.users.first_to_expire(after_s)
-        if first is None:
+        # Soon after a start or a jump of the wall clock, tokens may seem expired only because that clock is wrong.
+        is_clock_suspect = monotonic < self._grace_ends
+        skip_until_s = self._steady_since_s if is_clock_suspect else 0
+        next_to_expire = self._machine.users.first_to_expire(skip_until_s)
+        if next_to_expire is None:
             return
 
-        name, token = first
+        name, token = next_to_expire
         if token.expires_s <= now_s:
             self._commands.send(commands.name_remove(name, token_id=token.id), partial(self._applied, name, token.id))
+
+    def _detect_clock_jump(self, now_s: float, monotonic: float) -> None:
+        """Start a grace period if the wall clock has jumped against the monotonic clock since the last poll."""
+        offset_s = now_s - monotonic
+        if abs(offset_s - self._offset_s) > JUMP_S:
+            self._steady_since_s = now_s
+            self._grace_ends = monotonic + GRACE_S
+        self._offset_s = offset_s
 
     def _applied(self, name: str, token_id: bytes, outcome: Outcome) -> None:
         if not outcome.status:

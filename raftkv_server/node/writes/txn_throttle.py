@@ -53,32 +53,36 @@ _CHANGE_BYTES_MIN: Final = 32
 def cost_of(
     operation: TypedOperation, state: State, count_few: Callable[[Bounds], int | None] = lambda _bounds: None
 ) -> int:
-    """Return how many rows a checked operation may examine; 0 if they are too few to throttle it.
+    """Return how many rows a valid operation may examine; 0 if they are too few to throttle it.
 
-    The result may exceed `COST_MAX`, so that in a large store, transactions with one range and with a hundred ranges
-    still get different queues.
-
-    `count_few` returns the number of keys in a range, or None if they are many.
+    `count_few` returns the number of keys in a range, or None if they are many. The result may exceed `COST_MAX`.
     """
-    if not isinstance(operation, WideTxn):  # other operations touch at most `COMMAND_KEYS_MAX` keys
+    if not isinstance(operation, WideTxn):
+        # Other operations touch only a small, fixed number of keys.
         return 0
-    if isinstance(operation, StrictTxn):  # it steps over any number of deleted keys
+    if isinstance(operation, StrictTxn):
+        # This kind of transaction may step over any number of deleted keys.
         return COST_MAX
-    if any(isinstance(each, KeyRead) and each.reads_history() for each in operation.key_operations()):
+    reads_history = any(isinstance(each, KeyRead) and each.reads_history() for each in operation.key_operations())
+    if reads_history:
         return COST_MAX
 
     ranges = _ranges_of(operation)
-    # Each range costs as much as the whole store, unless a scan shows that it is small.
-    whole = _cost_of_store(state)
-    costs = dict.fromkeys(ranges, whole)
-    if whole > COST_MIN and len(costs) <= SCANNED_RANGES_MAX:
-        for bounds in costs:
+    cost = _cost_of_ranges(ranges, state, count_few) + _cost_of_single_keys(operation, len(ranges))
+    return cost if cost >= COST_MIN else 0
+
+
+def _cost_of_ranges(ranges: list[Bounds], state: State, count_few: Callable[[Bounds], int | None]) -> int:
+    """Return the rows that reading `ranges` may examine: the whole store for each, unless a scan finds few keys."""
+    store_cost = _cost_of_store(state)
+    cost_by_range = dict.fromkeys(ranges, store_cost)
+    is_worth_scanning = store_cost > COST_MIN and len(cost_by_range) <= SCANNED_RANGES_MAX
+    if is_worth_scanning:
+        for bounds in cost_by_range:
             keys = count_few(bounds)
             if keys is not None:
-                costs[bounds] = min(whole, max(COST_MIN, keys * _KEY_COST))
-
-    cost = sum(map(costs.__getitem__, ranges)) + _cost_of_single_keys(operation, len(ranges))
-    return cost if cost >= COST_MIN else 0
+                cost_by_range[bounds] = min(store_cost, max(COST_MIN, keys * _KEY_COST))
+    return sum(cost_by_range[bounds] for bounds in ranges)
 
 
 def _ranges_of(operation: TypedOperation) -> list[Bounds]:
@@ -134,18 +138,22 @@ class CostEstimator:
         return measure_growth
 
     def _count_small_range(self, bounds: Bounds) -> int | None:
-        """Return the number of keys in a range; None if it is too large or cannot be read."""
+        """Return the number of keys in a range; None if it is too large to scan at once, or cannot be read.
+
+        The work is added to `_scanned_rows`, where a long key or a large value counts as several rows.
+        """
         self._scanned_rows += _SCAN_ROWS_MIN
+        give_up_at_rows = self._scanned_rows + SCANNED_ROWS_MAX
         keys = 0
-        rows_max = self._scanned_rows + SCANNED_ROWS_MAX
         try:
-            for key, _head, size in self._machine.scan_sizes(*bounds):
+            for key, _head, value_bytes in self._machine.scan_sizes(*bounds):
                 keys += 1
-                self._scanned_rows += 1 + len(key) // _KEY_ROW_BYTES + size // ROW_BYTES
-                if self._scanned_rows > rows_max:
+                self._scanned_rows += 1 + len(key) // _KEY_ROW_BYTES + value_bytes // ROW_BYTES
+                if self._scanned_rows > give_up_at_rows:
                     return None
         except Exception as error:
-            if type(error) not in self._logged_faults:  # every later transaction may repeat it
+            # Every later transaction may hit the same fault, so each type is logged only once.
+            if type(error) not in self._logged_faults:
                 self._logged_faults.add(type(error))
                 self._logger.exception("cannot read a key range to estimate its cost; assuming the whole store")
             return None
@@ -180,29 +188,25 @@ class CostlyQueue:
         batch.cost = min(batch.cost, COST_MAX)
 
     def take(self, in_flight_cost: int) -> deque[Batch]:
-        """Dequeue expensive commands while their cost, added to `in_flight_cost`, stays within `COST_MAX`.
+        """Dequeue expensive commands round-robin, while their cost plus `in_flight_cost` stays within `COST_MAX`.
 
-        A cost is the number of rows that a command may examine. A queue whose first batch does not fit keeps its
-        turn.
+        A cost is the number of rows that a command may examine.
         """
         taken: deque[Batch] = deque()
-        room = COST_MAX - in_flight_cost
+        budget = COST_MAX - in_flight_cost
         while self.queues:
             key, queue = next(iter(self.queues.items()))
-            if _current_cost(queue[0]) > room:
+            if _current_cost(queue[0]) > budget:
+                # This queue keeps its turn. Otherwise cheaper commands would starve it.
                 break
 
-            while queue:
-                cost = _current_cost(queue[0])
-                if cost > room:
-                    break
-                batch = queue.popleft()
-                batch.cost = cost
+            for batch in _take_affordable(queue, budget):
                 taken.append(batch)
-                room -= cost
+                budget -= batch.cost
 
             del self.queues[key]
-            if queue:  # move it to the end of the round-robin order
+            if queue:
+                # Inserting it again moves it to the end of the round-robin order.
                 self.queues[key] = queue
 
         return taken
@@ -216,6 +220,20 @@ class CostlyQueue:
             }
             self.queues = {key: queue for key, queue in queues.items() if queue}
         return expired
+
+
+def _take_affordable(queue: deque[Batch], budget: int) -> list[Batch]:
+    """Dequeue batches for as long as their total cost stays within `budget`, and bring their `cost` up to date."""
+    taken = []
+    while queue:
+        cost = _current_cost(queue[0])
+        if cost > budget:
+            break
+        batch = queue.popleft()
+        batch.cost = cost
+        taken.append(batch)
+        budget -= cost
+    return taken
 
 
 def _current_cost(batch: Batch) -> int:

@@ -46,7 +46,7 @@ async def _node(manner: int, data: bytes) -> str:
     store = MachineStore()
     store.set_up(a=b"1")
     server = StandInNode(store)._server
-    server._acknowledged = SimpleNamespace(place="", token=b"")
+    server._shared_index = SimpleNamespace(place="", token=b"")
     object.__setattr__(server._services, "logger", _Logger())
     methods = server._services.calls._methods
     for name in methods.keys() - {"query"}:  # only decoded: the store in memory lacks the checks of a real one

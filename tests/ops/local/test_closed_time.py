@@ -38,10 +38,10 @@ def pass_time(db, monkeypatch):
 
 def change_note(tmp_path, **changes):
     [file] = tmp_path.rglob("clock")
-    names = ("history_id", "index", "term", *offline_lease_clock._Reading._fields)
-    note = dict(zip(names, offline_lease_clock._NOTE.unpack(file.read_bytes()), strict=True))
+    names = ("history_id", "index", "term", *offline_lease_clock._ClockReading._fields)
+    note = dict(zip(names, offline_lease_clock._CHECKPOINT.unpack(file.read_bytes()), strict=True))
     file.write_bytes(
-        offline_lease_clock._NOTE.pack(*(changes.get(name, lambda old: old)(note[name]) for name in names))
+        offline_lease_clock._CHECKPOINT.pack(*(changes.get(name, lambda old: old)(note[name]) for name in names))
     )
 
 

@@ -34,7 +34,9 @@ Run = Callable[[Coroutine[Any, Any, Any]], Any]
 def timekeeper_off(monkeypatch: pytest.MonkeyPatch) -> None:
     """Run nodes as after an upgrade: no format 5 and no times, whose commands would come between those that tests
     count. A module that needs them overrides this fixture."""
-    monkeypatch.setattr("raftkv_server.node.writes.revision_times.Timekeeper.poll", lambda _self, **_options: None)
+    monkeypatch.setattr(
+        "raftkv_server.node.writes.revision_times.RevisionTimeRecorder.poll", lambda _self, **_options: None
+    )
 
 
 @pytest.fixture(autouse=True)

@@ -12,16 +12,16 @@ from raftkv_storage_memory.memory_storage import MemoryStorage
 from raftkv_core.interfaces.consensus import Entry, Position
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.engine_dependencies import one_thread
-from raftkv_server.node.fsm_adapter import NodeMachine
-from raftkv_server.node.plugin_errors import Blame
+from raftkv_server.node.fsm_adapter import StateMachineAdapter
+from raftkv_server.node.plugin_errors import PluginErrorReporter
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.incoming_snapshot_monitor import SnapshotReceiver
+from raftkv_server.node.storage.incoming_snapshot_monitor import IncomingSnapshotMonitor
 from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.process.structured_logging import get_logger
 
-BLAME = Blame("storage 'fake' (raftkv-fake)", __name__, get_logger("test"))
+PLUGIN_ERRORS = PluginErrorReporter("storage 'fake' (raftkv-fake)", __name__, get_logger("test"))
 
 
 class Bench:
@@ -41,7 +41,7 @@ class Bench:
             commit_delay_s=3600.0,
             buffer_bytes=64 << 20,
             fatal=self.faults.append,
-            blame=BLAME,
+            plugin_errors=PLUGIN_ERRORS,
             thread=one_thread,
         )
         self.proposer = Proposer(
@@ -53,19 +53,21 @@ class Bench:
             queue_bytes=1 << 20,
         )
         self.proposer.engine = SimpleNamespace(place=lambda _entry: None, submit=self.submit)  # type: ignore[assignment]
-        self.machine = NodeMachine(
+        self.machine = StateMachineAdapter(
             self.state,
             self.storage,
             self.committer,
             self.proposer,
             WatchRegistry(0, lambda: self.state.revision, self.committer.commit_soon),
             begin_snapshot=lambda read: SnapshotSender.begin(read, SenderLimits(directory, directory, 60.0)),
-            incoming=SnapshotReceiver("node1", low_bytes=0, free=lambda: 1 << 40, used=int, now=float, logger=None),
+            incoming=IncomingSnapshotMonitor(
+                "node1", low_bytes=0, free=lambda: 1 << 40, used=int, now=float, logger=None
+            ),
             thread=one_thread,
             on_epoch=lambda cluster, history: self.histories.append((cluster, history)),
             on_role=lambda role, term, leader: self.roles.append((role, term, leader)),
             fatal=self.fatal,
-            blame=BLAME,
+            plugin_errors=PLUGIN_ERRORS,
         )
 
     def fatal(self, reason: str, error: BaseException | None = None) -> None:

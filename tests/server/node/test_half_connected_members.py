@@ -13,7 +13,7 @@ from raftkv_core.interfaces.consensus import Member
 from raftkv_server.node.corruption.peer_rpc import query_health
 from raftkv_server.node.health.peer_report import HealthReport
 from raftkv_server.node.health.verdict import Facts, judge
-from raftkv_server.node.leadership_transfer import Leadership
+from raftkv_server.node.leadership_transfer import LeadershipTransfers
 from raftkv_server.node.removal_detection import RemovalCheck
 from raftkv_server.node.status_exchange import ask_members
 from raftkv_server.reads.leader_loss import LeaderTimer
@@ -48,7 +48,7 @@ def first_move_s(directory, facts, reports_at, backup_s=0):
         async def ask():
             return dict(zip("bcde", reports_at(second()), strict=False))
 
-        leadership = Leadership(NodeSettings(), Engine(), clock, Mock(), directory / "transferred", now_s=0)
+        leadership = LeadershipTransfers(NodeSettings(), Engine(), clock, Mock(), directory / "transferred", now_s=0)
         health = Mock(impairment=judge(facts), reason=judge(facts).reason, collector=Mock(facts=facts))
         task = asyncio.ensure_future(leadership.leave_when_impaired(health, ask, lambda: second() < backup_s, Mock()))
         await asyncio.sleep(60)

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv_core import commands as c
 from raftkv_core.commands.principal import encode_principal, principal_head
-from raftkv_server.node.history_window_report import HistoryReach
+from raftkv_server.node.history_window_report import HistoryWindowReport
 from tests.server.fsm.harness import Node, Storages
 
 RED, BLUE = (principal_head(encode_principal(*each)) for each in (("red", 1), ("blue", 2)))
@@ -30,7 +30,7 @@ def write(node, *commands):
 
 
 def reach(node, after_s, *, leads=True):
-    return HistoryReach(
+    return HistoryWindowReport(
         node.machine, node.storage, leads=lambda: leads, members=lambda: ["a", "b"], now_s=lambda: 1_000 + after_s
     )
 

@@ -22,7 +22,7 @@ from raftkv_server.node import join, runtime
 from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.join import Joiner, find_member, find_serving_members
 from raftkv_server.node.runtime import NodeRuntime
-from raftkv_server.node.storage.incoming_snapshot_monitor import SnapshotReceiver
+from raftkv_server.node.storage.incoming_snapshot_monitor import IncomingSnapshotMonitor
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.ports import free_ports
 from tests.support.certificates import Authority
@@ -522,7 +522,7 @@ def test_missing_join_token_error_mentions_the_option(run: Run, config_of: Any, 
         await member.close()
         (reason,) = [fields["reason"] for level, _event, fields in logger.lines if level == "warning"]
         assert reason.startswith("this listener requires a token; set node.join_token_file")
-        assert "TLS" not in joiner._explained(ConnectionRefusedError("Connection refused"))
+        assert "TLS" not in joiner._explain_connection_error(ConnectionRefusedError("Connection refused"))
 
     run(work())
 
@@ -734,7 +734,7 @@ def test_node_reports_a_copy_only_while_it_hears_from_a_leader(
                 engine: Any = node.parts.engine
                 engine._received("node1", Beat(5, 1))
             else:
-                monkeypatch.setattr(SnapshotReceiver, "is_arriving", True)
+                monkeypatch.setattr(IncomingSnapshotMonitor, "is_arriving", True)
             await until(lambda: logger.said("the copy of the store is running"))
             await node.stop()
         await member.close()

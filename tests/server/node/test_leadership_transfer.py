@@ -13,7 +13,7 @@ from raftkv_core.config import NodeSettings
 from raftkv_core.errors import Unavailable
 from raftkv_server.node.health.peer_report import HealthReport
 from raftkv_server.node.health.verdict import Facts, judge
-from raftkv_server.node.leadership_transfer import Leadership, Move, choose_move
+from raftkv_server.node.leadership_transfer import LeadershipTransfers, Move, choose_move
 from raftkv_testing.simulation.clock import SimulatedClock
 from raftkv_testing.simulation.virtual import run_virtual
 
@@ -54,7 +54,9 @@ def tries_of(changes, transfer_file):
             transfer_leadership=transfer,
         )
         clock = SimpleNamespace(monotonic=lambda: round(loop.time() - began), sleep=asyncio.sleep)
-        preferred = Leadership(NodeSettings(leader_priority=2), engine, clock, Mock(), transfer_file, now_s=1_000)
+        preferred = LeadershipTransfers(
+            NodeSettings(leader_priority=2), engine, clock, Mock(), transfer_file, now_s=1_000
+        )
         task = asyncio.ensure_future(preferred.request_by_priority(lambda: status("b")))
         await asyncio.sleep(660)
         assert task.cancel()
@@ -84,7 +86,9 @@ def test_preferred_member_requests_leadership_when_eligible(changes, tries, tmp_
 def test_manual_leader_choice_survives_a_restart(tmp_path):
     """The operator may have asked the preferred member itself, so that no other member knows of the choice."""
     file = tmp_path / "transferred"
-    leadership = Leadership(NodeSettings(), AsyncMock(), Mock(monotonic=lambda: 0), Mock(), file, now_s=1_000)
+    leadership = LeadershipTransfers(
+        NodeSettings(), AsyncMock(), Mock(monotonic=lambda: 0), Mock(), file, now_s=1_000
+    )
     run_virtual(leadership.transfer_for_operator("a", 1))
     os.utime(file, (2_000, 2_000))  # the time of day was set back, which must not lengthen the wait
     assert tries_of(lambda _now: {}, file) == [600]
@@ -95,7 +99,7 @@ def test_manual_leader_choice_survives_a_restart(tmp_path):
 def test_refused_manual_transfer_does_not_block_automatic_transfers(tmp_path):
     """An operator's transfer to a dead member changed nothing, so there is no choice to protect."""
     engine, file = Mock(transfer_leadership=AsyncMock(side_effect=Unavailable("down"))), tmp_path / "transferred"
-    leadership = Leadership(NodeSettings(), engine, Mock(monotonic=lambda: 0), Mock(), file, now_s=0)
+    leadership = LeadershipTransfers(NodeSettings(), engine, Mock(monotonic=lambda: 0), Mock(), file, now_s=0)
     with pytest.raises(Unavailable):
         run_virtual(leadership.transfer_for_operator("a", 1))
     assert (leadership.held_s(), file.exists()) == (0, False)
@@ -175,7 +179,7 @@ def test_automatic_leadership_transfer_is_retried_with_backoff(facts, is_enabled
 
     async def scenario():
         node = NodeSettings(auto_transfer=is_enabled)
-        leadership = Leadership(node, Engine(), SimulatedClock(), Mock(), tmp_path / "transferred", now_s=0)
+        leadership = LeadershipTransfers(node, Engine(), SimulatedClock(), Mock(), tmp_path / "transferred", now_s=0)
         health = Mock(impairment=judge(facts), reason=judge(facts).reason, collector=Mock(facts=facts))
         ask = AsyncMock(return_value={"b": FAST, "c": FAST})
         task = asyncio.ensure_future(leadership.leave_when_impaired(health, ask, lambda: is_sending, findings.append))

@@ -19,7 +19,7 @@ from raftkv_core.errors import PluginError, RaftkvError, StorageError
 from raftkv_core.hookspecs import ConsensusPlugin, StoragePlugin
 from raftkv_core.interfaces.consensus import Entry, EntryKind
 from raftkv_core.registry import Registry
-from raftkv_server.node.plugin_errors import Blame
+from raftkv_server.node.plugin_errors import PluginErrorReporter
 from raftkv_server.node.runtime import NodeFailed, NodeRuntime
 from raftkv_server.process.datadir import DataDirectory, Layout
 from raftkv_testing.registry import registry_of
@@ -297,6 +297,6 @@ def test_error_in_core_code_is_not_blamed_on_the_calling_plugin(
         call = eval("lambda: inner()", {"__name__": module, "inner": call})
     with pytest.raises(KeyError) as raised:
         call()
-    line = Blame.of(plugin, registry_of(plugin), None).line(raised.value, "commit")
+    line = PluginErrorReporter.of(plugin, registry_of(plugin), None).line(raised.value, "commit")
     assert line.startswith("storage 'journal' (raftkv-fake): KeyError")
     assert line.endswith(": a bug in the plugin") == is_at_fault

@@ -37,7 +37,7 @@ def test_removal_of_expired_tokens_is_delayed_after_a_clock_jump_or_node_start(
         async with start_node() as node:
             for letter, expires_s in (b"a", 100), (b"b", 200):
                 await node.parts.store.propose(commands.name_add("red", digest=letter * 32, expires_s=expires_s))
-            monkeypatch.setattr(token_expiry, "OwnCommands", lambda _propose: proposals)
+            monkeypatch.setattr(token_expiry, "InternalCommands", lambda _propose: proposals)
             expirer = token_expiry.TokenExpirer(
                 node.parts.machine,
                 Mock(),

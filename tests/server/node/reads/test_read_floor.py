@@ -218,7 +218,7 @@ def test_many_watches_wake_once_for_a_batch_of_changes(run: Any, bench: Any) -> 
             await subscribe(store, b"a", b"b")
             crowd = asyncio.gather(*(poll(store, 1) for _ in range(watch_feed.EARLY_WATCHES_MAX + 1)))
             await store.propose(commands.put(b"a", b""))
-            await until(lambda: at.node.parts.state.committer._watched)  # the worker asks for a commit
+            await until(lambda: at.node.parts.state.committer._is_watched)  # the worker asks for a commit
             at.node.parts.state.committer.make_visible(
                 2
             )  # if another one was under way, it would wait for the endless pause

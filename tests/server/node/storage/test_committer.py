@@ -21,14 +21,14 @@ from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.buffer import Layer
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.node.engine_dependencies import one_thread
-from raftkv_server.node.plugin_errors import Blame
+from raftkv_server.node.plugin_errors import PluginErrorReporter
 from raftkv_server.node.storage import committer
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.process.structured_logging import get_logger
 from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
-BLAME = Blame("storage 'disk' (raftkv-disk)", __name__, get_logger("test"))
+PLUGIN_ERRORS = PluginErrorReporter("storage 'disk' (raftkv-disk)", __name__, get_logger("test"))
 
 
 class Disk(MemoryStorage):
@@ -64,7 +64,7 @@ class Bench:
             commit_delay_s=delay_s,
             buffer_bytes=options.pop("buffer_bytes", 64 << 20),
             fatal=self.faults.append,
-            blame=BLAME,
+            plugin_errors=PLUGIN_ERRORS,
             thread=one_thread,
             **options,
         )

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv_core.errors import StorageFull, StreamInvalid
 from raftkv_server.fsm.snapshots.snapshot import HEAD
-from raftkv_server.node.storage.incoming_snapshot_monitor import ARRIVING_S, REFUSAL_S, SnapshotReceiver
+from raftkv_server.node.storage.incoming_snapshot_monitor import ARRIVING_S, REFUSAL_S, IncomingSnapshotMonitor
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 MIB = 1 << 20
@@ -26,7 +26,7 @@ class Member:
         self.now, self.logger = 0.0, Mock()
         self.reasons: list[str] = []
         self.meanwhile: list[tuple[str, str]] = []
-        self.incoming = SnapshotReceiver(
+        self.incoming = IncomingSnapshotMonitor(
             "node3",
             low_bytes=LOW,
             free=lambda: self.disk_bytes - self.used,

@@ -17,7 +17,7 @@ from raftkv_core.limits import FORMATS_REPORTED, TIME_MS_MAX
 from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch
 from raftkv_server.fsm.storage.history import read_history, revision_at
 from raftkv_server.node.writes.format_gate import can_raise_format
-from raftkv_server.node.writes.revision_times import Timekeeper
+from raftkv_server.node.writes.revision_times import RevisionTimeRecorder
 from tests.server.fsm.checks import Pending
 from tests.server.fsm.harness import Node, Storages, genesis
 from tests.server.node.conftest import Run
@@ -36,7 +36,7 @@ class Leader:
         self.start()
 
     def start(self, replay_index: int = 0) -> None:
-        self.keeper = Timekeeper(
+        self.keeper = RevisionTimeRecorder(
             self.node.machine,
             self._propose,
             clock=self,

@@ -15,7 +15,7 @@ from raftkv_core.errors import Unavailable
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.writes.batches import Batch
-from raftkv_server.node.writes.revoke_format_gate import RevokeGate
+from raftkv_server.node.writes.revoke_format_gate import RevokeFormatGate
 from tests.server.fsm.rows import attach
 from tests.server.node.conftest import Run
 from tests.server.node.writes.proposer_bench import Bench, ticks
@@ -77,7 +77,7 @@ def test_lagging_member_catches_up_before_checking_a_revoke(machine: StateMachin
 
     async def work() -> None:
         proposer = SimpleNamespace(propose=propose, add=lambda batch: proposed.extend(batch.commands))
-        revokes = RevokeGate(
+        revokes = RevokeFormatGate(
             machine, proposer, SimpleNamespace(reach=reach), can_raise_format=lambda: True, now=float
         )
         revokes.add(Batch(None, 0, [c.lease_revoke(7)], 5.0), 7, b"")
@@ -93,7 +93,7 @@ def test_revokes_of_small_leases_are_batched(machine: StateMachine, virtual: Any
 
     async def work() -> None:
         barrier = SimpleNamespace(reach=lambda *_: asyncio.sleep(0))
-        revokes = RevokeGate(
+        revokes = RevokeFormatGate(
             machine, SimpleNamespace(add=proposed.append), barrier, can_raise_format=lambda: True, now=float
         )
         for lease in range(1, 101):
@@ -125,7 +125,7 @@ def test_revoke_without_a_quorum_fails_at_its_deadline_or_on_shutdown(machine: S
     async def work() -> None:
         bench = Bench()
         barrier = ReadBarrier(lambda *_: asyncio.Future(), asyncio.sleep)
-        revokes = RevokeGate(machine, bench.proposer, barrier, can_raise_format=lambda: True, now=bench.now)
+        revokes = RevokeFormatGate(machine, bench.proposer, barrier, can_raise_format=lambda: True, now=bench.now)
         for token, timeout_s in enumerate((1, 60)):
             revokes.add(Batch(bench.sink, token, [c.lease_revoke(7)], bench.now() + timeout_s), 7, b"")
         await asyncio.sleep(2)

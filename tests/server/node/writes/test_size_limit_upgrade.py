@@ -17,7 +17,7 @@ from raftkv_core.limits import FORMATS_REPORTED, LARGE_VALUE_BYTES_MAX, LONG_KEY
 from raftkv_server.fsm.size_limits import ALL_SIZES, LARGE_VALUES, LONG_KEYS, encode_for_report
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.batches import Batch, FutureSink
-from raftkv_server.node.writes.size_limit_upgrade import SizeGate, has_short_key
+from raftkv_server.node.writes.size_limit_upgrade import SizeLimitGate, has_short_key
 from tests.server.node.conftest import Run
 
 LONG = b"k" * LONG_KEY_BYTES_MAX
@@ -93,7 +93,7 @@ def test_command_is_not_applied_if_raising_limits_has_an_unknown_outcome(machine
     async def work() -> None:
         loop = asyncio.get_running_loop()
         raising, sink = loop.create_future(), FutureSink(loop)
-        gate = SizeGate(machine, SimpleNamespace(propose=lambda *_: raising), members=list, now=loop.time)
+        gate = SizeLimitGate(machine, SimpleNamespace(propose=lambda *_: raising), members=list, now=loop.time)
         gate.add(Batch(sink, 0, [c.put(LONG, b"")], loop.time() + 5), LONG_KEYS, b"")
         raising.set_exception(OutcomeUnknown("the deadline passed"))
         with pytest.raises(RequestError, match="does not accept keys of more than 480 bytes yet; retry") as raised:
