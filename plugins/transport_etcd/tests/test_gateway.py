@@ -213,8 +213,8 @@ def test_fast_sender_gets_backpressure_instead_of_an_error(server):
 def test_encoding_a_long_response_yields_to_the_event_loop(server, etcd, monkeypatch):
     """Ranges, transactions and events are the same as over gRPC, and events keep their order."""
     monkeypatch.setattr(gateway, "TIME_SLICE_S", -1.0)
-    turns, step = [], Exchange._step
-    monkeypatch.setattr(Exchange, "_step", lambda *arguments: turns.append(step(*arguments)))
+    turns, step = [], Exchange._run_deferred_step
+    monkeypatch.setattr(Exchange, "_run_deferred_step", lambda *arguments: turns.append(step(*arguments)))
     everything = {"key": b"k", "range_end": b"l"}
     server.put(*[b"k%03d" % number for number in range(300)], value=bytes(100))
     server.put(b"k", value=bytes(50_000))

@@ -83,9 +83,9 @@ def test_repeated_headers_are_decoded_once(serve, tmp_path, monkeypatch, huffman
     """A different timeout still hits the cache of header blocks, and a different token does not."""
     (tmp_path / "tokens").write_text("secret")
     etcd = serve(token_file=str(tmp_path / "tokens")).grpc(token="secret")
-    encode, decode, decoded = etcd.h2.encoder.encode, header_blocks.HeaderBlocks._headers, []
+    encode, decode, decoded = etcd.h2.encoder.encode, header_blocks.HeaderBlocks._decode_hpack, []
     etcd.h2.encoder.encode = lambda headers: encode(headers, huffman=huffman)
-    monkeypatch.setattr(header_blocks.HeaderBlocks, "_headers", lambda *both: decoded.append(1) or decode(*both))
+    monkeypatch.setattr(header_blocks.HeaderBlocks, "_decode_hpack", lambda *both: decoded.append(1) or decode(*both))
 
     def put(timeout):
         return next(etcd.stream("KV/Put", ("grpc-timeout", timeout), ("after", "it")).send(key=b"a", end=True))

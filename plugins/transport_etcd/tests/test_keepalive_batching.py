@@ -1,4 +1,4 @@
-"""RenewalBatcher of several streams share a command."""
+"""Renewals of several streams share a command."""
 
 import asyncio
 
