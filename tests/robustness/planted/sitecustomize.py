@@ -119,9 +119,9 @@ def careless_etcd() -> None:
     """etcd's transport gives a read of one key the answer of the read before, and begins a resumed watch one revision
     late. A serializable read would not do: under watches it is seldom stale."""
     from raftkv_transport_etcd.services.ranges import Ranges
-    from raftkv_transport_etcd.services.watches import _Stream
+    from raftkv_transport_etcd.services.watches import _WatchStream
 
-    read, create = Ranges.range, _Stream._create
+    read, create = Ranges.range, _WatchStream._create
     answers: dict[bytes, Any] = {}
 
     async def stale(self: Ranges, store: Any, request: Any) -> Any:
@@ -130,12 +130,12 @@ def careless_etcd() -> None:
             answer, answers[request.key] = answers.get(request.key, answer), answer
         return answer
 
-    async def late(self: _Stream, request: Any) -> None:
+    async def late(self: _WatchStream, request: Any) -> None:
         request.start_revision += request.start_revision > 2
         await create(self, request)
 
     Ranges.range = stale  # type: ignore[method-assign]
-    _Stream._create = late  # type: ignore[method-assign]
+    _WatchStream._create = late  # type: ignore[method-assign]
 
 
 def stalled_loops() -> None:
