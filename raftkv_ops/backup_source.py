@@ -56,30 +56,32 @@ class BackupSource:
     def parse(
         cls, text: str, at: str | None, epoch: str | None, key_file: Path | None, credentials_file: Path | None
     ) -> BackupSource:
-        """Validate the restore options.
+        """Validate the options of a restore. `text` names one backup file, or a directory or URL with many backups.
 
-        The key and credentials files default to environment variables. Raises ConfigError.
+        `at` and `epoch` choose a time and a cluster among those many. Raises ConfigError.
         """
         from raftkv_transport_etcd.migration.bolt import find_database  # noqa: PLC0415
 
-        file = find_database(Path(text)) if text else Path()
-        is_backup_target = "://" in text or (text and file.is_dir())
-        if not is_backup_target:
-            if file.is_file() and (at, epoch) != (None, None):
+        # etcd's data directory stands for the database file in it. Any other path is returned unchanged.
+        path = find_database(Path(text)) if text else Path()
+        has_many_backups = "://" in text or (text and path.is_dir())
+        if not has_many_backups:
+            if path.is_file() and (at is not None or epoch is not None):
                 raise ConfigError(f"--at and --epoch need a backup target; the file {text!r} holds a single backup")
-            return cls(file)
+            return cls(file=path)
 
         from raftkv_backup import cli_operations  # noqa: PLC0415 - it would slow down every `raftkv up`
 
         address = cli_operations.check_address(text)
-        key_file = key_file or _path_in(KEY_VARIABLE)
+        key_file = key_file or _path_from_environment(KEY_VARIABLE)
         if key_file is None:
             raise ConfigError(
                 f"the backups at {address} are encrypted; pass --key-file with their key, which `raftkv init "
                 "--backup` wrote as backup.key"
             )
 
-        return cls(None, address, at, epoch, key_file, credentials_file or _path_in(CREDENTIALS_VARIABLE))
+        credentials_file = credentials_file or _path_from_environment(CREDENTIALS_VARIABLE)
+        return cls(address=address, at=at, epoch=epoch, key_file=key_file, credentials_file=credentials_file)
 
     def fetch(self, folder: Path) -> Path:
         """Return the path of a local backup file, downloading or converting the backup into `folder` if needed.
@@ -87,7 +89,8 @@ class BackupSource:
         Raises RaftkvError or OSError.
         """
         if self.file is not None:
-            if not self.file.is_file():  # no ConfigError: a missing file has exit status 1 in all commands
+            if not self.file.is_file():
+                # This is no ConfigError, because a missing file has exit status 1 in all commands.
                 raise RaftkvError(f"{self.file} is neither a backup file, nor a directory or URL of backups")
             return _as_backup(self.file, folder)
 
@@ -123,6 +126,6 @@ def _as_backup(file: Path, folder: Path) -> Path:
     return converted
 
 
-def _path_in(variable: str) -> Path | None:
+def _path_from_environment(variable: str) -> Path | None:
     name = os.environ.get(variable)
     return Path(name) if name else None

@@ -40,20 +40,21 @@ def begin(
     or cannot be read. It cannot know of members that are down.
     """
     resolved = load_config(config, registry=Registry.discover()).config
-    own = resolved.node
-    layout = Layout(resolved.node.data_dir)
-    if not own.auto_join and config is None:
+    node_config = resolved.node
+    data_directory = Layout(node_config.data_dir)
+    if not node_config.auto_join and config is None:
         raise ConfigError("the environment does not set node.auto_join; pass the node's config file with --config")
-    if not own.auto_join:
+    if not node_config.auto_join:
         raise ConfigError("`raftkv begin` needs node.auto_join; without it, bootstrap with node.bootstrap = true")
-    if node not in (None, own.id):
+    if node is not None and node != node_config.id:
         raise ConfigError(f"this command was meant for node {node}, but ran on another node; nothing was changed")
-    if layout.has_joined():
+    if data_directory.has_joined():
         raise ConfigError(
-            f"{own.id} already belongs to a cluster; nothing was changed. If quorum is lost, use `raftkv recover`"
+            f"{node_config.id} already belongs to a cluster; nothing was changed. If quorum is lost, use "
+            "`raftkv recover`"
         )
 
-    address = asyncio.run(find_member(own))
+    address = asyncio.run(find_member(node_config))
     if address:
         raise ConfigError(
             f"a member of a cluster answers at {address}; nothing was changed. This node joins it once a majority "
@@ -69,21 +70,25 @@ def begin(
 
     typer.echo("If an earlier cluster is only down, its members and this one will never merge.", err=True)
     confirm_by_name(resolved.cluster.name, yes=yes)
-    layout.request_bootstrap()
-    typer.echo(f"the node on {layout.path} bootstraps the cluster {resolved.cluster.name}, as soon as it runs")
+    data_directory.request_bootstrap()
+    typer.echo(
+        f"the node on {data_directory.path} bootstraps the cluster {resolved.cluster.name}, as soon as it runs"
+    )
 
 
 def describe_backups(config: Config) -> str:
-    """Describe the earlier clusters (epochs) found in the backup target; "" if there are none, or no target is
-    configured.
+    """Return a message if the configured backup target has backups of an earlier cluster; otherwise "".
 
     Raises RaftkvError if the target cannot be read.
     """
     for service in config.extensions.get("service", ()):
-        if service.name == SERVICE:
-            target = service.settings["target"]
-            credentials = service.settings["credentials_file"]
-            epochs = cli_operations.list_epoch_ids(target, Path(credentials) if credentials else None)
-            if epochs:
-                return f"{target} has backups of an earlier cluster (epoch {', '.join(each[:8] for each in epochs)})"
+        if service.name != SERVICE:
+            continue
+        target = service.settings["target"]
+        credentials = service.settings["credentials_file"]
+        # Each bootstrap or restore of a cluster begins an epoch, which has its own backups.
+        epoch_ids = cli_operations.list_epoch_ids(target, Path(credentials) if credentials else None)
+        if epoch_ids:
+            short_ids = ", ".join(epoch_id[:8] for epoch_id in epoch_ids)
+            return f"{target} has backups of an earlier cluster (epoch {short_ids})"
     return ""

@@ -13,65 +13,90 @@ from typing import Final
 
 from raftkv_core.errors import RaftkvError
 from raftkv_ops.chart.pods import ChartPod, StatefulSet
-from raftkv_ops.deploy.rollout import on_all, say, wait_until
+from raftkv_ops.deploy.rollout import run_in_parallel, say, wait_until
 
 __all__ = ["begin_once"]
 
-_FIRST: Final = "first_node"
+_BOOTSTRAPPING_NODE: Final = "first_node"
 
 
 def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Callable[[], str]) -> None:
     """Bootstrap the cluster unless a pod already belongs to one, and record in a ConfigMap that the cluster exists.
 
-    Raises RaftkvError if there is no cluster and bootstrapping is not allowed.
-
     `find_objection` returns a reason not to bootstrap an empty cluster, or raises RaftkvError if it cannot decide.
+    Raises RaftkvError if there is no cluster and bootstrapping is not allowed.
     """
-    namespace = workload.namespace
-    name = f"{workload.name}-begun"
 
     def has_cluster() -> bool:
         return any(pod.has_cluster for pod in pods)
 
-    def record(**more: str) -> dict[str, str]:
-        workload.check_turn()
-        data = {"recorded": datetime.now(timezone.utc).isoformat(), **more}
-        namespace.create("ConfigMap", name, workload.name, data)
-        return data
-
-    wait_until(lambda: on_all(ChartPod.ask, pods), lambda: has_cluster() or all(pod.status for pod in pods))
-    found = namespace.get(f"configmap/{name}")
-    record_data = found.get("data", {}) if found else None
+    wait_until(
+        lambda: run_in_parallel(ChartPod.refresh_status, pods),
+        lambda: has_cluster() or all(pod.status for pod in pods),
+    )
+    config_map = workload.namespace.get(f"configmap/{_record_name(workload)}")
+    record = config_map.get("data", {}) if config_map else None
     if not has_cluster():
-        for pod in pods:
-            if not pod.status:
-                pod.give_up()
-                raise RaftkvError(f"bootstrap waits until every pod responds. {pod.place}: {pod.describe_trouble()}")
+        record = _bootstrap(workload, pods, record, find_objection)
 
-        first = pods[0]
-        if record_data is None:
-            objection = find_objection()
-            if objection:
-                record()  # the admin may bootstrap or restore a cluster now, without a Job
-                raise RaftkvError(f"{objection}, so the pods wait. {_remedy(workload)}")
-            record_data = record(**{_FIRST: first.id})
+    if record is None:
+        _create_record(workload)
+    elif _BOOTSTRAPPING_NODE in record:
+        # The cluster exists now, so the first pod's permission to bootstrap is withdrawn.
+        workload.namespace.patch(f"configmap/{_record_name(workload)}", {"data": {_BOOTSTRAPPING_NODE: None}})
 
-        if record_data.get(_FIRST) != first.id:
-            raise RaftkvError(
-                f"all volumes are empty, but the ConfigMap {name} records an earlier cluster, so the pods wait. "
-                f"{_remedy(workload)}"
-            )
 
-        say(f"{first.id} bootstraps the cluster")
-        first.apply()
-        if not wait_until(lambda: [first.ask()], lambda: bool(first.status.get("history_id"))):
-            first.give_up()
-            raise RaftkvError(f"{first.id} has not bootstrapped the cluster: {first.describe_trouble()}")
+def _bootstrap(
+    workload: StatefulSet, pods: list[ChartPod], record: dict[str, str] | None, find_objection: Callable[[], str]
+) -> dict[str, str]:
+    """Let the first pod bootstrap a cluster, unless there may be an earlier one. Raises RaftkvError.
 
-    if record_data is None:
-        record()
-    elif _FIRST in record_data:  # the cluster exists now, so withdraw the permission to bootstrap
-        namespace.patch(f"configmap/{name}", {"data": {_FIRST: None}})
+    `record` is the data of the ConfigMap that marks a cluster as begun, or None. The new data is returned.
+    """
+    _require_all_responding(pods)
+    first = pods[0]
+    if record is None:
+        objection = find_objection()
+        if objection:
+            # The admin may now bootstrap or restore a cluster without a Job, so none must ever do it again.
+            _create_record(workload)
+            raise RaftkvError(f"{objection}, so the pods wait. {_remedy(workload)}")
+        record = _create_record(workload, **{_BOOTSTRAPPING_NODE: first.id})
+
+    is_first_pod_allowed = record.get(_BOOTSTRAPPING_NODE) == first.id
+    if not is_first_pod_allowed:
+        raise RaftkvError(
+            f"all volumes are empty, but the ConfigMap {_record_name(workload)} records an earlier cluster, so the "
+            f"pods wait. {_remedy(workload)}"
+        )
+
+    say(f"{first.id} bootstraps the cluster")
+    # The pod reads the ConfigMap when it restarts.
+    first.apply()
+    if not wait_until(lambda: [first.refresh_status()], lambda: bool(first.status.get("history_id"))):
+        first.show_log_and_roll_back()
+        raise RaftkvError(f"{first.id} has not bootstrapped the cluster: {first.describe_trouble()}")
+    return record
+
+
+def _require_all_responding(pods: list[ChartPod]) -> None:
+    """Raise RaftkvError if a pod does not respond, because it could be a member of an existing cluster."""
+    for pod in pods:
+        if not pod.status:
+            pod.show_log_and_roll_back()
+            raise RaftkvError(f"bootstrap waits until every pod responds. {pod.place}: {pod.describe_trouble()}")
+
+
+def _record_name(workload: StatefulSet) -> str:
+    return f"{workload.name}-begun"
+
+
+def _create_record(workload: StatefulSet, **more: str) -> dict[str, str]:
+    """Create the ConfigMap that marks the cluster as begun, and return its data."""
+    workload.check_turn()
+    data = {"recorded": datetime.now(timezone.utc).isoformat(), **more}
+    workload.namespace.create("ConfigMap", _record_name(workload), workload.name, data)
+    return data
 
 
 def _remedy(workload: StatefulSet) -> str:

@@ -73,18 +73,24 @@ class OwnNamespace(Namespace):
         return f"/{_GROUPS.get(kind, 'api/v1')}/namespaces/{self.name}/{kind}s/{rest}"
 
     def _request(self, method: str, path: str, document: Any = None, media_type: str = "application/json") -> bytes:
-        """Return the response body; b"" if the object to get or delete does not exist."""
+        """Send a request to the Kubernetes API, with retries while it is unavailable, and return the response's body.
+
+        Returns b"" if the object to get or delete does not exist. Raises CommandFailed.
+        """
         deadline = time.monotonic() + _RETRY_S
         while True:
             try:
                 status, body = self._send(method, path, document, media_type)
             except (OSError, HTTPException) as error:
+                # A failed connection is retried like an unavailable server.
                 status = HTTPStatus.SERVICE_UNAVAILABLE
                 body = repr(error).encode()
 
-            if status < HTTPStatus.MULTIPLE_CHOICES:
+            is_success = status < HTTPStatus.MULTIPLE_CHOICES
+            if is_success:
                 return body
-            if status == HTTPStatus.NOT_FOUND and document is None:
+            is_get_or_delete = document is None
+            if status == HTTPStatus.NOT_FOUND and is_get_or_delete:
                 return b""
 
             is_transient = status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
@@ -95,7 +101,8 @@ class OwnNamespace(Namespace):
     def _send(self, method: str, path: str, document: Any, media_type: str) -> tuple[int, bytes]:
         host = os.environ["KUBERNETES_SERVICE_HOST"]
         port = int(os.environ["KUBERNETES_SERVICE_PORT"])
-        token = (_ACCOUNT / "token").read_text().strip()  # the kubelet replaces it each hour
+        # The token is read for each request, because the kubelet replaces it every hour.
+        token = (_ACCOUNT / "token").read_text().strip()
         connection = HTTPSConnection(host, port, timeout=_REQUEST_TIMEOUT_S, context=self._tls)
         try:
             body = None if document is None else json.dumps(document)

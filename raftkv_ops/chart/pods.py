@@ -15,7 +15,7 @@ from raftkv_client.errors import ClientError
 from raftkv_core.errors import RaftkvError
 from raftkv_ops.chart.kubernetes_client import OwnNamespace
 from raftkv_ops.deploy.pod import CHART_JOB, REVISION, Pod, is_ready
-from raftkv_ops.deploy.rollout import CommandFailed, on_all, run, say
+from raftkv_ops.deploy.rollout import CommandFailed, run, run_in_parallel, say
 from raftkv_ops.init.cluster_directory import Ports
 from raftkv_ops.init.kubernetes import members_domain
 
@@ -80,7 +80,7 @@ class StatefulSet:
     def survey(self) -> list[ChartPod]:
         """Return all pods, after querying each node's status."""
         pods = [ChartPod(self, number) for number in range(self.replicas)]
-        on_all(ChartPod.ask, pods)
+        run_in_parallel(ChartPod.refresh_status, pods)
         ids = {each["address"]: each["node_id"] for pod in pods for each in pod.status.get("members", ())}
         for pod in pods:
             if pod.status or is_ready(pod.found):

@@ -10,7 +10,7 @@ from raftkv_core.errors import RaftkvError
 from raftkv_ops.chart.bootstrap_job import begin_once
 from raftkv_ops.chart.pods import ChartPod, StatefulSet
 from raftkv_ops.deploy.pod import is_ready
-from raftkv_ops.deploy.rollout import Node, Rollout, on_all, say, wait_until
+from raftkv_ops.deploy.rollout import Node, Rollout, run_in_parallel, say, wait_until
 
 __all__ = ["roll_out"]
 
@@ -18,7 +18,7 @@ _NO_LEADER: Final = (
     "The cluster has no leader. If most volumes are lost for good, run `raftkv recover` on a survivor, as "
     'docs/run/kubernetes.md says under "A lost majority"'
 )
-_SHUT_OUT: Final = (
+_JOB_REFUSED: Final = (
     "The cluster is up, but refuses this Job. If the values name another Secret, run `helm rollback`, and see "
     'docs/run/kubernetes.md under "Secrets"'
 )
@@ -31,12 +31,13 @@ def roll_out(workload: StatefulSet, replicas: int, find_objection: Callable[[], 
     """
     workload.grow(replicas)
     pods = workload.survey()
-    if not any(pod.has_cluster for pod in pods):  # nothing serves, and the last template may be the cause
-        on_all(ChartPod.apply, [pod for pod in pods if pod.changes])
-        on_all(ChartPod.wait_started, pods[:replicas])
+    if not any(pod.has_cluster for pod in pods):
+        # No pod serves, so all can restart at once. Their outdated template may be why they fail.
+        run_in_parallel(ChartPod.apply, [pod for pod in pods if pod.changes])
+        run_in_parallel(ChartPod.wait_started, pods[:replicas])
 
     begin_once(workload, pods, find_objection)
-    # after an uninstall or `kubectl scale`, some members have no pod
+    # After an uninstall or `kubectl scale`, some members have no pod.
     workload.grow(_pods_with_members(workload, pods))
     pods = workload.survey()
     rollout = _ChartRollout(workload, pods[:replicas], pods[replicas:])
@@ -78,34 +79,45 @@ class _ChartRollout(Rollout):
     def carry_out(self) -> None:
         if self.changing:
             super().carry_out()
-        else:  # without a leader, the base class would only add a second wait
+        else:
+            # If there is no leader, the base class would only wait for one a second time.
             self._remove_leaving()
 
     def finish(self) -> None:
-        self._await_all("the rollout is not complete")
+        self._require_all_ready("the rollout is not complete")
         super().finish()
 
     def _remove_leaving(self) -> None:
-        """Remove the members of the surplus pods one at a time, scaling down past the pods that are no members."""
+        """Scale the StatefulSet down: remove the surplus pods' members one at a time, and then drop those pods."""
         if not self._surplus:
             return
-        self._await_all("no pod was removed")
+        self._require_all_ready("no pod was removed")
         # A pod that is dropped while it joins would remain as a dead member.
-        wait_until(lambda: on_all(Node.ask, self._surplus), lambda: not any(map(_is_joining, self._surplus)))
+        wait_until(
+            lambda: run_in_parallel(Node.refresh_status, self._surplus),
+            lambda: not any(map(_is_joining, self._surplus)),
+        )
         while True:
-            if not (self._await_leader() and wait_until(self._list_members, self._lists_leader)):
+            has_reliable_member_list = self._await_leader() and wait_until(self._list_members, self._lists_leader)
+            if not has_reliable_member_list:
                 raise RaftkvError("no pod was removed, as the cluster has no leader; see `raftkv doctor`")
-            highest_needed = max(self._surplus_members().values(), default=len(self._staying) - 1)
-            self._workload.shrink(highest_needed + 1)
+            self._workload.shrink(self._count_pods_still_needed())
             leaving = self.leaving
             if not leaving:
                 return
-            self._members("remove", leaving[0])
+            self._run_members_command("remove", leaving[0])
+
+    def _count_pods_still_needed(self) -> int:
+        """Return the replica count that keeps every member's pod. Kubernetes drops the highest ordinals first."""
+        highest_ordinal = max(self._surplus_members().values(), default=len(self._staying) - 1)
+        return highest_ordinal + 1
 
     def _list_members(self) -> list[dict[str, Any]]:
         """Refresh the member list. The queried node fetches it from the leader, whose list is the newest."""
-        self._best.status["members"] = json.loads(self._best.raftkv("members", "list", "--json"))
-        return [self._best.status]
+        self._most_current_node.status["members"] = json.loads(
+            self._most_current_node.raftkv("members", "list", "--json")
+        )
+        return [self._most_current_node.status]
 
     def _lists_leader(self) -> bool:
         """Return whether the member list includes a leader.
@@ -119,24 +131,26 @@ class _ChartRollout(Rollout):
         numbers = {each: self._workload.number_of(self.members[each]["address"]) for each in self.admitted}
         return {each: number for each, number in numbers.items() if number and number >= len(self._staying)}
 
-    def _await_majority(self, node: Node, *, needs_rest: bool = False) -> None:
-        if node.status.get("ready") or self._is_shut_out():
-            self._await_all(f"{node.place} was not stopped")
-        super()._await_majority(node, needs_rest=needs_rest)
+    def _await_majority(self, node: Node, *, needs_full_majority: bool = False) -> None:
+        if node.status.get("ready") or self._is_job_refused():
+            self._require_all_ready(f"{node.place} was not stopped")
+        super()._await_majority(node, needs_full_majority=needs_full_majority)
 
-    def _await_all(self, consequence: str) -> None:
+    def _require_all_ready(self, consequence: str) -> None:
         """Wait until all staying pods are ready. Otherwise raise a RaftkvError that begins with `consequence`."""
         pods = self._staying
-        on_all(ChartPod.wait_started, pods)
-        if not wait_until(lambda: on_all(Node.ask, pods), lambda: all(pod.status.get("ready") for pod in pods)):
+        run_in_parallel(ChartPod.wait_started, pods)
+        if not wait_until(
+            lambda: run_in_parallel(Node.refresh_status, pods), lambda: all(pod.status.get("ready") for pod in pods)
+        ):
             unready = next(pod for pod in pods if not pod.status.get("ready"))
             say(f"the log of {unready.place}:")
-            unready.give_up()
+            unready.show_log_and_roll_back()
             has_leader = any(pod.status.get("leader") for pod in pods)
-            remedy = "" if has_leader else f". {_SHUT_OUT if self._is_shut_out() else _NO_LEADER}"
+            remedy = "" if has_leader else f". {_JOB_REFUSED if self._is_job_refused() else _NO_LEADER}"
             raise RaftkvError(f"{consequence}. {unready.place}: {unready.describe_trouble()}{remedy}")
 
-    def _is_shut_out(self) -> bool:
+    def _is_job_refused(self) -> bool:
         """Return whether some pods are ready, but this Job cannot query any of them."""
         return not any(pod.status for pod in self._staying) and any(is_ready(pod.found) for pod in self._staying)
 

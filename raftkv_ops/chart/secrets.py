@@ -43,34 +43,37 @@ class Secrets:
             self._create("credentials", {SECRET_FILE: fresh_secret(), TOKEN: make_token() + b"\n"})
 
     def make_certificate(self, more_hosts: Sequence[str]) -> None:
-        """Issue or renew the nodes' certificate.
-
-        Renewal keeps the private key, and nodes reload it without a restart.
-        """
-        tls = self._read("tls")
-        signer = self._read("authority")
-        if tls and not signer:
+        """Issue the nodes' TLS certificate into its Kubernetes Secret, or renew it. The first call creates a CA."""
+        tls_files = self._read("tls")
+        ca_files = self._read("authority")
+        if tls_files and not ca_files:
             raise RaftkvError(
                 f"the Secret {self._name}-tls cannot be renewed without its CA. Create the Secret "
                 f"{self._name}-authority with {ROOT} and {ROOT_KEY}, or name a certificate in tls.existingSecret"
             )
 
-        authority = self._load_authority(signer) if signer else self._make_authority()
+        ca = self._load_authority(ca_files) if ca_files else self._make_authority()
         hosts = [*certified_hosts(self._name, self._namespace.name), *more_hosts]
-        if not tls:
+        if tls_files:
+            self._renew_if_needed(tls_files, ca, hosts)
+        else:
             key = new_key()
-            self._create("tls", {ROOT: authority.root, CHAIN: authority.issue(self._name, hosts, key), KEY: key})
-            return
+            self._create("tls", {ROOT: ca.root, CHAIN: ca.issue(self._name, hosts, key), KEY: key})
 
-        roots = authority.updated_in(tls[ROOT])
-        if roots is None:
+    def _renew_if_needed(self, tls_files: Files, ca: Authority, hosts: Sequence[str]) -> None:
+        """Renew the certificate if it is old, lacks a host, or has an outdated CA certificate beside it.
+
+        Renewal keeps the private key, and nodes reload the certificate without a restart.
+        """
+        trusted_roots = ca.updated_in(tls_files[ROOT])
+        if trusted_roots is None:
             raise RaftkvError(
                 f"the nodes would refuse certificates from the CA in Secret {self._name}-authority: its root "
                 f"certificate is not in {ROOT} of Secret {self._name}-tls; nothing was changed. Restore the previous "
                 "CA, or append the new root certificate to that file"
             )
-        if authority.root not in tls[ROOT] or not authority.is_fresh(tls[CHAIN], hosts, RENEW_AFTER):
-            self._change("tls", {ROOT: roots, CHAIN: authority.issue(self._name, hosts, tls[KEY])})
+        if ca.root not in tls_files[ROOT] or not ca.is_fresh(tls_files[CHAIN], hosts, RENEW_AFTER):
+            self._change("tls", {ROOT: trusted_roots, CHAIN: ca.issue(self._name, hosts, tls_files[KEY])})
 
     def _make_authority(self) -> Authority:
         self._refuse_if_in_use("tls")
@@ -90,8 +93,9 @@ class Secrets:
         return authority
 
     def _refuse_if_in_use(self, suffix: str) -> None:
-        """Refuse to regenerate a missing Secret while pods are ready: the nodes would get the new files, and could
-        not reach each other after a restart.
+        """Refuse to create a missing Secret anew while pods are ready.
+
+        The nodes would get the new files, and could not reach each other after a restart.
         """
         if self._namespace.get(f"statefulset/{self._name}").get("status", {}).get("readyReplicas"):
             raise RaftkvError(

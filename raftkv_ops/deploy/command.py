@@ -55,7 +55,8 @@ def deploy(
     cluster on Kubernetes. An interrupted run can be repeated.
     """
     cluster = Cluster.read(folder)
-    if cluster.choices.namespace:
+    is_on_kubernetes = bool(cluster.choices.namespace)
+    if is_on_kubernetes:
         if wheel or user or start or zone is not None:
             raise ConfigError(
                 "--wheel, --user, --start and --take-over do not apply to Kubernetes; set the image in workload.yaml"
@@ -66,29 +67,40 @@ def deploy(
             "nodes"
         )
 
-    unknown = sorted({*(start or ())} - cluster.current.keys())
-    if unknown:
-        raise ConfigError(f"--start {unknown[0]}: no such node; the nodes are {', '.join(cluster.current)}")
+    _refuse_unknown_nodes(start or [], cluster)
 
     try:
-        if cluster.choices.namespace:
+        if is_on_kubernetes:
             deploy_pods(cluster, reinstate or [], dry_run=dry_run, yes=yes)
         else:
-            wheels = _wheels(wheel) if wheel else []
+            wheels = _find_wheels(wheel) if wheel else []
             if zone is not None:
                 take_over(cluster, zone, user, dry_run=dry_run, yes=yes)
                 if dry_run:
                     return
+                # The take-over has rewritten the folder. A deployment completes it, and needs no second confirmation.
                 cluster = Cluster.read(folder)
-                yes = True  # the operator has just confirmed the take-over, which this deployment completes
+                yes = True
             deploy_machines(cluster, wheels, user, start or [], reinstate or [], dry_run=dry_run, yes=yes)
     except (KeyboardInterrupt, typer.Abort) as error:
-        state = "No node was changed." if zone is None else "Run the same command again to finish."
-        say(error if isinstance(error, Interrupted) else f"Interrupted. {state}")
+        say(_describe_interruption(error, is_take_over=zone is not None))
         raise
 
 
-def _wheels(path: Path) -> list[Path]:
+def _refuse_unknown_nodes(start: list[str], cluster: Cluster) -> None:
+    unknown = sorted({*start} - cluster.current.keys())
+    if unknown:
+        raise ConfigError(f"--start {unknown[0]}: no such node; the nodes are {', '.join(cluster.current)}")
+
+
+def _describe_interruption(error: BaseException, *, is_take_over: bool) -> str:
+    """Say what Ctrl-C has left. During the rollout itself, the error already lists the state of each node."""
+    if isinstance(error, Interrupted):
+        return str(error)
+    return "Interrupted. " + ("Run the same command again to finish." if is_take_over else "No node was changed.")
+
+
+def _find_wheels(path: Path) -> list[Path]:
     """Return the wheel files to install for `--wheel PATH`, including those in a `dependencies` subdirectory.
 
     Raises ConfigError if none of them is RaftKV's wheel.

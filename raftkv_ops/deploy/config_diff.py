@@ -45,29 +45,30 @@ def check_rolling(node_id: str, old: Files, new: Files) -> None:
 
 
 def check_peers(node_id: str, new: Files, peer: Files) -> None:
-    """Raise ConfigError with instructions if a node with the `new` files could not connect to a node with the
-    `peer` files.
-    """
-    one = _PeerCredentials(new)
-    other = _PeerCredentials(peer)
-    has_one_sided_tls = bool(one.chain) != bool(other.chain)
-    side_with_tls = one if one.chain else other
+    """Raise ConfigError, with the steps to take, if the node's `new` files would cut it off from a peer.
 
-    if one.secrets.isdisjoint(other.secrets):
-        recipe = (
+    `peer` are the configuration, secrets and certificates that another running member has.
+    """
+    ours = _PeerCredentials(new)
+    theirs = _PeerCredentials(peer)
+    has_one_sided_tls = bool(ours.chain) != bool(theirs.chain)
+    side_with_tls = ours if ours.chain else theirs
+
+    if ours.secrets.isdisjoint(theirs.secrets):
+        problem = (
             "another secret. Put the new secret into a second file, and deploy twice: with cluster.secret_file for "
             "the new file and cluster.previous_secret_file for the old one, and then without the latter"
         )
     elif has_one_sided_tls and not side_with_tls.accepts_clear_text:
-        recipe = (
+        problem = (
             "TLS between members on one side only. First deploy TLS with the engine's tls_accept_clear_text = true"
         )
-    elif not (one.trusts(other) and other.trusts(one)):
-        recipe = "another CA. First append the new root to ca.pem, run `raftkv init --renew`, and deploy that"
+    elif not (ours.trusts(theirs) and theirs.trusts(ours)):
+        problem = "another CA. First append the new root to ca.pem, run `raftkv init --renew`, and deploy that"
     else:
         return
 
-    raise ConfigError(f"nothing was changed. The other members would refuse {node_id}, as it would use {recipe}")
+    raise ConfigError(f"nothing was changed. The other members would refuse {node_id}, as it would use {problem}")
 
 
 class _PeerCredentials:
@@ -94,7 +95,8 @@ class _PeerCredentials:
         """Return whether one of this node's root CAs has issued a certificate in the other node's chain."""
         try:
             chain, roots = map(x509.load_pem_x509_certificates, (other.chain, self.roots))
-        except ValueError:  # without TLS, or left to the check on the host
+        except ValueError:
+            # There is no TLS, or a file is invalid, which the check on the host reports.
             return True
         for certificate in chain:
             for root in roots:

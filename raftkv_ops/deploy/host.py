@@ -66,39 +66,48 @@ class Host(Node):
         `data_dir` is the option `node.data_dir` from the local copy of the node's raftkv.toml. That directory is
         checked for data, unless this node is already installed with a different value.
         """
+        installed_options = self._read_files()
+        if self.installed == self.id:
+            data_dir = installed_options.get(("node", "data_dir"), data_dir)
+        self._read_state(self._default_data_dir if data_dir == "data" else data_dir)
+
+    @property
+    def _default_data_dir(self) -> str:
+        return f"/var/lib/raftkv/{self.id}"
+
+    def _read_files(self) -> Options:
+        """Download the installed files, and the record of the last deployment. Return the options as installed."""
         found = self.ssh.download([ETC + CONFIGURATION, _RECORD, self._history_file])
         self.secret_history = found.get(self._history_file, b"")
         self.recorded = {path.removeprefix(_RECORD): each for path, each in found.items() if path.startswith(_RECORD)}
         self.deployment = self.recorded.pop("deployment", b"").strip()
 
         options = parse(found.get(ETC + CONFIGURATION, b""), f"{self.place}:{ETC}{CONFIGURATION}")
-        places = {name: ETC + name for name in (CONFIGURATION, *named_files(options), *self.recorded)} | PLACES
-        found = self.ssh.download([*places.values()])
-        self.files = {name: found[path] for name, path in places.items() if path in found}
+        paths = {name: ETC + name for name in (CONFIGURATION, *named_files(options), *self.recorded)} | PLACES
+        found = self.ssh.download([*paths.values()])
+        self.files = {name: found[path] for name, path in paths.items() if path in found}
 
-        # Undo the two paths that `install.sh` rewrites, so that the files can be compared with the folder's.
-        installed_data_dir = f"/var/lib/raftkv/{self.id}"
         for files in (self.files, self.recorded):
             if CONFIGURATION in files:
-                text = files[CONFIGURATION].replace(
-                    f'\ndata_dir = "{installed_data_dir}"'.encode(), b'\ndata_dir = "data"'
-                )
-                files[CONFIGURATION] = text.replace(
-                    b'\naudit_file = "/var/log/raftkv/audit.jsonl"', b'\naudit_file = "audit.jsonl"'
-                )
-
+                files[CONFIGURATION] = self._with_relative_paths(files[CONFIGURATION])
         self.options = parse(self.files.get(CONFIGURATION, b""), self.place)
-        if self.installed == self.id:
-            data_dir = options.get(("node", "data_dir"), data_dir)
+        return options
 
-        facts = self.ssh.run(_FACTS.format(data=shlex.quote(installed_data_dir if data_dir == "data" else data_dir)))
+    def _with_relative_paths(self, configuration: bytes) -> bytes:
+        """Undo the two paths that `install.sh` rewrites, so that the file can be compared with the folder's."""
+        text = configuration.replace(f'\ndata_dir = "{self._default_data_dir}"'.encode(), b'\ndata_dir = "data"')
+        return text.replace(b'\naudit_file = "/var/log/raftkv/audit.jsonl"', b'\naudit_file = "audit.jsonl"')
+
+    def _read_state(self, data_dir: str) -> None:
+        """Read the CPU architecture, the service's state, whether `data_dir` has data, and the installed wheels."""
+        facts = self.ssh.run(_FACTS.format(data=shlex.quote(data_dir)))
         self.processor, state, is_switching, has_data, python, *wheels = facts.decode().splitlines()
         self.is_switching = is_switching == "yes"
         self.has_data = has_data == "yes"
         self.is_broken = python == "broken"
         self.wheels = {name: checksum for checksum, name in (line.split(maxsplit=1) for line in wheels)}
         self.is_stopped = state.startswith(("stop", "final")) or state in ("dead", "failed")
-        self.running = self.installed if self.ask() or state == "running" else ""
+        self.running = self.installed if self.refresh_status() or state == "running" else ""
 
     def keep_history(self, copy: bytes) -> None:
         """Store the checksums of all deployed versions of the secret files on the host, if they have changed.
@@ -152,7 +161,7 @@ class Host(Node):
         self.is_broken = False
         say("\n".join(output.splitlines()[:-1]), "  ")
 
-    def give_up(self) -> None:
+    def show_log_and_roll_back(self) -> None:
         say(self.ssh.run("journalctl --quiet --unit raftkv --lines 40 --output cat").decode(errors="replace"), "  ")
         if self.installed == self.id:
             say(self._install("--undo"))

@@ -24,27 +24,35 @@ def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
     change.
     """
     _adopt_options(draft, host, generated)
-    for name, content in host.files.items():
+    for name, on_host in host.files.items():
         path = f"{host.id}/{name}"
-        recorded = host.recorded.get(name)
+        last_deployed = host.recorded.get(name)
         in_folder = draft.get(path)
-        if name == CONFIGURATION or content in (recorded, in_folder) or is_released(content):
-            continue
-        is_unrecorded_certificate = recorded is None and name in (CHAIN, ROOT)
-        if is_unrecorded_certificate and in_folder and _is_renewal(content, in_folder):
-            continue
-        if name == KEY and in_folder is None:  # the host keeps its key; see `choose_key`
+        if name == CONFIGURATION or not _is_edit(name, on_host, last_deployed, in_folder):
             continue
 
-        where = f"{host.place}:{PLACES.get(name, ETC + name)}"
-        if in_folder != recorded:  # both copies have changed since the last deployment, or it left no record
+        location = f"{host.place}:{PLACES.get(name, ETC + name)}"
+        if in_folder != last_deployed:
+            # Both copies have changed since the last deployment, or it left no record.
             raise ConfigError(
-                f"{where} differs from {draft.cluster.folder / path}, and may have been edited; nothing was changed. "
-                "Copy the right one over the other"
+                f"{location} differs from {draft.cluster.folder / path}, and may have been edited; nothing was "
+                "changed. Copy the right one over the other"
             )
 
-        draft.changes[path] = content
-        draft.notes.append(f"{where} was edited, so it is copied to {path}")
+        draft.changes[path] = on_host
+        draft.notes.append(f"{location} was edited, so it is copied to {path}")
+
+
+def _is_edit(name: str, on_host: bytes, last_deployed: bytes | None, in_folder: bytes | None) -> bool:
+    """Return whether the host's copy of a file may hold a manual edit that the cluster's folder lacks."""
+    if on_host in (last_deployed, in_folder) or is_released(on_host):
+        return False
+    is_unrecorded_certificate = last_deployed is None and name in (CHAIN, ROOT)
+    if is_unrecorded_certificate and in_folder and _is_renewal(on_host, in_folder):
+        return False
+    # Git does not track private keys, so the host may have the only copy. It keeps that; see `choose_key`.
+    is_only_copy_of_key = name == KEY and in_folder is None
+    return not is_only_copy_of_key
 
 
 def choose_key(draft: Draft, host: Host) -> bytes:
@@ -53,7 +61,8 @@ def choose_key(draft: Draft, host: Host) -> bytes:
     Git tracks only the certificate, so the host may have the only copy. Raises ConfigError if neither has the key.
     """
     chain, folder_key = (draft.get(f"{host.id}/{name}") or b"" for name in (CHAIN, KEY))
-    with suppress(ValueError, TypeError):  # the check on the host names what is wrong
+    # If the key or the certificate is invalid, the check on the host reports it.
+    with suppress(ValueError, TypeError):
         host_key = host.files.get(KEY, b"")
         if load_pem_private_key(host_key, None).public_key() == x509.load_pem_x509_certificate(chain).public_key():
             return host_key

@@ -51,7 +51,10 @@ class Namespace(ABC):
         """Return the end of a node's log."""
 
     def wait(self, name: str, is_done: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-        """Poll an object until `is_done`, and return it. Gives up after `_WAIT_S` or a failed image pull."""
+        """Poll a Kubernetes object, such as `pod/store-0`, until `is_done`, and return it.
+
+        Raises CommandFailed after `_WAIT_S`, or at once if a pod's image cannot be pulled.
+        """
         deadline = time.monotonic() + _WAIT_S
         while True:
             found = self.get(name)
@@ -59,8 +62,9 @@ class Namespace(ABC):
                 return found
 
             state = json.dumps(found.get("status")) if found else _MISSING
-            is_ending = "deletionTimestamp" in found.get("metadata", {})  # its successor may have another image
-            lacks_image = not is_ending and re.search("ImagePullBackOff|InvalidImageName", state)
+            # The image of a pod that is being deleted does not matter, because its successor may have another.
+            is_being_deleted = "deletionTimestamp" in found.get("metadata", {})
+            lacks_image = not is_being_deleted and re.search("ImagePullBackOff|InvalidImageName", state)
             if lacks_image or time.monotonic() > deadline:
                 raise CommandFailed(f"gave up waiting for {name}: {state}")
             time.sleep(POLL_INTERVAL_S)
@@ -80,7 +84,8 @@ class Pod(Node):
     def apply(self) -> None:
         """Replace the pod if it needs a restart: a ready one by eviction, any other by deletion."""
         if not self.needs_start:
-            return  # the kubelet renews mounted files
+            # The kubelet updates the mounted files by itself.
+            return
         if self.found and is_ready(self._namespace.get(self._name)):
             self._evict()
         elif self.found:
@@ -93,7 +98,7 @@ class Pod(Node):
             self._name, lambda pod: pod["metadata"]["uid"] != instead_of and pod["status"]["phase"] != "Pending"
         )
 
-    def give_up(self) -> None:
+    def show_log_and_roll_back(self) -> None:
         say(self._namespace.read_log(self.place, 40).decode(errors="replace"), "  ")
 
     def _evict(self) -> None:

@@ -18,7 +18,7 @@ from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.config_diff import check_peers, check_rolling, describe_changes
 from raftkv_ops.deploy.dry_run import check_options
 from raftkv_ops.deploy.pod import CHART_JOB, REVISION, Namespace, Pod, is_ready
-from raftkv_ops.deploy.rollout import CommandFailed, Node, Rollout, on_all, run, say
+from raftkv_ops.deploy.rollout import CommandFailed, Node, Rollout, run, run_in_parallel, say
 from raftkv_ops.deploy.stale_secrets import SecretHistory
 from raftkv_ops.init.backups import RETIRED_KEYS, refuse_retired_keys
 from raftkv_ops.init.cluster_directory import CERTIFICATES, CONFIGURATION, Cluster, Files
@@ -28,7 +28,7 @@ from raftkv_ops.init.toml_editing import ETC, parse
 
 __all__ = ["deploy_pods"]
 
-_STAMP: Final = "raftkv/deployed"
+_CHECKSUM_ANNOTATION: Final = "raftkv/deployed"
 """Annotation of the pods' template: a checksum of the template and of the files that need a restart."""
 _APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
 _BOOTSTRAP: Final = re.compile(rb"(?m)^ *bootstrap = true\n")
@@ -74,7 +74,10 @@ class FolderPod(Pod):
 
 
 def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, yes: bool) -> None:
-    """Compare the cluster on Kubernetes with its folder, show the plan, and carry it out once confirmed."""
+    """Compare the cluster on Kubernetes with its folder, show the plan, and carry it out once confirmed.
+
+    `reinstated` names secret files that may go back to an older version.
+    """
     draft = Draft(cluster)
     target = Kubernetes(cluster)
     kubectl = Kubectl(cluster.choices.namespace)
@@ -82,46 +85,33 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
     refuse_retired_keys(draft)
 
     objects, workload = _read_manifests(draft)
-    name = f"statefulset/{cluster.choices.name}"
+    # The certificates are read from Kubernetes, because a second admin's folder may lack them.
+    certificates = _mounted_files([kubectl.get(f"secret/{cluster.choices.name}-tls")])
+    new_files = certificates | _mounted_files(objects)
     template = workload["spec"]["template"]
-    certificates = _files([kubectl.get(f"secret/{cluster.choices.name}-tls")])  # a second admin may lack them
-    new_files = certificates | _files(objects)
-    restart_files = sorted(
-        (file, _BOOTSTRAP.sub(b"", each)) for file, each in new_files.items() if file not in CERTIFICATES
-    )
-    # The stamp changes, and so makes the pods outdated, whenever the template or a file that needs a restart does.
-    stamp = sha256(repr((template, restart_files)).encode()).hexdigest()[:16]
-    template["metadata"].setdefault("annotations", {})[_STAMP] = stamp
+    checksum = _annotate_with_checksum(template, new_files)
 
+    name = f"statefulset/{cluster.choices.name}"
     live = kubectl.get(name)
     _refuse_chart(live)
     old_files = certificates | _live_files(kubectl, objects)
     _refuse_stale_folder(cluster, old_files)
-
-    history_name = f"{cluster.choices.name}-fingerprints"
-    recorded = _files([kubectl.get(f"secret/{history_name}")])
-    retired = _merge_retired_keys(draft, recorded.get(_RETIRED, b""))
-    history = SecretHistory(draft, [recorded.get(cluster.choices.id, b"")])
-    history.admit({"pods": _secrets(old_files)}, {"pods": _secrets(new_files)}, reinstated)
-    history_secret = _secret(
-        history_name, {cluster.choices.id: history.save()} | ({_RETIRED: retired} if retired else {})
-    )
+    history_secret = _update_secret_history(kubectl, draft, old_files, new_files, reinstated)
 
     pods = [FolderPod(each, pod, target.raft_address(each), kubectl) for each, pod in cluster.current.items()]
-    on_all(Node.ask, pods)
+    run_in_parallel(Node.refresh_status, pods)
     for pod in pods:
-        _compare(pod, old_files, new_files, (stamp, live.get("status", {}).get("updateRevision")))
+        _compare(pod, old_files, new_files, (checksum, live.get("status", {}).get("updateRevision")))
 
     rollout = Rollout(cluster.choices.name, pods, cluster.former)
     draft.print_notes()
     with rollout.reporting_interruption():
         if rollout.confirm(dry_run=dry_run, yes=yes):
-            _check(kubectl, workload, new_files, pods)
+            _check_in_temporary_pod(kubectl, workload, new_files, pods)
             draft.save()
-            present = live.get("spec", {}).get("replicas", 0)
-            # keep surplus pods until their members are removed
-            workload["spec"]["replicas"] = max(len(pods), present)
-            kubectl("apply", document=_list([history_secret, *objects]))
+            # Surplus pods are kept until their members have been removed.
+            workload["spec"]["replicas"] = max(len(pods), live.get("spec", {}).get("replicas", 0))
+            kubectl("apply", document=_as_list_manifest([history_secret, *objects]))
             kubectl.wait_observed(name)
             rollout.carry_out()
 
@@ -130,13 +120,48 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
             return
 
         rollout.finish()
+        _apply_final_manifests(kubectl, draft, template, history_secret)
 
-        # Apply the manifests once more: now without the bootstrap option, and without the surplus pods.
-        draft.changes[NODES] = _BOOTSTRAP.sub(b"", draft.get(NODES) or b"")
-        objects, workload = _read_manifests(draft)
-        workload["spec"]["template"] = template
-        draft.save()
-        kubectl("apply", document=_list([history_secret, *objects]))
+
+def _annotate_with_checksum(template: dict[str, Any], files: Files) -> str:
+    """Add a checksum to the pods' template, and return it.
+
+    It changes, and so makes the pods outdated, whenever the template does, or a file that needs a restart.
+    """
+    restart_files = sorted(
+        (name, _BOOTSTRAP.sub(b"", content)) for name, content in files.items() if name not in CERTIFICATES
+    )
+    checksum = sha256(repr((template, restart_files)).encode()).hexdigest()[:16]
+    template["metadata"].setdefault("annotations", {})[_CHECKSUM_ANNOTATION] = checksum
+    return checksum
+
+
+def _update_secret_history(
+    kubectl: Kubectl, draft: Draft, old_files: Files, new_files: Files, reinstated: Sequence[str]
+) -> dict[str, Any]:
+    """Return the Secret that records every deployed secret and retired backup key. Raises ConfigError if stale."""
+    choices = draft.cluster.choices
+    name = f"{choices.name}-fingerprints"
+    recorded = _mounted_files([kubectl.get(f"secret/{name}")])
+    retired_keys = _merge_retired_keys(draft, recorded.get(_RETIRED, b""))
+    history = SecretHistory(draft, [recorded.get(choices.id, b"")])
+    history.admit({"pods": _secrets(old_files)}, {"pods": _secrets(new_files)}, reinstated)
+
+    files = {choices.id: history.save()}
+    if retired_keys:
+        files[_RETIRED] = retired_keys
+    return _secret(name, files)
+
+
+def _apply_final_manifests(
+    kubectl: Kubectl, draft: Draft, template: dict[str, Any], history_secret: dict[str, Any]
+) -> None:
+    """Apply the manifests once more after a rollout: now without the bootstrap option, and without surplus pods."""
+    draft.changes[NODES] = _BOOTSTRAP.sub(b"", draft.get(NODES) or b"")
+    objects, workload = _read_manifests(draft)
+    workload["spec"]["template"] = template
+    draft.save()
+    kubectl("apply", document=_as_list_manifest([history_secret, *objects]))
 
 
 def _refuse_chart(live: dict[str, Any]) -> None:
@@ -212,7 +237,7 @@ def _read_manifests(draft: Draft) -> tuple[list[Any], Any]:
     return objects, workload
 
 
-def _files(objects: Sequence[Any]) -> Files:
+def _mounted_files(objects: Sequence[Any]) -> Files:
     """Return the contents of the files in these ConfigMaps and Secrets, which the pods mount, by file name."""
     return {
         name: b64decode(text) if each["kind"] == "Secret" else text.encode()
@@ -227,11 +252,11 @@ def _live_files(kubectl: Kubectl, objects: Sequence[Any]) -> Files:
     Raises ConfigError for a manual edit that the folder lacks.
     """
     live = [kubectl.get(f"{each['kind']}/{each['metadata']['name']}") for each in objects if "data" in each]
-    applied = _files(
+    applied = _mounted_files(
         [json.loads(each["metadata"].get("annotations", {}).get(_APPLIED, "{}")) for each in live if each]
     )
-    old = _files(live)
-    new = _files(objects)
+    old = _mounted_files(live)
+    new = _mounted_files(objects)
     edited = [name for name in applied if old.get(name) not in (applied[name], new.get(name))]
     if edited:
         raise ConfigError(
@@ -249,20 +274,22 @@ def _compare(pod: Pod, old: Files, new: Files, newest: tuple[str, str | None]) -
     """
     before = _files_of(pod, old)
     after = _files_of(pod, new)
-    deployed_id = parse(before[CONFIGURATION], pod.place).get(("node", "id"))
-    pod.may_join = ("cluster", "members", pod.id) not in parse(after[CONFIGURATION], pod.place)
+    deployed_node_id = parse(before[CONFIGURATION], pod.place).get(("node", "id"))
+    is_founder = ("cluster", "members", pod.id) in parse(after[CONFIGURATION], pod.place)
+    pod.may_join = not is_founder
     if pod.status or is_ready(pod.found):
-        pod.running = str(deployed_id)
+        pod.running = str(deployed_node_id)
 
-    if deployed_id == pod.id:
+    if deployed_node_id == pod.id:
         check_rolling(pod.id, before, after)
         check_peers(pod.id, after, before)
         pod.changes = [*describe_changes(before, after)]
-    elif deployed_id and not pod.may_join:
+    elif deployed_node_id and is_founder:
+        # A founder in place of another node starts a new cluster, which cannot use the old node's volume.
         raise ConfigError("the volumes must be restored first; follow the steps of `raftkv init --restore`")
 
     metadata = pod.found.get("metadata", {})
-    checksum = metadata.get("annotations", {}).get(_STAMP)
+    checksum = metadata.get("annotations", {}).get(_CHECKSUM_ANNOTATION)
     revision = metadata.get("labels", {}).get(REVISION)
     pod.needs_start = (checksum, revision) != newest
     if pod.needs_start:
@@ -275,7 +302,7 @@ def _files_of(pod: Pod, files: Files) -> Files:
     return shared | {CONFIGURATION: files.get(f"{pod.place}.toml", b"")}
 
 
-def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -> None:
+def _check_in_temporary_pod(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -> None:
     """Validate the image with the new files, in a pod without data. Raises ConfigError."""
     say("checking")
     name = f"raftkv-check-{secrets.token_hex(4)}"
@@ -302,14 +329,14 @@ def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -
     secret = _secret(name, files)
     check_pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
     try:
-        kubectl("create", document=_list([secret]))
+        kubectl("create", document=_as_list_manifest([secret]))
         _create_small_pod(kubectl, check_pod)
         ended = kubectl.wait(f"pod/{name}", lambda pod: pod["status"]["phase"] in ("Succeeded", "Failed"))
         if ended["status"]["phase"] == "Failed":
             say(kubectl("logs", name).decode(errors="replace"), "  ")
             raise ConfigError("the pre-deployment check failed, so no pod was stopped or changed")
     finally:
-        kubectl("delete", "--ignore-not-found", "--wait=false", document=_list([secret, check_pod]))
+        kubectl("delete", "--ignore-not-found", "--wait=false", document=_as_list_manifest([secret, check_pod]))
 
 
 def _create_small_pod(kubectl: Kubectl, pod: dict[str, Any]) -> None:
@@ -327,12 +354,12 @@ def _create_small_pod(kubectl: Kubectl, pod: dict[str, Any]) -> None:
     requests = {name: _CHECK_REQUESTS.get(name, amount) for name, amount in (limits | requests).items()}
     container["resources"] = {"requests": requests, "limits": limits}
     try:
-        kubectl("create", document=_list([small]))
+        kubectl("create", document=_as_list_manifest([small]))
     except CommandFailed as error:
         if not _LIMIT_RANGE.search(str(error)):
             raise
-        kubectl("create", document=_list([pod]))
+        kubectl("create", document=_as_list_manifest([pod]))
 
 
-def _list(objects: Sequence[Any]) -> dict[str, Any]:
+def _as_list_manifest(objects: Sequence[Any]) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "List", "items": objects}

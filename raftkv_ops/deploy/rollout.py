@@ -18,7 +18,7 @@ from raftkv_client.cli.printing import printable
 from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_server.cli.terminal import confirm_by_name
 
-__all__ = ["CommandFailed", "Interrupted", "Node", "Rollout", "on_all", "run", "say", "wait_until"]
+__all__ = ["CommandFailed", "Interrupted", "Node", "Rollout", "run", "run_in_parallel", "say", "wait_until"]
 
 PATIENCE_S: Final = 90.0
 """How long a node may make no progress."""
@@ -52,7 +52,7 @@ def say(text: object, indent: str = "") -> None:
         typer.echo(indent + printable(line))
 
 
-def on_all(action: Callable[[T], R], items: Iterable[T]) -> list[R]:
+def run_in_parallel(action: Callable[[T], R], items: Iterable[T]) -> list[R]:
     with ThreadPoolExecutor(9) as pool:
         return list(pool.map(action, items))
 
@@ -78,7 +78,7 @@ class Node(ABC):
         """Whether the node should be an observer (a permanent non-voter); None keeps its current role."""
         self.status: dict[str, Any] = {}
 
-    def ask(self) -> dict[str, Any]:
+    def refresh_status(self) -> dict[str, Any]:
         """Refresh and return `status`, which is empty unless a node with the expected id responds."""
         self.status = {}
         with suppress(CommandFailed):
@@ -103,7 +103,7 @@ class Node(ABC):
         """Apply the pending changes, restarting the node if needed."""
 
     @abstractmethod
-    def give_up(self) -> None:
+    def show_log_and_roll_back(self) -> None:
         """Print the log of a node that failed to become healthy, and roll back its changes if possible."""
 
 
@@ -121,14 +121,14 @@ class Rollout:
         self._name = name
         self._nodes = nodes
         self._former = former
-        self._begun: set[str] = set()
+        self._ids_with_update_started: set[str] = set()
         self.removed: dict[str, str] = {}
         """The address of each member that this run has removed. A node may list it a moment longer."""
 
     @property
     def members(self) -> dict[str, dict[str, Any]]:
         """The members by id, as last reported by the most up-to-date node; empty if no node responded."""
-        return {each["node_id"]: each for each in self._best.status.get("members", ())}
+        return {each["node_id"]: each for each in self._most_current_node.status.get("members", ())}
 
     @property
     def admitted(self) -> list[str]:
@@ -163,7 +163,7 @@ class Rollout:
         return [node for node in self._nodes if node.changes and not node.obstacle]
 
     @property
-    def _joining(self) -> list[Node]:
+    def _nodes_to_add(self) -> list[Node]:
         """The new nodes to add. Voters come first, so that they do not wait for an observer's snapshot transfer."""
         new = [node for node in self._nodes if node.may_join and not node.obstacle and node.id not in self.admitted]
         return sorted(new, key=lambda node: bool(node.observes))
@@ -177,7 +177,7 @@ class Rollout:
         return [("demote" if node.observes else "promote", node.id) for node in due]
 
     @property
-    def _best(self) -> Node:
+    def _most_current_node(self) -> Node:
         def rank(node: Node) -> tuple[bool, bool, int]:
             status = node.status
             return bool(status.get("ready")), status.get("role") == "leader", status.get("applied_index", -1)
@@ -185,41 +185,44 @@ class Rollout:
         return max(self._nodes, key=rank)
 
     def confirm(self, *, dry_run: bool, yes: bool) -> bool:
-        """Show the plan, and return whether to carry it out. Raises ConfigError if the operator declines."""
-        unknown = sorted(self.members.keys() - {*self._former, *(node.id for node in self._nodes)})
-        if unknown:
-            say(f"{', '.join(unknown)}: in the cluster but not in the folder; left unchanged")
-
-        for node in self._nodes:
-            verb = "update"
-            if node.needs_start:
-                verb = "restart" if node.running else "start"
-            say(f"{node.id} on {node.place}: {node.obstacle or (verb if node.changes else 'up to date')}")
-            say("" if node.obstacle else "\n".join(node.changes), "  ")
-
-        steps = [
-            *(f"admit {node.id} as an observer" if node.observes else f"admit {node.id}" for node in self._joining),
-            *map(" ".join, self._role_changes),
-            *(f"remove {each}" for each in self._removable),
-        ]
-        kept = [each for each in self.leaving if each not in self._removable]
-        say("\n".join([*steps, *(f"keep {each} until a new node takes its place" for each in kept)]))
-
+        """Show the plan, and return whether there is something to carry out. Raises ConfigError if it is declined."""
+        has_membership_steps = self._show_plan()
         is_outage = self._causes_outage()
         if is_outage:
             say("OUTAGE: too few members are left to serve while a node restarts.")
-        if dry_run or not (self.changing or steps):
+        if dry_run or not (self.changing or has_membership_steps):
             return False
 
+        # An outage needs the cluster's name typed. `confirm_by_name` also handles --yes, and a missing terminal.
         if is_outage or yes or not sys.stdin.isatty():
             confirm_by_name(self._name, yes=yes)
         elif not typer.confirm("Go ahead?", err=True):
             raise ConfigError("the deployment was not confirmed; nothing was changed")
         return True
 
+    def _show_plan(self) -> bool:
+        """Print what will happen to each node and to the membership. Return whether the membership will change."""
+        unknown = sorted(self.members.keys() - {*self._former, *(node.id for node in self._nodes)})
+        if unknown:
+            say(f"{', '.join(unknown)}: in the cluster but not in the folder; left unchanged")
+
+        for node in self._nodes:
+            say(f"{node.id} on {node.place}: {node.obstacle or _name_action(node)}")
+            if not node.obstacle:
+                say("\n".join(node.changes), "  ")
+
+        steps = [
+            f"admit {node.id} as an observer" if node.observes else f"admit {node.id}" for node in self._nodes_to_add
+        ]
+        steps += [f"{verb} {node_id}" for verb, node_id in self._role_changes]
+        steps += [f"remove {node_id}" for node_id in self._removable]
+        kept = [node_id for node_id in self.leaving if node_id not in self._removable]
+        say("\n".join([*steps, *(f"keep {node_id} until a new node takes its place" for node_id in kept)]))
+        return bool(steps)
+
     def _causes_outage(self) -> bool:
         """Return whether the plan restarts a voter of a cluster that has no voter to spare."""
-        voting = {*self.voters, *(node.id for node in self._joining)} - {*self._removable}
+        voting = {*self.voters, *(node.id for node in self._nodes_to_add)} - {*self._removable}
         voting |= {node.id for node in self._nodes if node.observes is False and node.id in self.observers}
         voting -= {node.id for node in self._nodes if node.observes}
         if len(voting) >= 3:
@@ -236,53 +239,61 @@ class Rollout:
         for node in self.changing:
             if not node.needs_start:
                 self._apply(node)
-            elif not node.running and node.ask().get("ready"):  # it has returned since the plan
+            elif not node.running and node.refresh_status().get("ready"):
+                # The node has come back since the plan was made, so it now counts towards the quorum.
                 node.running = node.id
+        self._start_nodes_outside_quorum()
 
-        # These nodes do not contribute to quorum now, and may need each other to become healthy.
-        outside_quorum = [node for node in self.changing if not node.running or not self._is_member(node)]
-        if not outside_quorum and all(node.status for node in self._nodes) and not self._await_leader():
-            outside_quorum = self.changing  # all nodes run, but cannot connect with their current files
+        for node in self._nodes_to_add:
+            self._add_to_cluster(node)
+        for verb, node_id in self._role_changes:
+            self._run_members_command(verb, node_id)
+            self._await_leader()
+        self._remove_leaving()
 
-        for node in outside_quorum:
+        self._restart_one_at_a_time()
+
+    def _start_nodes_outside_quorum(self) -> None:
+        """Update all nodes at once that the quorum does not count on. They may need each other to become ready."""
+        nodes = [node for node in self.changing if not node.running or not self._is_member(node)]
+        do_all_respond = all(node.status for node in self._nodes)
+        if not nodes and do_all_respond and not self._await_leader():
+            # All nodes run, but cannot connect with their current files. So there is no quorum to protect.
+            nodes = self.changing
+
+        for node in nodes:
             self._apply(node)
-        for node in outside_quorum:
+        for node in nodes:
+            # A new node is not ready before it is added, and a cut-off observer must not stop the deployment.
             if not (node.may_join or node.id in self.observers):
                 self._verify_started(node)
 
-        for node in self._joining:
-            self._admit(node)
-        for words in self._role_changes:
-            self._members(*words)
-            self._await_leader()
-
-        self._remove_leaving()
-
-        # Restart the remaining nodes one at a time: those that are not ready first, and the leader last.
-        while left := self.changing:
-            on_all(Node.ask, self._nodes)
-            node = min(left, key=lambda each: (bool(each.status.get("ready")), each.status.get("role") == "leader"))
+    def _restart_one_at_a_time(self) -> None:
+        """Restart the remaining changed nodes: those that are not ready first, and the leader last."""
+        while remaining := self.changing:
+            run_in_parallel(Node.refresh_status, self._nodes)
+            node = min(
+                remaining, key=lambda each: (bool(each.status.get("ready")), each.status.get("role") == "leader")
+            )
             earlier_findings = {each["check"] for each in node.status.get("findings", ())}
-            is_cut_off = node.id in self.observers and not node.status.get("ready")
+            is_cut_off_observer = node.id in self.observers and not node.status.get("ready")
             self._await_majority(node)
             self._apply(node)
-            if not is_cut_off:
+            if not is_cut_off_observer:
                 self._verify_started(node, [check for check in _FAILURES if check not in earlier_findings])
 
     def _describe_interruption(self) -> str:
-        """Describe the state in which an interruption leaves each node."""
+        """Return the message for an operator who has interrupted the rollout: how far each node has got."""
         lines = ["Interrupted. Run the same command again to finish."]
-        for node in self._nodes:
-            if node.id not in self._begun:
-                state = "not changed" if node.changes or node.obstacle else "up to date"
-            elif node.changes:
-                state = "its update was in progress; once started, it continues on the host"
-            else:
-                state = "updated"
-            lines.append(f"  {node.id} on {node.place}: {state}")
+        lines += [f"  {node.id} on {node.place}: {self._describe_progress(node)}" for node in self._nodes]
+        lines += [f"  {node.id} may not be a member yet" for node in self._nodes_to_add]
+        lines += [f"  {node_id} may still be a member" for node_id in self.leaving]
+        return "\n".join(lines)
 
-        lines += [f"  {node.id} may not be a member yet" for node in self._joining]
-        return "\n".join([*lines, *(f"  {node_id} may still be a member" for node_id in self.leaving)])
+    def _describe_progress(self, node: Node) -> str:
+        if node.id not in self._ids_with_update_started:
+            return "not changed" if node.changes or node.obstacle else "up to date"
+        return "its update was in progress; once started, it continues on the host" if node.changes else "updated"
 
     @contextmanager
     def reporting_interruption(self) -> Iterator[None]:
@@ -292,51 +303,60 @@ class Rollout:
             raise Interrupted(self._describe_interruption()) from None
 
     def finish(self) -> None:
-        """Raise RaftkvError unless all nodes are up to date and ready. Unavailable observers are only reported."""
+        """Raise RaftkvError unless all nodes are up to date and ready. Observers (non-voters) are only reported."""
         observers = [node for node in self._nodes if node.id in self.observers]
         others = [node for node in self._nodes if node not in observers]
-        left = [f"{node.id}: {node.obstacle}" for node in others if node.obstacle]
-        if left:
-            raise RaftkvError(f"the deployment is incomplete; not deployed to {'. '.join(left)}")
+        skipped = [f"{node.id}: {node.obstacle}" for node in others if node.obstacle]
+        if skipped:
+            raise RaftkvError(f"the deployment is incomplete; not deployed to {'. '.join(skipped)}")
 
         for node in others:
             if not (node.status.get("ready") or self._await_ready(node)):
                 raise RaftkvError(f"{node.id} is deployed, but {node.describe_trouble()}; see `raftkv doctor`")
-
         for node in observers:
-            if node.obstacle:
-                say(f"the observer {node.id} keeps its files and secrets until a later deployment: {node.obstacle}")
-            elif not (node.status.get("ready") or (node.id in self._begun and self._await_ready(node))):
-                say(f"the observer {node.id} is deployed, but {node.describe_trouble()}")
+            self._report_observer(node)
 
-        behind = ", ".join(node.id for node in observers if node.obstacle)
-        say(f"{self._name} is up to date{f', except for {behind}' if behind else ''}")
+        skipped_observers = ", ".join(node.id for node in observers if node.obstacle)
+        exception = f", except for {skipped_observers}" if skipped_observers else ""
+        say(f"{self._name} is up to date{exception}")
 
-    def _admit(self, node: Node) -> None:
+    def _report_observer(self, node: Node) -> None:
+        """Say so if an observer was skipped or is not ready. Only one that this run has changed is waited for."""
+        if node.obstacle:
+            say(f"the observer {node.id} keeps its files and secrets until a later deployment: {node.obstacle}")
+        elif not (node.status.get("ready") or (node.id in self._ids_with_update_started and self._await_ready(node))):
+            say(f"the observer {node.id} is deployed, but {node.describe_trouble()}")
+
+    def _add_to_cluster(self, node: Node) -> None:
         """Add a new node to the cluster, in place of a leaving member if there is one."""
         if not self._await_leader():
             raise RaftkvError(f"{node.id} cannot be added, as the cluster has no leader; see `raftkv doctor`")
-        if node.id in self.admitted:  # the member list was unavailable until now
+        if node.id in self.admitted:
+            # It was a member all along, but there was no list of members when the plan was made.
             return
 
-        if node.changes:  # the member that it replaces still runs there
-            self._await_majority(node, needs_rest=True)
+        if node.changes:
+            # The new node has not started yet, because the member that it replaces still runs on the same host.
+            self._await_majority(node, needs_full_majority=True)
             self._apply(node)
+        wait_until(lambda: [node.refresh_status()], lambda: bool(node.status))
 
-        wait_until(lambda: [node.ask()], lambda: bool(node.status))
-
-        # Prefer to replace the leaving member at the same address, and then one with the same role.
-        replaceable = [each for each in self.leaving if self.members[each]["address"] == node.address]
-        replaceable += [each for each in self.leaving if (each in self.observers) == bool(node.observes)]
-        if replaceable:
-            self._remove_member("replace", replaceable[0], node.id, node.address)
+        predecessor = self._find_member_to_replace(node)
+        if predecessor:
+            self._remove_member("replace", predecessor, node.id, node.address)
         elif node.observes:
-            self._members("add", "--observer", node.id, node.address)
+            self._run_members_command("add", "--observer", node.id, node.address)
         else:
-            self._members("add", node.id, node.address)
+            self._run_members_command("add", node.id, node.address)
 
         self._await_leader()
         self._verify_started(node)
+
+    def _find_member_to_replace(self, node: Node) -> str | None:
+        """Return the leaving member at the new node's address, or else one with the same role, or None."""
+        candidates = [each for each in self.leaving if self.members[each]["address"] == node.address]
+        candidates += [each for each in self.leaving if (each in self.observers) == bool(node.observes)]
+        return candidates[0] if candidates else None
 
     def _remove_leaving(self) -> None:
         for node_id in self._removable:
@@ -345,7 +365,7 @@ class Rollout:
 
     def _remove_member(self, command: str, node_id: str, *successor: str) -> None:
         address = self.members[node_id]["address"]
-        self._members(command, node_id, *successor)
+        self._run_members_command(command, node_id, *successor)
         self.removed[node_id] = address
 
     def _is_member(self, node: Node) -> bool:
@@ -356,12 +376,12 @@ class Rollout:
         """
         return node.running in self.admitted or (not self.admitted and node.running == node.id)
 
-    def _members(self, *words: str) -> None:
-        say(self._best.raftkv("members", *words).decode())
+    def _run_members_command(self, *words: str) -> None:
+        say(self._most_current_node.raftkv("members", *words).decode())
 
     def _apply(self, node: Node) -> None:
         say(f"{node.id}: {'starting' if node.needs_start else 'updating'}")
-        self._begun.add(node.id)
+        self._ids_with_update_started.add(node.id)
         try:
             node.apply()
         except CommandFailed as error:
@@ -369,23 +389,23 @@ class Rollout:
             raise RaftkvError(f"{node.id} failed, so the deployment stops; remove the cause, and repeat it") from None
         node.changes = []
 
-    def _await_majority(self, node: Node, *, needs_rest: bool = False) -> None:
+    def _await_majority(self, node: Node, *, needs_full_majority: bool = False) -> None:
         """Before stopping `node`, wait until the other voters form a healthy quorum. Raises RaftkvError if not.
 
         With one or two members, the plan has already warned of an outage, so it is enough that all others are ready,
-        unless `needs_rest` demands a majority all the same.
+        unless `needs_full_majority` demands a majority all the same.
         """
         if node.running in self.observers:
             return
         voters = self.voters
         others = [each for each in self._nodes if each.id in voters and each is not node]
-        needed = len(voters) // 2 + 1 if needs_rest or len(voters) > 2 else len(voters) - 1
+        needed = len(voters) // 2 + 1 if needs_full_majority or len(voters) > 2 else len(voters) - 1
 
         def is_healthy() -> bool:
             return bool(voters) and sum(bool(each.status.get("ready")) for each in others) >= needed
 
         is_possible = sum(bool(each.status) or not each.obstacle for each in others) >= needed
-        if not (is_possible and wait_until(lambda: on_all(Node.ask, others), is_healthy)):
+        if not (is_possible and wait_until(lambda: run_in_parallel(Node.refresh_status, others), is_healthy)):
             reasons = [
                 f"; {each.id}: {each.obstacle or each.describe_trouble()}"
                 for each in others
@@ -398,11 +418,12 @@ class Rollout:
 
     def _await_leader(self) -> bool:
         return wait_until(
-            lambda: on_all(Node.ask, self._nodes), lambda: any(n.status.get("leader") for n in self._nodes)
+            lambda: run_in_parallel(Node.refresh_status, self._nodes),
+            lambda: any(n.status.get("leader") for n in self._nodes),
         )
 
     def _await_ready(self, node: Node) -> bool:
-        return wait_until(lambda: [node.ask()], lambda: bool(node.status.get("ready")))
+        return wait_until(lambda: [node.refresh_status()], lambda: bool(node.status.get("ready")))
 
     def _verify_started(self, node: Node, failures: Sequence[str] = ()) -> None:
         """Wait until a started node is ready.
@@ -417,10 +438,20 @@ class Rollout:
             trouble = node.describe_trouble()
 
         if trouble:
-            if node.running == node.id or not node.status:  # a repaired node may only lack its peers
-                node.give_up()
+            # A node that was down before, and responds now, keeps its changes. It may only lack its peers.
+            if node.running == node.id or not node.status:
+                node.show_log_and_roll_back()
             raise RaftkvError(f"{node.id} failed, so the deployment stops: {trouble}")
         say(f"{node.id}: ready")
+
+
+def _name_action(node: Node) -> str:
+    """Return what the deployment will do with a node, for the plan."""
+    if not node.changes:
+        return "up to date"
+    if not node.needs_start:
+        return "update"
+    return "restart" if node.running else "start"
 
 
 def wait_until(ask: Callable[[], list[dict[str, Any]]], is_done: Callable[[], bool]) -> bool:

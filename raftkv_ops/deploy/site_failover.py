@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_ops.deploy.host import Host
 from raftkv_ops.deploy.machines import inspect_host, make_hosts, retire
-from raftkv_ops.deploy.rollout import CommandFailed, on_all, say, wait_until
+from raftkv_ops.deploy.rollout import CommandFailed, run_in_parallel, say, wait_until
 from raftkv_ops.deploy.site_failover_source import (
     Choice,
     Progress,
@@ -50,68 +50,104 @@ Nothing can stop a site that is only cut off. Make sure that it is down, or that
 
 
 def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, yes: bool) -> None:
-    """Recover one node of `zone` as the only voter, and rewrite the cluster folder to add the zone's other hosts.
+    """Fail over to a standby `zone` after the voters elsewhere are lost. Raises RaftkvError.
 
-    Raises RaftkvError.
+    The zone's node with the newest data becomes the only voter of a new cluster, and the cluster's folder is
+    rewritten so that the next deployment adds the zone's other hosts. An interrupted run can be repeated.
     """
     draft = Draft(cluster)
     Machines(cluster).update(draft)
     hosts, login = make_hosts(draft, user)
-    zone_hosts = [host for host in hosts if zone_of(draft, host.id) == zone]
-    if not (zone and zone_hosts):
-        zones = sorted({zone_of(draft, host.id) for host in hosts} - {""})
-        raise ConfigError(f"no node has node.zone = {zone!r}; the zones are: {', '.join(zones) or 'none'}")
+    zone_hosts = _select_zone(draft, hosts, zone)
 
-    with ExitStack() as stack:
+    with ExitStack() as connections:
         for host in hosts:
-            stack.enter_context(closing(host.ssh))
-        asked_s = time.time()  # dead hosts keep the next line waiting long after live hosts have responded
-        on_all(lambda host: _lock_and_inspect(draft, host), hosts)
-        reached = [host for host in zone_hosts if not host.obstacle]
-        if 2 * len(reached) <= len(zone_hosts):
-            lost = "; ".join(f"{host.id}: {host.obstacle}" for host in zone_hosts if host.obstacle)
-            raise ConfigError(
-                f"nothing was changed: --take-over must reach most hosts of zone {zone}. Forget those that are lost "
-                f"for good with `raftkv init {cluster.argument('')} --remove HOST`. {lost}"
-            )
+            connections.enter_context(closing(host.ssh))
+        # The time is taken first, because dead hosts delay the inspection long after live hosts have responded.
+        inspected_at = time.time()
+        run_in_parallel(lambda host: _lock_and_inspect(draft, host), hosts)
+        reached = _require_most_hosts(cluster, zone, zone_hosts)
 
         records = _read_records(cluster, zone_hosts, reached)
-        is_only_this_zone = zone_hosts == hosts and cluster.choices.observers == []
-        progress, choice = find_progress(
-            records,
-            kept_nodes={*cluster.current} if is_only_this_zone else set(),
-            epochs_with_leader={host.status["history_id"] for host in reached if host.status.get("leader")},
-            recovered=_find_recovered(cluster, reached),
-        )
+        progress, choice = _find_earlier_attempt(cluster, records, reached, is_only_zone=zone_hosts == hosts)
         if choice:
             say(f"{zone} has begun to take over with the data of {choice.node_id}; this finishes it")
         else:
             _refuse_live_cluster(cluster, hosts, reached)
-            _show_plan(zone, hosts, zone_hosts, asked_s)
-
+            _show_plan(zone, hosts, zone_hosts, inspected_at)
         say(_WARNING)
-        authority = None
-        if progress is not Progress.FOLDER_REWRITTEN:
-            authority = trusted_authority(cluster, None, None)
-            check_authority(cluster, authority)
 
+        is_folder_rewritten = progress is Progress.FOLDER_REWRITTEN
+        # The new nodes need certificates, so a missing CA must be noticed before anything is changed.
+        authority = None if is_folder_rewritten else _load_authority(cluster)
         if dry_run:
             return
         confirm_by_name(cluster.choices.name, yes=yes)
-        if not choice:
-            # the confirmation prompt may have taken long
-            on_all(Host.ask, [host for host in hosts if not host.obstacle])
-            _refuse_live_cluster(cluster, hosts, reached)
-            choice = _stop_and_choose(cluster, reached, records)
-            _host_of(choice, reached)  # raises before anything is recorded
+        if choice is None:
+            choice = _make_choice(cluster, hosts, reached, records)
 
-        on_all(lambda host: _record_choice(cluster, host, choice), reached)
+        run_in_parallel(lambda host: _record_choice(cluster, host, choice), reached)
         if authority:
             _rewrite_folder(cluster, authority, zone, zone_hosts, choice.node_id)
-        _recover(cluster, _host_of(choice, reached), choice.epoch, is_repeat=progress is Progress.FOLDER_REWRITTEN)
+        _recover(cluster, _host_of(choice, reached), choice.epoch, is_repeat=is_folder_rewritten)
 
+    _retire_reachable(cluster, [host for host in hosts if host not in zone_hosts], login)
+
+
+def _select_zone(draft: Draft, hosts: Sequence[Host], zone: str) -> list[Host]:
+    """Return the hosts of a zone. Raises ConfigError if it has none."""
+    zone_hosts = [host for host in hosts if zone_of(draft, host.id) == zone]
+    if not (zone and zone_hosts):
+        zones = sorted({zone_of(draft, host.id) for host in hosts} - {""})
+        raise ConfigError(f"no node has node.zone = {zone!r}; the zones are: {', '.join(zones) or 'none'}")
+    return zone_hosts
+
+
+def _require_most_hosts(cluster: Cluster, zone: str, zone_hosts: Sequence[Host]) -> list[Host]:
+    """Return the zone's hosts that were reached. Raises ConfigError unless they are a majority."""
+    reached = [host for host in zone_hosts if not host.obstacle]
+    if 2 * len(reached) <= len(zone_hosts):
+        lost = "; ".join(f"{host.id}: {host.obstacle}" for host in zone_hosts if host.obstacle)
+        raise ConfigError(
+            f"nothing was changed: --take-over must reach most hosts of zone {zone}. Forget those that are lost "
+            f"for good with `raftkv init {cluster.argument('')} --remove HOST`. {lost}"
+        )
+    return reached
+
+
+def _find_earlier_attempt(
+    cluster: Cluster, records: Records, reached: Sequence[Host], *, is_only_zone: bool
+) -> tuple[Progress, Choice | None]:
+    """Return how far an earlier failover got, and which node it chose. `is_only_zone`: the folder has no other."""
+    has_only_voters_of_zone = is_only_zone and cluster.choices.observers == []
+    return find_progress(
+        records,
+        kept_nodes={*cluster.current} if has_only_voters_of_zone else set(),
+        epochs_with_leader={host.status["history_id"] for host in reached if host.status.get("leader")},
+        recovered=_find_recovered(cluster, reached),
+    )
+
+
+def _load_authority(cluster: Cluster) -> Authority:
+    authority = trusted_authority(cluster, None, None)
+    check_authority(cluster, authority)
+    return authority
+
+
+def _make_choice(cluster: Cluster, hosts: Sequence[Host], reached: Sequence[Host], records: Records) -> Choice:
+    """Check once more that the old cluster is down, then stop the zone's nodes, and choose the one to recover."""
+    # The confirmation may have taken long.
+    run_in_parallel(Host.refresh_status, [host for host in hosts if not host.obstacle])
+    _refuse_live_cluster(cluster, hosts, reached)
+    choice = _stop_and_choose(cluster, reached, records)
+    # If the chosen node is unreachable, this raises before anything is recorded.
+    _host_of(choice, reached)
+    return choice
+
+
+def _retire_reachable(cluster: Cluster, hosts: Sequence[Host], login: str) -> None:
     for host in hosts:
-        if host not in zone_hosts and not host.obstacle:
+        if not host.obstacle:
             retire(cluster, host.id, Ssh(host.place, login))
 
 
@@ -124,9 +160,9 @@ def _lock_and_inspect(draft: Draft, host: Host) -> None:
         host.obstacle = f"it cannot be reached or read as root ({error})"
 
 
-def _read_records(cluster: Cluster, inside: Sequence[Host], reached: Sequence[Host]) -> Records:
-    choices = on_all(lambda host: _read_choice(cluster, host), reached)
-    return Records([*filter(None, choices)], hosts=len(inside), hosts_away=len(inside) - len(reached))
+def _read_records(cluster: Cluster, zone_hosts: Sequence[Host], reached: Sequence[Host]) -> Records:
+    choices = run_in_parallel(lambda host: _read_choice(cluster, host), reached)
+    return Records([*filter(None, choices)], hosts=len(zone_hosts), hosts_away=len(zone_hosts) - len(reached))
 
 
 def _find_recovered(cluster: Cluster, hosts: Sequence[Host]) -> list[Choice]:
@@ -157,40 +193,42 @@ def _refuse_live_cluster(cluster: Cluster, hosts: Sequence[Host], reached: Seque
         )
 
 
-def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host], asked_s: float) -> None:
-    """Print what becomes of each host, and up to which revision and time the zone has the writes."""
+def _show_plan(zone: str, hosts: Sequence[Host], zone_hosts: Sequence[Host], inspected_at: float) -> None:
+    """Print what a failover to `zone` does with each host, and up to which revision and time it has the writes."""
     for host in hosts:
-        plan = "becomes a voter of a new cluster" if host in inside else "is abandoned"
-        say(f"{host.id} on {host.place}: {plan}{f'; {host.obstacle}' if host.obstacle else ''}")
+        plan = "becomes a voter of a new cluster" if host in zone_hosts else "is abandoned"
+        obstacle = f"; {host.obstacle}" if host.obstacle else ""
+        say(f"{host.id} on {host.place}: {plan}{obstacle}")
 
-    answers = [host.status for host in inside if host.status]
-    if answers:
-        reach = f"revision {max(each['revision'] for each in answers)}"
-        behind_s = [each["behind_s"] for each in answers if each["behind_s"] is not None]
-        if behind_s:
-            moment = time.gmtime(asked_s - min(behind_s))
-            reach += f", and all that were acknowledged before {time.strftime('%Y-%m-%d %H:%M:%S UTC', moment)}"
-        say(f"{zone} has the writes up to {reach}.")
+    statuses = [host.status for host in zone_hosts if host.status]
+    if not statuses:
+        return
+    extent = f"revision {max(status['revision'] for status in statuses)}"
+    lags_s = [status["behind_s"] for status in statuses if status["behind_s"] is not None]
+    if lags_s:
+        complete_until = time.gmtime(inspected_at - min(lags_s))
+        extent += f", and all that were acknowledged before {time.strftime('%Y-%m-%d %H:%M:%S UTC', complete_until)}"
+    say(f"{zone} has the writes up to {extent}.")
 
 
 def _stop_and_choose(cluster: Cluster, reached: Sequence[Host], records: Records) -> Choice:
     """Stop the standby zone's reachable nodes, and choose the node whose data seeds the new cluster.
 
-    Raises RaftkvError if no choice is safe.
+    `records` are the choices of earlier attempts, which may have to be followed. Raises RaftkvError if none is safe.
     """
-    were_stopped = not any(host.status for host in reached)
-    nodes = [*filter(None, on_all(_stop_and_survey, reached))]
-    suspects = find_suspects(records, nodes)
-    recovered = _start_suspects(cluster, [host for host in reached if host.id in suspects], records)
-    verdict, choices = choose_data(records, nodes, recovered)
+    were_all_stopped = not any(host.status for host in reached)
+    nodes_with_data = [node for node in run_in_parallel(_stop_and_read_log_position, reached) if node]
+    possibly_recovered_ids = find_suspects(records, nodes_with_data)
+    recovered = _start_to_detect_recovery(
+        cluster, [host for host in reached if host.id in possibly_recovered_ids], records
+    )
+    verdict, choices = choose_data(records, nodes_with_data, recovered)
     if verdict is Verdict.RIVAL_CHOICES:
         raise ConfigError(
             f"earlier --take-over runs chose {' and '.join(each.node_id for each in choices)}, and one may already "
             "run a new cluster. Repeat this when all hosts of the zone can be reached, or forget those that are lost "
             "for good with `raftkv init --remove`"
         )
-    if verdict in (Verdict.EARLIER_CHOICE, Verdict.RECOVERED_ALONE):
-        return choices[0]
     if verdict is Verdict.NO_COMMON_EPOCH:
         raise RaftkvError(
             "the zone's nodes are stopped, with no data or with data of different clusters or restores; see `raftkv "
@@ -198,21 +236,22 @@ def _stop_and_choose(cluster: Cluster, reached: Sequence[Host], records: Records
         )
 
     [choice] = choices
-    if were_stopped:  # the voters may be out of this command's reach, or of the folder
-        _refuse_returned_voters(cluster, _host_of(choice, reached))
-
-    say(f"{choice.node_id} has the newest data")
+    if verdict is Verdict.NEWEST_LOG:
+        if were_all_stopped:
+            # No node of the zone has said whether it can reach the old voters, which this command may not see.
+            _refuse_returned_voters(cluster, _host_of(choice, reached))
+        say(f"{choice.node_id} has the newest data")
     return choice
 
 
-def _stop_and_survey(host: Host) -> StoppedNode | None:
+def _stop_and_read_log_position(host: Host) -> StoppedNode | None:
     """Stop a node, and return the id of its Raft log with the last term and index.
 
     Returns None if the node has no data, or cannot be read.
     """
     try:
         host.control("stop")
-        found = _survey(host)
+        found = _read_recovery_report(host)
     except CommandFailed as error:
         say(error, f"{host.id} is left out: ")
         return None
@@ -228,7 +267,7 @@ def _start_and_ask(host: Host) -> None:
     """
     with suppress(CommandFailed):
         host.control("start")
-        wait_until(lambda: [host.ask()], lambda: bool(host.status.get("members")))
+        wait_until(lambda: [host.refresh_status()], lambda: bool(host.status.get("members")))
 
 
 def _refuse_returned_voters(cluster: Cluster, host: Host) -> None:
@@ -241,13 +280,14 @@ def _refuse_returned_voters(cluster: Cluster, host: Host) -> None:
     host.control("stop")
 
 
-def _start_suspects(cluster: Cluster, hosts: Sequence[Host], records: Records) -> Choice | None:
+def _start_to_detect_recovery(cluster: Cluster, hosts: Sequence[Host], records: Records) -> Choice | None:
     """Start the stopped node on each host, to learn whether an earlier failover attempt already recovered it.
 
     If so, leaves that node running and returns the earlier attempt's recorded choice. Otherwise returns None.
     """
     for host in hosts:
-        if host.status:  # it was running, so `find_progress` has seen its status
+        if host.status:
+            # This node was running at the start, so it has already been checked.
             continue
         _start_and_ask(host)
         for choice in _find_recovered(cluster, [host]):
@@ -257,7 +297,7 @@ def _start_suspects(cluster: Cluster, hosts: Sequence[Host], records: Records) -
     return None
 
 
-def _survey(host: Host) -> dict[str, Any] | None:
+def _read_recovery_report(host: Host) -> dict[str, Any] | None:
     """Return a stopped node's `raftkv recover` report, or None if the command completed an interrupted recovery
     instead.
     """
@@ -286,9 +326,11 @@ def _host_of(choice: Choice, reached: Sequence[Host]) -> Host:
     )
 
 
-def _rewrite_folder(cluster: Cluster, authority: Authority, zone: str, inside: Sequence[Host], chosen: str) -> None:
+def _rewrite_folder(
+    cluster: Cluster, authority: Authority, zone: str, zone_hosts: Sequence[Host], chosen: str
+) -> None:
     """Keep only the chosen node in the cluster folder, and add a new node for each other host of the zone."""
-    others = [host.place for host in inside if host.id != chosen]
+    others = [host.place for host in zone_hosts if host.id != chosen]
     cluster.remove([node_id for node_id in cluster.hosts if node_id != chosen])
     cluster.choices = replace(cluster.choices, observers=[])
     written: Files = {}
@@ -297,17 +339,23 @@ def _rewrite_folder(cluster: Cluster, authority: Authority, zone: str, inside: S
     save(cluster, written | cluster.record_choices("URL") | cluster.record_hosts(), [*cluster.hosts])
 
 
-def _recover(cluster: Cluster, host: Host, epoch: str, *, is_repeat: bool) -> None:
-    """Make the chosen node a cluster of one, unless it has already left `epoch`, and wait until it is ready."""
-    if host.ask().get("history_id", epoch) == epoch:
+def _recover(cluster: Cluster, host: Host, old_epoch: str, *, is_repeat: bool) -> None:
+    """Make the chosen node a cluster of one, and wait until it is ready. An earlier attempt may have done so.
+
+    `old_epoch` identifies the cluster that is abandoned. A recovered node has another epoch.
+    """
+    # A node that does not respond may still be in the old cluster too.
+    may_be_in_old_cluster = host.refresh_status().get("history_id", old_epoch) == old_epoch
+    if may_be_in_old_cluster:
         host.control("stop")
-        found = _survey(host)
-        if found and found["history_id"] == epoch:
-            if is_repeat:  # the folder has forgotten the old site, so only this node can tell whether it is back
+        report = _read_recovery_report(host)
+        if report and report["history_id"] == old_epoch:
+            if is_repeat:
+                # The folder no longer lists the old site, so only this node can tell whether that site is back.
                 _refuse_returned_voters(cluster, host)
-            done = json.loads(host.recover("--json", "--force-new-cluster", "--yes"))
-            say(f"{host.id} bootstraps the new cluster with the writes up to revision {done['revision']}")
+            result = json.loads(host.recover("--json", "--force-new-cluster", "--yes"))
+            say(f"{host.id} bootstraps the new cluster with the writes up to revision {result['revision']}")
         host.control("start")
 
-    if not wait_until(lambda: [host.ask()], lambda: bool(host.status.get("ready"))):
+    if not wait_until(lambda: [host.refresh_status()], lambda: bool(host.status.get("ready"))):
         raise RaftkvError(f"{host.id} was recovered, but {host.describe_trouble()}; read its log, and repeat this")

@@ -65,16 +65,19 @@ class Progress(Enum):
 def find_progress(
     records: Records, kept_nodes: Set[str], epochs_with_leader: Set[str], recovered: Sequence[Choice]
 ) -> tuple[Progress, Choice | None]:
-    """Return how far an earlier failover attempt got, and its choice of the node to recover; None if not begun.
+    """Return how far an earlier failover to this zone got, and which node it chose to recover; None if not begun.
 
-    `kept_nodes` are the nodes in the cluster folder if that names only voters of this zone, and otherwise empty.
-    `recovered` are the nodes that run as a cluster of one, each with the id (epoch) of the cluster that it replaced.
+    A failover records its choice on the hosts, then drops the old site from the cluster's folder, and then recovers
+    the chosen node. An epoch identifies a cluster. `kept_nodes` are the folder's nodes if the old site is dropped,
+    and otherwise empty. `recovered` are the nodes that already run as a cluster of one.
     """
     for choice in records.most_common():
-        is_old_site_back = choice.epoch in epochs_with_leader
-        if choice.node_id in kept_nodes and not is_old_site_back and not records.rivals_of(choice):
+        is_folder_rewritten = choice.node_id in kept_nodes
+        is_old_cluster_back = choice.epoch in epochs_with_leader
+        if is_folder_rewritten and not is_old_cluster_back and not records.rivals_of(choice):
             return Progress.FOLDER_REWRITTEN, choice
     for choice in recovered:
+        # This folder still has the old site, so the failover was run from another admin's copy.
         if choice in records.choices:
             return Progress.RECOVERED_ELSEWHERE, choice
     return Progress.NOT_BEGUN, None
@@ -111,7 +114,7 @@ def find_suspects(records: Records, nodes: Sequence[StoppedNode]) -> set[str]:
 
     They must be started before `choose_data`, because only a running node tells whether it is the only member.
     """
-    if _find_binding(records, nodes).choices:
+    if _find_binding_choices(records, nodes).choices:
         return set()
     epochs = {node.epoch for node in nodes}
     suspects = set()
@@ -125,30 +128,29 @@ def find_suspects(records: Records, nodes: Sequence[StoppedNode]) -> set[str]:
 def choose_data(
     records: Records, nodes: Sequence[StoppedNode], recovered: Choice | None
 ) -> tuple[Verdict, list[Choice]]:
-    """Choose the stopped node whose data seeds the new cluster.
+    """Choose the stopped node whose data seeds the new cluster. Return why, with that choice or all competing ones.
 
-    Return the verdict with that choice, or with all competing choices.
-
-    `recovered` is the recorded choice whose node, one of `find_suspects`, has started as a cluster of one.
+    A node that an earlier attempt chose, and may already have recovered, comes first, or there could be two clusters.
+    `recovered` is an earlier choice that is known to be recovered.
     """
-    binding = _find_binding(records, nodes)
-    if binding.choices:
-        choice = binding.most_common()[0]
-        rivals = binding.rivals_of(choice)
+    possibly_recovered = _find_binding_choices(records, nodes)
+    if possibly_recovered.choices:
+        choice = possibly_recovered.most_common()[0]
+        rivals = possibly_recovered.rivals_of(choice)
         if rivals:
             return Verdict.RIVAL_CHOICES, [choice, *rivals]
         return Verdict.EARLIER_CHOICE, [choice]
-
     if recovered:
         return Verdict.RECOVERED_ALONE, [recovered]
-    if len({node.epoch for node in nodes}) != 1:
-        return Verdict.NO_COMMON_EPOCH, []
 
+    are_logs_of_one_cluster = len({node.epoch for node in nodes}) == 1
+    if not are_logs_of_one_cluster:
+        return Verdict.NO_COMMON_EPOCH, []
     newest = max(nodes, key=lambda node: (node.log_term, node.log_index))
     return Verdict.NEWEST_LOG, [Choice(newest.epoch, newest.node_id)]
 
 
-def _find_binding(records: Records, nodes: Sequence[StoppedNode]) -> Records:
+def _find_binding_choices(records: Records, nodes: Sequence[StoppedNode]) -> Records:
     """Return the choices of earlier failover attempts that must be honoured.
 
     A choice is binding if it abandons a cluster (epoch) that one of `nodes` belongs to, and the chosen node may

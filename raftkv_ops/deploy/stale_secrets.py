@@ -72,37 +72,40 @@ class SecretHistory:
                 self._versions |= _decode(lines, f"a host's copy of {_RECORD}")
 
     def admit(self, live: Mapping[str, Files], wanted: Mapping[str, Files], reinstated: Collection[str]) -> None:
-        """Record each node's `wanted` secret files as the newest versions.
+        """Record the `wanted` secret files as the newest versions. Like the `live` ones, they are keyed by node id.
 
         Raises ConfigError if a file would replace a newer version, unless its name is in `reinstated`.
         """
-        # First record the files that are on the hosts now, unless the history already has them.
+        self._record_live_files(live)
+
+        stale_names = set()
+        newest_checksums = defaultdict[str, set[str]](set)
+        for node_id, files in wanted.items():
+            for name, content in files.items():
+                entries = _entries_for(node_id, name)
+                is_outdated = any(self._is_older(entry, content) for entry in entries)
+                if name in reinstated or not is_outdated:
+                    for entry in entries:
+                        newest_checksums[entry] |= self._checksums(name, content)
+                elif content != live[node_id].get(name):
+                    # An outdated file is an error only if it would change the host.
+                    stale_names.add(name)
+        if stale_names:
+            raise self._stale_error(stale_names)
+
+        for entry, checksums in newest_checksums.items():
+            self._add_version(entry, checksums)
+
+    def _record_live_files(self, live: Mapping[str, Files]) -> None:
+        """Add the files that are on the hosts now to the history, if `raftkv deploy` did not install them."""
         for node_id, files in live.items():
             for name, content in files.items():
                 checksums = self._checksums(name, content)
-                if not checksums <= self._known(f"{node_id}/{name}"):
-                    self._add(f"{node_id}/{name}", checksums)  # not installed by `deploy`
-                if name != KEY and not self._known(name):
-                    self._add(name, checksums)
-
-        stale = set()
-        newest = defaultdict[str, set[str]](set)
-        for node_id, files in wanted.items():
-            for name, content in files.items():
-                scopes = [f"{node_id}/{name}"]
-                if name != KEY:
-                    scopes.append(name)
-                if name in reinstated or not any(self._is_older(each, content) for each in scopes):
-                    for each in scopes:
-                        newest[each] |= self._checksums(name, content)
-                elif content != live[node_id].get(name):
-                    stale.add(name)
-
-        if stale:
-            raise self._stale_error(stale)
-
-        for name, checksums in newest.items():
-            self._add(name, checksums)
+                if not checksums <= self._known_checksums(f"{node_id}/{name}"):
+                    self._add_version(f"{node_id}/{name}", checksums)
+                # Except for the nodes' private keys, a file also has one history for the whole cluster.
+                if name != KEY and not self._known_checksums(name):
+                    self._add_version(name, checksums)
 
     def _stale_error(self, stale: set[str]) -> ConfigError:
         renew = ""
@@ -127,10 +130,10 @@ class SecretHistory:
 
     def _is_older(self, name: str, content: bytes) -> bool:
         changed = self._checksums(name, content) - self._newest(name)
-        known = self._known(name)
+        known = self._known_checksums(name)
         return bool(changed & known) or bool(changed and known and not _lines(name, content))
 
-    def _add(self, name: str, checksums: set[str]) -> None:
+    def _add_version(self, name: str, checksums: set[str]) -> None:
         if checksums != self._newest(name):
             self._versions.add(_Version(self._number(name) + 1, name, tuple(sorted(checksums))))
 
@@ -138,9 +141,9 @@ class SecretHistory:
         return max((each.number for each in self._versions if each.name == name), default=0)
 
     def _newest(self, name: str) -> set[str]:
-        return self._known(name, self._number(name))
+        return self._known_checksums(name, self._number(name))
 
-    def _known(self, name: str, since: int = 0) -> set[str]:
+    def _known_checksums(self, name: str, since: int = 0) -> set[str]:
         versions = (each for each in self._versions if each.name == name and each.number >= since)
         return {checksum for each in versions for checksum in each.checksums}
 
@@ -153,6 +156,12 @@ class SecretHistory:
         is_list = _is_named_as_list(name) or not _DOCUMENT.match(content)
         parts = [repr(lines).encode(), *(line for line in lines if is_list and len(line) >= _LINE_BYTES_MIN)]
         return {_checksum(self._key, part) for part in parts}
+
+
+def _entries_for(node_id: str, name: str) -> list[str]:
+    """Return the names under which the history tracks a file: per node, and for all nodes unless each has its own."""
+    own_entry = f"{node_id}/{name}"
+    return [own_entry] if name == KEY else [own_entry, name]
 
 
 def _is_named_as_list(name: str) -> bool:

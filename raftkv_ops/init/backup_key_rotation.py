@@ -21,19 +21,21 @@ from raftkv_ops.init.staged_files import Draft
 __all__ = ["rotate_key"]
 
 _KEEP: Final = ("service", "backup", "keep")
+_DAY_S: Final = 86_400
+_REPRESENTABLE_DAYS_MAX: Final = 1_000_000
 
 
 def rotate_key(cluster: Cluster) -> None:
-    """Generate a new backup key, and retire the folder's old keys.
+    """Generate a new key for encrypting the backups, and retire the keys in the folder's key file.
 
-    Recipients whose private keys are elsewhere are kept.
+    Backups are encrypted for a list of public keys, the recipients. Those that are not in the key file stay.
     """
     if not cluster.choices.backup:
         raise ConfigError(f"the cluster in {cluster.folder} makes no backups; set them up with --backup ADDRESS")
 
     target = target_of(cluster)
     key_file = cluster.folder / BACKUP_KEY
-    private_key, recipient = cli_operations.make_key()
+    private_key, new_recipient = cli_operations.make_key()
     retired = cli_operations.public_keys(key_file) if key_file.exists() else []
     if cluster.choices.backup_recipient not in retired:
         raise ConfigError(
@@ -42,37 +44,42 @@ def rotate_key(cluster: Cluster) -> None:
             f"`raftkv init {cluster.argument('')} --backup {shlex.quote(cluster.choices.backup)}`"
         )
 
-    keys = key_file.read_bytes().rstrip() + b"\n\n" + private_key.encode()
+    private_keys = key_file.read_bytes().rstrip() + b"\n\n" + private_key.encode()
     draft = Draft(cluster)
-    target.update(draft)  # edits that all nodes have go into the shared file
-    listed = draft.options(CONFIGURATION).get(RECIPIENTS) or ()
-    dropped_recipients = [each for each in listed if each in retired and each != cluster.choices.backup_recipient]
-    draft.changes.update(replace_key(draft, recipient, retired))
-    cluster.choices = msgspec.structs.replace(cluster.choices, backup_recipient=recipient)
+    # This first moves edits that all nodes have, such as a list of recipients, into the shared configuration.
+    target.update(draft)
+    recipients = draft.options(CONFIGURATION).get(RECIPIENTS) or ()
+    dropped_recipients = [each for each in recipients if each in retired and each != cluster.choices.backup_recipient]
+    draft.changes.update(replace_key(draft, new_recipient, retired))
+    cluster.choices = msgspec.structs.replace(cluster.choices, backup_recipient=new_recipient)
     draft.changes.update(cluster.record_choices("BACKUP"))
     target.update(draft)
     check_recipients(draft)
+    needed_until = _find_end_of_retention(draft)
 
-    # The old key is needed for as long as any node's retention rules keep a backup.
-    retention_ages_s = []
-    for name, options in {str(cluster.folder / CONFIGURATION): draft.options(CONFIGURATION), **draft.nodes}.items():
-        try:
-            retention_ages_s += [rule.age_s for rule in parse_rules(str(options.get(_KEEP) or KEEP))]
-        except ValueError as error:
-            raise ConfigError(f"{name}: {error}") from None
-
-    retention_days = min(max(retention_ages_s) / 86_400 + 1, 1_000_000)  # the cap keeps the date representable
-    until = datetime.now(timezone.utc) + timedelta(days=retention_days)
-
-    # save the key before any file refers to it; follow symlinks, e.g. into a vault
-    write_file(key_file.resolve(), keys)
+    # The key is saved before any file refers to it. The key file may be a link, for example into a vault.
+    write_file(key_file.resolve(), private_keys)
     draft.save()
     typer.echo(f"Added a new key to the end of {key_file}; append it to every copy of that file.")
-    for each in dropped_recipients:
-        warn(f"{each} is no longer a recipient, as its key was in that file too; its owner needs a new one")
+    for recipient in dropped_recipients:
+        warn(f"{recipient} is no longer a recipient, as its key was in that file too; its owner needs a new one")
 
     typer.echo(
-        f"If the nodes get it today, the old key is needed until {until:%Y-%m-%d}, and for as long as "
+        f"If the nodes get it today, the old key is needed until {needed_until:%Y-%m-%d}, and for as long as "
         "`raftkv backups list` shows backups from before the change."
     )
     print_steps([*target.update_steps(), become_admin(cluster), "raftkv backups now", "raftkv backups verify"])
+
+
+def _find_end_of_retention(draft: Draft) -> datetime:
+    """Return until when any node's retention rules may keep a backup that is made today. Raises ConfigError."""
+    options_by_source = {str(draft.cluster.folder / CONFIGURATION): draft.options(CONFIGURATION), **draft.nodes}
+    ages_s = []
+    for source, options in options_by_source.items():
+        try:
+            ages_s += [rule.age_s for rule in parse_rules(str(options.get(_KEEP) or KEEP))]
+        except ValueError as error:
+            raise ConfigError(f"{source}: {error}") from None
+
+    days = min(max(ages_s) / _DAY_S + 1, _REPRESENTABLE_DAYS_MAX)
+    return datetime.now(timezone.utc) + timedelta(days=days)

@@ -43,92 +43,111 @@ def needs_new_key(draft: Draft, key_file: Path | None) -> bool:
 
     False if the folder has no key, or holds the key of another configured recipient.
     """
-    held = _keys_in(draft.cluster.folder / BACKUP_KEY)
-    present = draft.cluster.choices.backup_recipient
-    if not held or present in (*held, *_keys_in(key_file)):
+    keys_in_folder = _keys_in(draft.cluster.folder / BACKUP_KEY)
+    current_key = draft.cluster.choices.backup_recipient
+    if not keys_in_folder or current_key in (*keys_in_folder, *_keys_in(key_file)):
         return False
-    listed = draft.options(CONFIGURATION).get(RECIPIENTS) or ()
-    return not (present in listed and held[-1] in listed)
+    recipients = draft.options(CONFIGURATION).get(RECIPIENTS) or ()
+    holds_other_recipients_key = current_key in recipients and keys_in_folder[-1] in recipients
+    return not holds_other_recipients_key
 
 
 def set_target(draft: Draft, address: str, key_file: Path | None, credentials_file: Path | None) -> Files:
-    """Configure backups to `address`, and return the files to write.
-
-    A cluster that already has an encryption key keeps it. If its key file has lost that key, it switches to the
-    file's last key. A cluster without a key takes the last key of its key file or else of `key_file`, preferring keys
-    that are not retired. If there is neither file, a key is generated.
-    """
+    """Configure encrypted backups to `address`, and return the files to write. Raises ConfigError."""
     cluster = draft.cluster
-    own_key = draft.cluster.folder / BACKUP_KEY
     address = cli_operations.check_address(address)
     recipient = cluster.choices.backup_recipient
-    written = Files()
-    if not recipient and own_key.is_symlink() and not own_key.exists():
-        raise ConfigError(f"{own_key} links to a missing file; nothing was changed. Provide it, or remove the link")
-
-    existing_key_file = None
+    files = Files()
     if not recipient:
-        existing_key_file = own_key if own_key.exists() else key_file
-
-    if existing_key_file:
-        public_keys = cli_operations.public_keys(existing_key_file)
-        written[BACKUP_KEY] = cli_operations.read_secret(existing_key_file)
-        recipient = _choose_key(public_keys, _retired_keys(draft))
-    elif not recipient:
-        private_key, recipient = cli_operations.make_key()
-        written[BACKUP_KEY] = private_key.encode()
+        recipient, files[BACKUP_KEY] = _find_or_make_first_key(draft, key_file)
     elif needs_new_key(draft, key_file):
-        public_keys = cli_operations.public_keys(own_key)
-        if public_keys[-1] in _retired_keys(draft):
-            raise ConfigError(
-                f"{own_key} is from before a backup key rotation; nothing was changed. Get its newest copy. If that "
-                "is lost for good, append a key from `age-keygen`"
-            )
-        written |= replace_key(draft, public_keys[-1], [recipient])
-        recipient = public_keys[-1]
+        lost_recipient = recipient
+        recipient = _find_replacement_key(draft)
+        files |= replace_key(draft, recipient, [lost_recipient])
 
     cluster.choices = msgspec.structs.replace(cluster.choices, backup=address, backup_recipient=recipient)
     cluster.shared.pop(CREDENTIALS, None)
     if not cluster.choices.backup_folder:
-        source = credentials_file or cluster.folder / CREDENTIALS
-        is_new = not (credentials_file or source.exists())
-        content = (
-            cli_operations.credentials_template(address).encode() if is_new else cli_operations.read_secret(source)
-        )
-        if b"AGE-SECRET-KEY" in content:
-            raise ConfigError(f"{source} holds a private key, which must not be sent to hosts; pass it as --key-file")
-        written[CREDENTIALS] = cluster.shared[CREDENTIALS] = content
+        files[CREDENTIALS] = cluster.shared[CREDENTIALS] = _read_credentials(cluster, address, credentials_file)
+    return files
 
-    return written
+
+def _find_or_make_first_key(draft: Draft, key_file: Path | None) -> tuple[str, bytes]:
+    """Return the public key and the content of the key file, for a cluster that has no backup key yet.
+
+    The key comes from the folder's own key file, or else from `key_file`. Without either, a new one is generated.
+    """
+    own_key_file = draft.cluster.folder / BACKUP_KEY
+    if own_key_file.is_symlink() and not own_key_file.exists():
+        raise ConfigError(
+            f"{own_key_file} links to a missing file; nothing was changed. Provide it, or remove the link"
+        )
+
+    source = own_key_file if own_key_file.exists() else key_file
+    if source is None:
+        private_key, public_key = cli_operations.make_key()
+        return public_key, private_key.encode()
+    public_keys = cli_operations.public_keys(source)
+    content = cli_operations.read_secret(source)
+    return _choose_key(public_keys, _retired_keys(draft)), content
+
+
+def _find_replacement_key(draft: Draft) -> str:
+    """Return the last public key of the folder's key file, which has lost the current key. Raises ConfigError."""
+    own_key_file = draft.cluster.folder / BACKUP_KEY
+    last_key = cli_operations.public_keys(own_key_file)[-1]
+    if last_key in _retired_keys(draft):
+        raise ConfigError(
+            f"{own_key_file} is from before a backup key rotation; nothing was changed. Get its newest copy. If that "
+            "is lost for good, append a key from `age-keygen`"
+        )
+    return last_key
+
+
+def _read_credentials(cluster: Cluster, address: str, credentials_file: Path | None) -> bytes:
+    """Return the credentials for the backup target: those given, those in the folder, or a template to fill in."""
+    source = credentials_file or cluster.folder / CREDENTIALS
+    if credentials_file or source.exists():
+        content = cli_operations.read_secret(source)
+    else:
+        content = cli_operations.credentials_template(address).encode()
+    if b"AGE-SECRET-KEY" in content:
+        raise ConfigError(f"{source} holds a private key, which must not be sent to hosts; pass it as --key-file")
+    return content
 
 
 def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
-    """Rebuild the file of retired backup keys for a cluster that is restored from `source`.
+    """Rebuild the file that lists replaced backup keys, for a cluster that is restored from `source`.
 
-    The folder and the key file may be from before a rotation, and a former key may have been appended to read older
-    backups. Warns if archived backups hide a part of that history.
+    The folder may be from before a key rotation, so the backups themselves are asked which keys were replaced.
     """
     if not (source.address and source.key_file):
+        # A single backup file has no history of keys.
         return {}
-    known = [*cli_operations.public_keys(source.key_file), *filter(None, [draft.cluster.choices.backup_recipient])]
-    with suppress(ConfigError):  # the key file may be unreadable on purpose
-        known += _keys_in(draft.cluster.folder / BACKUP_KEY)
+    current_key = draft.cluster.choices.backup_recipient
+    known_keys = list(cli_operations.public_keys(source.key_file))
+    if current_key:
+        known_keys.append(current_key)
+    # The folder's key file may be unreadable on purpose.
+    with suppress(ConfigError):
+        known_keys += _keys_in(draft.cluster.folder / BACKUP_KEY)
 
-    history = cli_operations.find_key_history(source.address, known, source.credentials_file)
+    history = cli_operations.find_key_history(source.address, known_keys, source.credentials_file)
     if not history.is_complete:
         warn("some backups are archived, so the history of the backup keys is incomplete")
-        recipient = draft.cluster.choices.backup_recipient or _choose_key(known, history.replaced)
-        if recipient not in history.current:
+        future_key = current_key or _choose_key(known_keys, history.replaced)
+        if future_key not in history.current:
             warn(
-                f"the newest backup is not encrypted for {recipient}, so that key may have been replaced. Before a "
+                f"the newest backup is not encrypted for {future_key}, so that key may have been replaced. Before a "
                 f"restored cluster makes backups, run `raftkv init {draft.cluster.argument('')} --rotate-backup-key`"
             )
 
     return _retire(draft, history.replaced) if history.replaced else {}
 
 
-def _choose_key(held: list[str], retired: Collection[str]) -> str:
-    return ([each for each in held if each not in retired] or held)[-1]
+def _choose_key(keys: list[str], retired: Collection[str]) -> str:
+    """Return the last key that is not retired, or the last of all if every one is."""
+    return ([each for each in keys if each not in retired] or keys)[-1]
 
 
 def replace_key(draft: Draft, new: str, retired: Collection[str]) -> Files:
@@ -174,40 +193,42 @@ def check_key(cluster: Cluster, key_file: Path | None) -> None:
         )
 
 
-def print_key_advice(draft: Draft, former: str, key_file: Path | None) -> None:
-    """Print which key file decrypts the backups, and how to store it.
+def print_key_advice(draft: Draft, former_key: str, key_file: Path | None) -> None:
+    """Tell the user which file can decrypt the backups, or warn that they may become unreadable.
 
-    `draft` is already saved; `former` is the previous public key.
+    `former_key` is the public key from before this command, or "". `key_file` is the one that the user has passed.
     """
     cluster = draft.cluster
-    own_key = draft.cluster.folder / BACKUP_KEY
-    reader = next((file for file in (own_key, key_file) if _reads_uploads(file, draft)), None)
-    if cluster.choices.backup_recipient in _retired_keys(draft):
+    current_key = cluster.choices.backup_recipient
+    own_key_file = cluster.folder / BACKUP_KEY
+    decrypting_file = next((file for file in (own_key_file, key_file) if _can_decrypt_new_backups(file, draft)), None)
+    if current_key in _retired_keys(draft):
         warn(
-            f"the nodes would encrypt backups for {cluster.choices.backup_recipient}, which was replaced: the folder "
+            f"the nodes would encrypt backups for {current_key}, which was replaced: the folder "
             f"or its key is from before a rotation. Before you start them, run `raftkv init {cluster.argument('')} "
             f"--rotate-backup-key`. Replace no other copy of {BACKUP_KEY}: the newest backups need another key"
         )
-    elif reader is None:
+    elif decrypting_file is None:
         warn(
-            f"{own_key} is missing or cannot read what the nodes will upload; replace no other copy with it. Make "
-            "sure that somebody has the key of their `recipients`. If that is lost, append one from `age-keygen` to "
-            f"that file, and run `{_rerun_command(cluster)}`; any list of `recipients` that you wrote needs it too"
+            f"{own_key_file} is missing or cannot read what the nodes will upload; replace no other copy with it. "
+            "Make sure that somebody has the key of their `recipients`. If that is lost, append one from "
+            f"`age-keygen` to that file, and run `{_rerun_command(cluster)}`; any list of `recipients` that you "
+            "wrote needs it too"
         )
-    elif former not in ("", cluster.choices.backup_recipient):
+    elif former_key and former_key != current_key:
         warn(
-            f"{own_key} lacked the key {former}, so later backups get its last key instead. The kept backups need "
-            "the former key: append this file to every other copy, and replace none"
+            f"{own_key_file} lacked the key {former_key}, so later backups get its last key instead. The kept "
+            "backups need the former key: append this file to every other copy, and replace none"
         )
-    elif reader == own_key and not {*_keys_in(key_file)} <= {*_keys_in(own_key)}:
+    elif decrypting_file == own_key_file and set(_keys_in(key_file)) - set(_keys_in(own_key_file)):
         warn(
-            f"backups go to {cluster.choices.backup}, and {own_key} can read the later ones. It lacks a key of "
+            f"backups go to {cluster.choices.backup}, and {own_key_file} can read the later ones. It lacks a key of "
             f"{key_file}, which kept backups may need: keep a copy of both, and replace neither with the other"
         )
     else:
         typer.echo(
-            f"Backups go to {cluster.choices.backup}. Only {reader} can read them, and no host gets it: keep a copy "
-            "where it outlives this machine and the cluster, such as in a password manager."
+            f"Backups go to {cluster.choices.backup}. Only {decrypting_file} can read them, and no host gets it: "
+            "keep a copy where it outlives this machine and the cluster, such as in a password manager."
         )
 
 
@@ -228,10 +249,11 @@ def _keys_in(file: Path | None) -> list[str]:
     return cli_operations.public_keys(file) if file and file.exists() else []
 
 
-def _reads_uploads(file: Path | None, draft: Draft) -> bool:
+def _can_decrypt_new_backups(file: Path | None, draft: Draft) -> bool:
     try:
         held = {*_keys_in(file)}
-    except ConfigError:  # the key file may be unreadable on purpose
+    except ConfigError:
+        # The key file may be unreadable on purpose.
         return False
     return all(held.intersection(options.get(RECIPIENTS) or ()) for options in draft.nodes.values())
 

@@ -104,9 +104,9 @@ class Authority:
         passphrase: Callable[[], bytes] | None = None,
         remedy: str = "",
     ) -> Authority:
-        """Parse a CA from PEM data.
+        """Parse a certificate authority: its key, and the PEM chain from its own certificate up to a root.
 
-        The file names, and the `remedy` for a wrong key, are used only in error messages.
+        `chain_file`, `key_file` and the `remedy` for a wrong key are used only in the messages of ConfigError.
         """
         try:
             chain = x509.load_pem_x509_certificates(chain_pem)
@@ -118,7 +118,8 @@ class Authority:
             raise ConfigError(f"{key_file} is not the key of the first certificate in {chain_file}{remedy}")
 
         for length, certificate in enumerate(chain, 1):
-            if certificate.issuer == certificate.subject:  # the root ends the chain
+            is_root = certificate.issuer == certificate.subject
+            if is_root:
                 return cls(chain[:length], key)
 
         raise ConfigError(
@@ -176,7 +177,7 @@ class Authority:
         chain = b"".join(each.public_bytes(_PEM) for each in (certificate, *self.chain[:-1]))
 
         try:
-            _shake_hands(chain + key_pem, self.root)
+            _try_handshake(chain + key_pem, self.root)
         except ssl.SSLError as error:
             raise ConfigError(
                 f"peers would refuse a certificate of this CA for {hosts[0]}: "
@@ -229,8 +230,10 @@ def _read(path: Path) -> bytes:
 
 
 def _parse_key(pem: bytes, name: str, passphrase: Callable[[], bytes] | None, remedy: str = "") -> Key:
-    """Parse a PEM private key that can sign for TLS, calling `passphrase` if it is encrypted. Raises ConfigError."""
-    password = passphrase() if passphrase is not None and b"ENCRYPTED" in pem else None
+    """Parse a PEM private key that can sign for TLS. Raises ConfigError, which calls the key `name`."""
+    password = None
+    if passphrase is not None and b"ENCRYPTED" in pem:
+        password = passphrase()
     try:
         key = serialization.load_pem_private_key(pem, password)
     except (ValueError, TypeError, UnsupportedAlgorithm):
@@ -274,31 +277,35 @@ def _sign(builder: x509.CertificateBuilder, key: Key) -> x509.Certificate:
     return builder.sign(key, None if has_own_hash else hashes.SHA256())
 
 
-def _shake_hands(chain_and_key: bytes, root: bytes) -> None:
-    """Run a mutual TLS handshake in memory, with Python 3.13's strict checks.
-
-    Raises SSLError if either side rejects it.
+def _try_handshake(chain_and_key: bytes, root: bytes) -> None:
+    """Run a mutual TLS handshake in memory with one certificate on both sides. Raises SSLError if it is rejected.
 
     This detects problems in a user-supplied CA, such as its validity period, key usage or name constraints.
     """
     to_client = ssl.MemoryBIO()
     to_server = ssl.MemoryBIO()
-    ends = []
-    with tempfile.NamedTemporaryFile() as file:  # for its owner only; `ssl` reads keys only from files
+    # `ssl` reads keys only from files. Only its owner can read this one.
+    with tempfile.NamedTemporaryFile() as file:
         file.write(chain_and_key)
         file.flush()
-        for is_server in (False, True):
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname = False
-            context.verify_mode = ssl.CERT_REQUIRED
-            context.verify_flags |= ssl.VERIFY_X509_STRICT
-            context.load_verify_locations(cadata=root.decode())
-            context.load_cert_chain(file.name)
-            incoming, outgoing = (to_server, to_client) if is_server else (to_client, to_server)
-            ends.append(context.wrap_bio(incoming, outgoing, server_side=is_server))
+        client = _strict_context(ssl.PROTOCOL_TLS_CLIENT, file.name, root).wrap_bio(to_client, to_server)
+        server_context = _strict_context(ssl.PROTOCOL_TLS_SERVER, file.name, root)
+        server = server_context.wrap_bio(to_server, to_client, server_side=True)
 
-    while ends:
-        for end in list(ends):
+    unfinished = [client, server]
+    while unfinished:
+        for side in list(unfinished):
             with suppress(ssl.SSLWantReadError):
-                end.do_handshake()
-                ends.remove(end)
+                side.do_handshake()
+                unfinished.remove(side)
+
+
+def _strict_context(protocol: int, chain_and_key_file: str, root: bytes) -> ssl.SSLContext:
+    """Return a context that requires the peer's certificate, and checks it as strictly as Python 3.13 does."""
+    context = ssl.SSLContext(protocol)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    context.load_verify_locations(cadata=root.decode())
+    context.load_cert_chain(chain_and_key_file)
+    return context

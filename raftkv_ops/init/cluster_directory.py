@@ -135,39 +135,19 @@ class Cluster:
 
     @classmethod
     def read(cls, folder: Path) -> Cluster:
-        """Load a cluster folder. Raises ConfigError if `raftkv init` did not write it."""
-        if not (folder / CHOICES).is_file():
-            raise ConfigError(
-                f"{folder} has no {CHOICES}; pass the directory that `raftkv init` wrote, or create one with --hosts"
-            )
+        """Load a cluster's folder. Raises ConfigError if `raftkv init` did not write it, or if it is incomplete."""
+        choices = _read_choices(folder)
+        host_by_node = _read_hosts(folder)
+        cluster = cls(folder, choices, host_by_node, _read_shared_files(folder, choices))
+        # A removed node keeps an empty file, so that its id is never given out again.
+        cluster.remove([node_id for node_id, host in host_by_node.items() if not host])
 
-        try:
-            choices = msgspec.convert(File(folder / CHOICES).table, Choices)
-        except msgspec.ValidationError as error:
-            raise ConfigError(f"{folder / CHOICES}: {error}") from None
-
-        found = [path for path in (folder / _HOSTS).iterdir() if re.fullmatch(r"node\d+", path.name)]
-        hosts = {path.name: path.read_text().strip() for path in sorted(found, key=lambda path: _number(path.name))}
-        missing = [name for name in (SECRET_FILE, TOKEN) if not (folder / name).exists()]
-        if missing:
-            raise ConfigError(
-                f"{folder} lacks {' and '.join(missing)}, as secrets are not in git; copy the newest from another "
-                f"admin, or from {ETC} on a host"
-            )
-
-        shared = {name: (folder / name).read_bytes() for name in (ROOT, SECRET_FILE, TOKEN)}
-        if choices.backup and not choices.backup_folder:
-            shared[CREDENTIALS] = (folder / CREDENTIALS).read_bytes() if (folder / CREDENTIALS).exists() else b""
-
-        cluster = cls(folder, choices, hosts, shared)
-        cluster.remove([node_id for node_id, host in hosts.items() if not host])
-        extra = folder / _EXTRA_HOSTS
-        if extra.exists():
+        extra_hosts_file = folder / _EXTRA_HOSTS
+        if extra_hosts_file.exists():
             try:
-                cluster.add_extra_hosts(extra.read_text("utf-8", "replace").split())
+                cluster.add_extra_hosts(extra_hosts_file.read_text("utf-8", "replace").split())
             except ConfigError as error:
-                raise ConfigError(f"{extra}: {error}") from None
-
+                raise ConfigError(f"{extra_hosts_file}: {error}") from None
         return cluster
 
     @property
@@ -269,57 +249,54 @@ class Cluster:
     def configuration(
         self, node_id: str, members: Mapping[str, str], *, host: str, bind: str, data_dir: str, at: str = ""
     ) -> str:
-        """Return a node's raftkv.toml.
+        """Return the text of a node's raftkv.toml. The node listens on `bind`, and is reached at `host`.
 
-        `members` maps the initial members to their hosts, and is empty for a node that joins later. `at` is a
-        directory prefix for file names. That directory is read-only, so with `at` the audit log is stored beside the
-        data.
+        `members` maps the initial members to their hosts, and is empty for a node that joins later. `at` is the
+        directory of the node's secrets and certificates, if they are in a read-only one, as in a pod.
         """
         ports = self.choices.ports
         engine = self.choices.consensus
-
-        def listens(prefix: str, port: int) -> dict[str, str]:
-            advertised = {f"{prefix}advertise": address(host, port)} if bind != host else {}
-            return {f"{prefix}bind": address(bind, port), **advertised}
-
-        security_options = {
-            "access": "names",
-            "token_file": at + TOKEN,
-            "tls_cert_file": at + CHAIN,
-            "tls_key_file": at + KEY,
-        }
-        initial_members = (
-            {"members": {name: address(where, ports.raft) for name, where in members.items()}} if members else {}
-        )
-        bootstrap = {"bootstrap": True} if node_id == next(iter(members), None) else {}
-        management = {"management_bind": address(bind, ports.management)}
+        cluster_options: dict[str, Any] = {"name": self.choices.name, "id": self.choices.id}
+        if members:
+            cluster_options["members"] = {name: address(each, ports.raft) for name, each in members.items()}
+        node_options: dict[str, Any] = {"id": node_id, "data_dir": data_dir}
+        is_first_member = node_id == next(iter(members), None)
+        if is_first_member:
+            node_options["bootstrap"] = True
+        audit_file = f"{data_dir}.audit.jsonl" if at else "audit.jsonl"
 
         tables: dict[str, Mapping[str, Any]] = {
-            "cluster": {
-                "name": self.choices.name,
-                "id": self.choices.id,
-                **initial_members,
-                "secret_file": at + SECRET_FILE,
-            },
-            "node": {"id": node_id, "data_dir": data_dir, **bootstrap, **listens("raft_", ports.raft)},
-            "security": {
-                "audit_file": f"{data_dir}.audit.jsonl" if at else "audit.jsonl",
-                "audit_admin_name": "admin",
-            },
+            "cluster": {**cluster_options, "secret_file": at + SECRET_FILE},
+            "node": {**node_options, **_listen_options("raft_", bind, host, ports.raft)},
+            "security": {"audit_file": audit_file, "audit_admin_name": "admin"},
             "consensus": {"use": engine},
             f"consensus.{engine}": {
                 "tls_certificate_file": at + CHAIN,
                 "tls_key_file": at + KEY,
                 "tls_authority_file": at + ROOT,
             },
-            "transport": {"use": ["http", "etcd"] if self.choices.etcd else ["http"]},
-            "transport.http": {**listens("", ports.http), **management, **security_options},
+            **self._transport_tables(bind, host, at),
         }
-        if self.choices.etcd:
-            tables["transport.etcd"] = {**listens("", ports.etcd), **security_options}
-
         title = f"{node_id} at {host}, {BY_INIT}. `raftkv config show` lists all options."
         return _toml(title, tables) + self._backup_tables(at)
+
+    def _transport_tables(self, bind: str, host: str, at: str) -> dict[str, Mapping[str, Any]]:
+        """Return the tables for the HTTP API and, if chosen, etcd's API. Both require TLS and a user."""
+        ports = self.choices.ports
+        security = {
+            "access": "names",
+            "token_file": at + TOKEN,
+            "tls_cert_file": at + CHAIN,
+            "tls_key_file": at + KEY,
+        }
+        management = {"management_bind": address(bind, ports.management)}
+        tables: dict[str, Mapping[str, Any]] = {
+            "transport": {"use": ["http", "etcd"] if self.choices.etcd else ["http"]},
+            "transport.http": {**_listen_options("", bind, host, ports.http), **management, **security},
+        }
+        if self.choices.etcd:
+            tables["transport.etcd"] = {**_listen_options("", bind, host, ports.etcd), **security}
+        return tables
 
     def _backup_tables(self, at: str) -> str:
         if not self.choices.backup:
@@ -363,12 +340,15 @@ class Cluster:
     def _variables(self) -> dict[str, str]:
         """Return the environment variables with which an admin reaches the cluster (admin.env), shell-quoted."""
         ports = self.choices.ports
-        hosts = ["localhost"] if self.choices.namespace else dict.fromkeys(self.hosts.values())
+        # A cluster on Kubernetes is reached through `kubectl port-forward`.
+        is_on_kubernetes = bool(self.choices.namespace)
+        hosts = ["localhost"] if is_on_kubernetes else list(dict.fromkeys(self.hosts.values()))
 
         def urls(port: int) -> str:
             return shlex.quote(",".join(f"https://{address(host, port)}" for host in hosts))
 
         def path(name: str) -> str:
+            """Return a path below the shell variable that holds the folder, so that the folder can be moved."""
             return f'"${_FOLDER}/{name}"'
 
         values = {
@@ -386,6 +366,47 @@ class Cluster:
         if CREDENTIALS in self.shared:
             values[CREDENTIALS_VARIABLE] = path(CREDENTIALS)
         return values
+
+
+def _read_choices(folder: Path) -> Choices:
+    if not (folder / CHOICES).is_file():
+        raise ConfigError(
+            f"{folder} has no {CHOICES}; pass the directory that `raftkv init` wrote, or create one with --hosts"
+        )
+    try:
+        return msgspec.convert(File(folder / CHOICES).table, Choices)
+    except msgspec.ValidationError as error:
+        raise ConfigError(f"{folder / CHOICES}: {error}") from None
+
+
+def _read_hosts(folder: Path) -> dict[str, str]:
+    """Return each node's host by its id, oldest node first; "" for a removed node."""
+    paths = [path for path in (folder / _HOSTS).iterdir() if re.fullmatch(r"node\d+", path.name)]
+    return {path.name: path.read_text().strip() for path in sorted(paths, key=lambda path: _number(path.name))}
+
+
+def _read_shared_files(folder: Path, choices: Choices) -> Files:
+    """Return the files of which each node gets a copy. Raises ConfigError if a secret is missing."""
+    missing = [name for name in (SECRET_FILE, TOKEN) if not (folder / name).exists()]
+    if missing:
+        raise ConfigError(
+            f"{folder} lacks {' and '.join(missing)}, as secrets are not in git; copy the newest from another "
+            f"admin, or from {ETC} on a host"
+        )
+
+    shared = {name: (folder / name).read_bytes() for name in (ROOT, SECRET_FILE, TOKEN)}
+    backs_up_to_bucket = choices.backup and not choices.backup_folder
+    if backs_up_to_bucket:
+        shared[CREDENTIALS] = (folder / CREDENTIALS).read_bytes() if (folder / CREDENTIALS).exists() else b""
+    return shared
+
+
+def _listen_options(prefix: str, bind: str, host: str, port: int) -> dict[str, str]:
+    """Return a listener's `bind` option, and its `advertise` option if others must use another address."""
+    options = {f"{prefix}bind": address(bind, port)}
+    if bind != host:
+        options[f"{prefix}advertise"] = address(host, port)
+    return options
 
 
 def _toml(title: str, tables: Mapping[str, Mapping[str, Any]]) -> str:

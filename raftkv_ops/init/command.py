@@ -24,15 +24,25 @@ from raftkv_server.cli.lazy import names_of
 
 __all__ = ["init"]
 
-_NEEDS: Final = {
+_PREREQUISITES: Final = {
     **dict.fromkeys(("at", "epoch", "drill", "min_revision", "short_revisions"), ("restore",)),
     **dict.fromkeys(("key_file", "credentials_file"), ("restore", "backup")),
 }
 """Maps an option to the options of which it requires at least one."""
-_TO_BEGIN: Final = {"consensus", "storage", "etcd", "ca", "ca_key", "extra_hosts", "backup", "restore", *_NEEDS}
-_OPTIONS: Final = {
-    "hosts": {*_TO_BEGIN, "http_port"},
-    "kubernetes": {*_TO_BEGIN, "nodes", "namespace", "image"},
+_NEW_CLUSTER_OPTIONS: Final = {
+    "consensus",
+    "storage",
+    "etcd",
+    "ca",
+    "ca_key",
+    "extra_hosts",
+    "backup",
+    "restore",
+    *_PREREQUISITES,
+}
+_OPTIONS_BY_ACTION: Final = {
+    "hosts": {*_NEW_CLUSTER_OPTIONS, "http_port"},
+    "kubernetes": {*_NEW_CLUSTER_OPTIONS, "nodes", "namespace", "image"},
     "add": {"ca", "ca_key", "observer", "zone"},
     "remove": set(),
     "rotate_backup_key": set(),
@@ -45,7 +55,7 @@ _PORT_MIN: Final = HTTP_PORT - min(Ports()) + 1024
 _PORT_MAX: Final = HTTP_PORT - max(Ports()) + 65_535
 
 
-def init(  # noqa: PLR0911, PLR0912 - one for each action
+def init(  # noqa: PLR0911 - one for each action
     context: typer.Context,
     folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Where to write; its name is the cluster's.")],
     *,
@@ -133,13 +143,9 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
     systemd unit. This contacts no host, and prints the next steps. For a trial
     on this machine, use --hosts 127.0.0.2,127.0.0.3,127.0.0.4.
     """
-    sources = {name: context.get_parameter_source(name) for name in context.params}
-    given = {name for name, source in sources.items() if source is not None and source.name == "COMMANDLINE"}
-    action = _action(given - {"folder"})
-    for path in (folder, *(file.resolve() for file in (ca, ca_key) if file)):
-        if not str(path).isprintable():
-            raise ConfigError(f"the path {str(path)!r} has characters that cannot be printed or saved; rename it")
-
+    given = _find_given_options(context)
+    action = _select_action(given - {"folder"})
+    _require_printable([folder, *(file.resolve() for file in (ca, ca_key) if file)])
     extra = extra_hosts.split(",") if extra_hosts else []
     if update:
         return update_nodes(Cluster.read(folder), image)
@@ -154,6 +160,7 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
     if action == "backup":
         return set_backups(Cluster.read(folder), backup or "", key_file, credentials_file)
 
+    # The remaining actions, --hosts and --kubernetes, create a cluster.
     choices = Choices(
         name=folder.resolve().name,
         id=fresh_cluster_id(),
@@ -164,51 +171,67 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
         ca_file=str(ca.resolve()) if ca else "",
         ca_key_file=str(ca_key.resolve()) if ca_key else "",
     )
-    if restore is not None and (folder / CHOICES).exists():
-        cluster, authority, written = reopen_cluster(Cluster.read(folder), choices, given, ca, ca_key)
+    replaces_lost_cluster = restore is not None and (folder / CHOICES).exists()
+    if replaces_lost_cluster:
+        cluster, authority, files_to_write = reopen_cluster(Cluster.read(folder), choices, given, ca, ca_key)
         if kubernetes and (folder / WORKLOAD).exists():
+            # The existing StatefulSet's manifest is kept, so the options must agree with it.
             nodes = nodes if "nodes" in given else len(set(cluster.hosts.values()))
             check_workload(folder, cluster.choices, nodes, image)
     else:
-        cluster, authority, written = new_cluster(folder, choices)
+        cluster, authority, files_to_write = new_cluster(folder, choices)
 
     cluster.add_extra_hosts(extra)
     if storage:
-        written |= choose_storage(cluster, written, storage)
+        files_to_write |= choose_storage(cluster, files_to_write, storage)
 
     if kubernetes:
         image = image or f"raftkv:{version('raftkv')}"
         check_names(cluster.choices.name, cluster.choices.namespace, image)
 
-    places = pod_names(cluster.choices.name, nodes) if kubernetes else parse_hosts(hosts)
+    node_hosts = pod_names(cluster.choices.name, nodes) if kubernetes else parse_hosts(hosts)
     options = BackupOptions(
         backup, restore, at, epoch, key_file, credentials_file, min_revision, short_revisions, drill
     )
-    return begin_cluster(cluster, authority, written, places, image=image, options=options)
+    return begin_cluster(cluster, authority, files_to_write, node_hosts, image=image, options=options)
 
 
-def _action(given: set[str]) -> str:
-    """Return the action that the options select.
+def _find_given_options(context: typer.Context) -> set[str]:
+    """Return the names of the parameters that were typed on the command line, as opposed to defaults."""
+    sources = {name: context.get_parameter_source(name) for name in context.params}
+    return {name for name, source in sources.items() if source is not None and source.name == "COMMANDLINE"}
 
-    Raises ConfigError unless there is exactly one, and all options apply to it.
+
+def _require_printable(paths: list[Path]) -> None:
+    for path in paths:
+        if not str(path).isprintable():
+            raise ConfigError(f"the path {str(path)!r} has characters that cannot be printed or saved; rename it")
+
+
+def _select_action(given: set[str]) -> str:
+    """Return the action, such as "add" or "renew", that the options `given` on the command line select.
+
+    Raises ConfigError unless there is exactly one, and all other options apply to it.
     """
     # --backup is an action only on its own; otherwise it is an option of a new cluster.
-    asked = (given & _OPTIONS.keys()) - {"backup"}
-    if not asked and "restore" not in given:
-        asked = given & {"backup"}
-    if len(asked) != 1:
+    actions = (given & _OPTIONS_BY_ACTION.keys()) - {"backup"}
+    if not actions and "restore" not in given:
+        actions = given & {"backup"}
+    if len(actions) != 1:
         raise ConfigError(
             "give one of --hosts and --kubernetes to create a cluster, also with --restore; or one of --add, "
             "--remove, --renew, --update, --backup and --rotate-backup-key for an existing one"
         )
 
-    (action,) = asked
+    (action,) = actions
     for name in sorted(given - {action}):
         option = f"--{name.replace('_', '-')}"
-        if name in _NEEDS and given.isdisjoint(_NEEDS[name]):
-            raise ConfigError(f"{option} requires {' or '.join(f'--{other}' for other in _NEEDS[name])}")
-        if name not in _OPTIONS[action]:
-            belongs = " or ".join(f"--{other}" for other, options in _OPTIONS.items() if name in options)
-            raise ConfigError(f"{option} works with {belongs}, not with --{action.replace('_', '-')}")
+        if name in _PREREQUISITES and given.isdisjoint(_PREREQUISITES[name]):
+            raise ConfigError(f"{option} requires {' or '.join(f'--{other}' for other in _PREREQUISITES[name])}")
+        if name not in _OPTIONS_BY_ACTION[action]:
+            fitting_actions = " or ".join(
+                f"--{other}" for other, options in _OPTIONS_BY_ACTION.items() if name in options
+            )
+            raise ConfigError(f"{option} works with {fitting_actions}, not with --{action.replace('_', '-')}")
 
     return action

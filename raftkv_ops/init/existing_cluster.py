@@ -33,9 +33,9 @@ __all__ = ["add_node", "make_node", "remove_host", "renew_certificates", "set_ba
 def add_node(
     cluster: Cluster, text: str, ca: Path | None, ca_key: Path | None, *, observes: bool = False, zone: str = ""
 ) -> None:
-    """Run `init --add`: write a new node for the host `text`, and print how to admit it.
+    """Run `init --add`: write the files of a new node for the host `text`, and print how to add it to the cluster.
 
-    If the host already has a node, the new one replaces it, and inherits its role and zone.
+    With `observes`, it gets no vote. If the host already has a node, the new one inherits its role and zone.
     """
     if (observes or zone) and cluster.choices.namespace:
         raise ConfigError("--observer and --zone are not supported on Kubernetes")
@@ -44,28 +44,34 @@ def add_node(
 
     authority = trusted_authority(cluster, ca, ca_key)
     check_authority(cluster, authority)
-    target = target_of(cluster)
-    host = target.parse(text)
-    replaced = {where: node_id for node_id, where in cluster.hosts.items()}.get(host)
-    observes = observes or bool(replaced and cluster.observes(replaced))
-    draft = save(cluster, {})  # while the node that is replaced still counts
-    zone = zone or (zone_of(draft, replaced) if replaced else "")
-    node_id, written = make_node(cluster, authority, host, zone)
+    host = target_of(cluster).parse(text)
+    replaced_id = {each: node_id for node_id, each in cluster.hosts.items()}.get(host)
+    # This moves edits that all nodes have into the shared options, while the replaced node still counts.
+    draft = save(cluster, {})
+    if replaced_id:
+        observes = observes or bool(cluster.observes(replaced_id))
+        zone = zone or zone_of(draft, replaced_id)
+
+    node_id, files = make_node(cluster, authority, host, zone)
     if observes:
         cluster.choices = replace_field(cluster.choices, observers=[*(cluster.choices.observers or ()), node_id])
-        written |= cluster.record_choices("URL")
-
-    save(cluster, written | cluster.record_hosts(), [node_id])
+        files |= cluster.record_choices("URL")
+    save(cluster, files | cluster.record_hosts(), [node_id])
     typer.echo(f"Wrote {node_id} on {host} to {cluster.folder}. {validity(authority)}")
-    new = f"{node_id} {shlex.quote(target.raft_address(node_id))}"
-    add = f"raftkv members add {new}{' --observer' if observes else ''}"
-    replace = f"raftkv members replace {replaced or 'OLD'} {new}"
-    forget = f"raftkv init {cluster.argument('')} --remove"
-    if replaced:
-        typer.echo(f"It takes the place of {replaced}.")
-        admit = f"{replace}    # if {replaced} is not a member: {add}"
+    _print_steps_to_add(cluster, node_id, replaced_id, observes=observes)
+
+
+def _print_steps_to_add(cluster: Cluster, node_id: str, replaced_id: str | None, *, observes: bool) -> None:
+    """Print the commands that install a new node and make it a member, in place of `replaced_id` if there is one."""
+    target = target_of(cluster)
+    id_and_address = f"{node_id} {shlex.quote(target.raft_address(node_id))}"
+    add = f"raftkv members add {id_and_address}{' --observer' if observes else ''}"
+    replace = f"raftkv members replace {replaced_id or 'OLD'} {id_and_address}"
+    if replaced_id:
+        typer.echo(f"It takes the place of {replaced_id}.")
+        admit = f"{replace}    # if {replaced_id} is not a member: {add}"
     else:
-        admit = f"{add}    # or: {replace}; {forget} OLD"
+        admit = f"{add}    # or: {replace}; raftkv init {cluster.argument('')} --remove OLD"
 
     if not cluster.is_trial:
         admit = f"# without `raftkv deploy`, admit it yourself: {admit}"
@@ -132,9 +138,10 @@ def set_backups(cluster: Cluster, address: str, key_file: Path | None, credentia
     previous_recipient = cluster.choices.backup_recipient
     draft = Draft(cluster)
     target = target_of(cluster)
-    replaces_key = bool(previous_target) and needs_new_key(draft, key_file)
-    if replaces_key:
-        target.update(draft)  # recipients that all nodes have go into the shared file
+    has_lost_key = bool(previous_target) and needs_new_key(draft, key_file)
+    if has_lost_key:
+        # This moves a list of backup recipients that all nodes have into the shared options, to be changed there.
+        target.update(draft)
 
     written = set_target(draft, address, key_file, credentials_file)
     if previous_target and previous_target != cluster.choices.backup:
@@ -144,13 +151,14 @@ def set_backups(cluster: Cluster, address: str, key_file: Path | None, credentia
         )
 
     check_key(cluster, key_file)
-    if CREDENTIALS in written:  # also in place of a node's own
+    if CREDENTIALS in written:
+        # The new credentials also replace a node's own copy, which would otherwise be kept as a manual edit.
         copies = (f"{node_id}/{CREDENTIALS}" for node_id in cluster.hosts)
         written |= {name: written[CREDENTIALS] for name in copies if (cluster.folder / name).exists()}
 
     draft.changes.update(written | cluster.record_choices("BACKUP"))
     target.update(draft)
-    if replaces_key:
+    if has_lost_key:
         check_recipients(draft)
 
     draft.save()

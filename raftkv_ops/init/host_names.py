@@ -36,11 +36,16 @@ def parse_hosts(text: str) -> list[str]:
 def parse_host(text: str) -> str:
     """Return a name in lower case, or an IP address in its shortest form. Raises ConfigError with the cause."""
     host = text.strip()
-    ip = ip_of(host[1:-1] if host.startswith("[") and host.endswith("]") else host)
-    host = host.lower().removesuffix(".") if ip is None else str(ip)
-    fault = _fault_of_name(host) if ip is None else _fault_of_ip(ip)
-    if fault:
-        raise ConfigError(f"host {text!r} {fault}")
+    is_bracketed = host.startswith("[") and host.endswith("]")
+    ip = ip_of(host[1:-1] if is_bracketed else host)
+    if ip is None:
+        host = host.lower().removesuffix(".")
+        problem = _find_problem_with_name(host)
+    else:
+        host = str(ip)
+        problem = _find_problem_with_ip(ip)
+    if problem:
+        raise ConfigError(f"host {text!r} {problem}")
     return host
 
 
@@ -74,7 +79,7 @@ def address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _fault_of_ip(ip: IpAddress) -> str:
+def _find_problem_with_ip(ip: IpAddress) -> str:
     if ip.is_unspecified or ip.is_multicast or str(ip) == "255.255.255.255":
         return "is not the address of one machine; give the address at which the others reach it"
     if isinstance(ip, ipaddress.IPv6Address) and (ip.scope_id or ip.is_link_local):
@@ -82,7 +87,7 @@ def _fault_of_ip(ip: IpAddress) -> str:
     return ""
 
 
-def _fault_of_name(name: str) -> str:
+def _find_problem_with_name(name: str) -> str:
     """Return what is wrong with a host name, as the end of a sentence; "" if it is valid."""
     labels = name.split(".")
     faults = (

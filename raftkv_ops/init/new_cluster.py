@@ -69,7 +69,19 @@ def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Fil
             f"{choices.name!r} cannot name a cluster; choose a folder whose name has up to 64 letters, digits, "
             "dots, dashes and underscores, and begins with a letter or digit"
         )
+    _require_unused_folder(folder)
 
+    files: Files = {}
+    if choices.ca_file:
+        authority = load_authority(folder, choices, None, None)
+    else:
+        files[ROOT_KEY] = new_key()
+        authority = Authority.create(choices.name, files[ROOT_KEY])
+    return Cluster.new(folder, choices, authority.root), authority, files
+
+
+def _require_unused_folder(folder: Path) -> None:
+    """Raise ConfigError if the folder holds anything but the files that a user may prepare for `init`."""
     allowed_names = (BACKUP_KEY, CREDENTIALS, BACKUP, CONFIGURATION, "plugins")
     names = (each.name for each in folder.glob("*") if not each.name.startswith(SCRATCH_PREFIX))
     if folder.exists() and (not folder.is_dir() or any(name not in allowed_names for name in names)):
@@ -77,14 +89,6 @@ def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Fil
             f"{folder} exists and is not an empty folder; nothing was changed. Choose another name, or use --add, "
             "--renew or --restore if it holds a cluster"
         )
-
-    key_files = {} if choices.ca_file else {ROOT_KEY: new_key()}
-    authority = (
-        Authority.create(choices.name, key_files[ROOT_KEY])
-        if key_files
-        else load_authority(folder, choices, None, None)
-    )
-    return Cluster.new(folder, choices, authority.root), authority, key_files
 
 
 def reopen_cluster(
@@ -95,10 +99,12 @@ def reopen_cluster(
     Only explicitly given options override the saved settings.
     """
     draft = Draft(cluster)
-    target_of(cluster).update(draft)  # options that all former nodes had in common go into the shared file
+    # This moves the options that all former nodes had in common into the shared file.
+    target_of(cluster).update(draft)
     draft.print_notes()
     changed = {name: getattr(wanted, name) for name in given & {"consensus", "etcd", "http_port", "namespace"}}
-    if bool(wanted.namespace) != bool(cluster.choices.namespace):  # a move between machines and Kubernetes
+    moves_to_or_from_kubernetes = bool(wanted.namespace) != bool(cluster.choices.namespace)
+    if moves_to_or_from_kubernetes:
         changed |= {"namespace": wanted.namespace, "http_port": wanted.http_port}
 
     cluster.choices = msgspec.structs.replace(cluster.choices, **changed)
@@ -130,49 +136,68 @@ def begin_cluster(
     image: str,
     options: BackupOptions,
 ) -> None:
-    """Give the cluster these hosts in place of its former ones, write its files, and print the next steps."""
+    """Give the cluster these hosts in place of its former ones, write its files, and print the next steps.
+
+    `written` holds the files to write so far. A drill is a trial restore, which must never upload backups.
+    """
     _check_plugins(cluster.choices)
     if options.is_drill:
         _check_drill(cluster, options)
-
     check_authority(cluster, authority)
-    former = list(cluster.hosts)
-    cluster.remove(former)
+
+    former_nodes = list(cluster.hosts)
+    cluster.remove(former_nodes)
     for host in hosts:
         cluster.add(host)
 
     former_key = cluster.choices.backup_recipient
-    key_file = options.key_file
-    source = None
-    if options.restore is not None:
-        key_file = _or_own(key_file, cluster.folder / BACKUP_KEY)
-        credentials_file = _or_own(options.credentials_file, cluster.folder / CREDENTIALS)
-        source = BackupSource.parse(options.restore, options.at, options.epoch, key_file, credentials_file)
-        retired = recover_retired_keys(Draft(cluster, written), source)  # a drill must make the same reads
-        if not options.is_drill:
-            written |= retired
+    if options.restore is None:
+        _set_requested_target(cluster, written, options)
+        check_key(cluster, options.key_file)
+        _save_and_report(cluster, authority, written, image, None, former_key=former_key, key_file=options.key_file)
+        return
 
+    key_file = _given_or_existing(options.key_file, cluster.folder / BACKUP_KEY)
+    credentials_file = _given_or_existing(options.credentials_file, cluster.folder / CREDENTIALS)
+    source = BackupSource.parse(options.restore, options.at, options.epoch, key_file, credentials_file)
+    _set_up_backups_after_restore(cluster, written, source, options)
+    with exiting_on_sigterm():
+        restore = Restore.prepare(source, cluster.folder, options.min_revision, short=options.short_revisions)
+    _warn_of_former_nodes(cluster, former_nodes, restore)
+    _save_and_report(
+        cluster, authority, written, image, restore, former_key=former_key, key_file=source.key_file or key_file
+    )
+
+
+def _set_requested_target(cluster: Cluster, written: Files, options: BackupOptions) -> None:
+    """Configure the backups that `--backup` asks for, if it was given, and add their files to `written`."""
     if options.backup is not None:
         written |= set_target(Draft(cluster, written), options.backup, options.key_file, options.credentials_file)
-    if source is None:
-        check_key(cluster, key_file)
-        return _write(cluster, authority, written, image, None, former_key=former_key, key_file=key_file)
+
+
+def _set_up_backups_after_restore(
+    cluster: Cluster, written: Files, source: BackupSource, options: BackupOptions
+) -> None:
+    """Configure the backups of a cluster that is restored from `source`, and add their files to `written`."""
+    # A drill makes these reads too, so that it fails wherever a real restore would.
+    retired_keys = recover_retired_keys(Draft(cluster, written), source)
+    if options.is_drill:
+        return
+    written |= retired_keys
+    _set_requested_target(cluster, written, options)
 
     # By default, a restored cluster continues to back up to the target that it was restored from.
-    continues_backups = source.address and options.backup is None and not options.is_drill
+    continues_backups = source.address and options.backup is None
     if continues_backups and cluster.choices.backup in ("", source.address):
         written |= set_target(Draft(cluster, written), source.address, source.key_file, source.credentials_file)
 
-    with exiting_on_sigterm():
-        restore = Restore.prepare(source, cluster.folder, options.min_revision, short=options.short_revisions)
-    if former and restore.cluster_id() != cluster.choices.id:
-        warn(f"the backup is of another cluster than the one in {cluster.folder}")
-    if former:
-        warn(f"the new cluster starts without {', '.join(former)}; stop any of them that still runs")
 
-    return _write(
-        cluster, authority, written, image, restore, former_key=former_key, key_file=source.key_file or key_file
-    )
+def _warn_of_former_nodes(cluster: Cluster, former_nodes: Sequence[str], restore: Restore) -> None:
+    if not former_nodes:
+        return
+    if restore.cluster_id() != cluster.choices.id:
+        warn(f"the backup is of another cluster than the one in {cluster.folder}")
+    warn(f"the new cluster starts without {', '.join(former_nodes)}; stop any of them that still runs")
 
 
 def _check_drill(cluster: Cluster, options: BackupOptions) -> None:
@@ -186,11 +211,11 @@ def _check_drill(cluster: Cluster, options: BackupOptions) -> None:
         )
 
 
-def _or_own(given: Path | None, own: Path) -> Path | None:
+def _given_or_existing(given: Path | None, own: Path) -> Path | None:
     return given or (own if own.exists() else None)
 
 
-def _write(
+def _save_and_report(
     cluster: Cluster,
     authority: Authority,
     written: Files,
@@ -200,22 +225,18 @@ def _write(
     former_key: str,
     key_file: Path | None,
 ) -> None:
-    """Save the files of a new cluster, and print warnings and the next steps."""
+    """Save the files of a new cluster, which `restore` may fill with a backup. Print warnings and the next steps."""
     target = target_of(cluster, image)
-    count = len(cluster.hosts)
+    node_count = len(cluster.hosts)
     draft = save(cluster, written | target.create(authority, restore) | cluster.own_files(), [*cluster.hosts], image)
     cluster.folder.chmod(0o700)
-    if restore is not None and isinstance(target, Machines):
-        target.fill(restore)
     if restore is not None:
-        warning = fewer_members(count, restore.members())
+        if isinstance(target, Machines):
+            target.fill(restore)
+        warning = fewer_members(node_count, restore.members())
         if warning:
             warn(warning)
-
-    if count < 3 or count % 2 == 0:
-        spare = (count - 1) // 2
-        better = max(3, count + 1)
-        warn(f"a cluster of {count} survives the loss of {spare or 'no node'}; {better} would survive one more")
+    _warn_of_weak_node_count(node_count)
 
     nodes = ", ".join(f"{node_id} on {host}" for node_id, host in cluster.hosts.items())
     typer.echo(f"Wrote {cluster.folder}: {nodes}.")
@@ -224,8 +245,20 @@ def _write(
         print_key_advice(draft, former_key, key_file)
 
     steps = [*credential_steps(cluster), *target.create_steps(restore), become_admin(cluster), "raftkv doctor"]
-    remove = f"rm {cluster.argument(BACKUP)}    # once all is well: it is not encrypted"
-    print_steps(steps if restore is None else [*steps, remove])
+    if restore is not None:
+        steps.append(f"rm {cluster.argument(BACKUP)}    # once all is well: it is not encrypted")
+    print_steps(steps)
+
+
+def _warn_of_weak_node_count(count: int) -> None:
+    """Warn of one node, and of an even number, which survives no more failures than one node fewer."""
+    if count < 3 or count % 2 == 0:
+        survivable_failures = (count - 1) // 2
+        better = max(3, count + 1)
+        warn(
+            f"a cluster of {count} survives the loss of {survivable_failures or 'no node'}; {better} would survive "
+            "one more"
+        )
 
 
 def _check_plugins(choices: Choices) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping
 from hashlib import sha256
+from pathlib import Path
 from typing import Final
 
 from raftkv_core.errors import ConfigError
@@ -68,47 +69,62 @@ def first_options(generated: Options, present: Options) -> Options:
 def merge_options(
     draft: Draft, texts: Mapping[str, bytes], generated: Mapping[str, Options], new: Collection[str], plugins_at: str
 ) -> Files:
-    """Return each node's raftkv.toml, with the cluster's shared options merged in.
+    """Return each node's raftkv.toml, with the cluster's shared options merged in and its manual edits kept.
 
     `texts` holds the current files, and `generated` the options that `init` sets, both by node id. A manual edit that
     all nodes have, apart from the nodes in `new`, becomes a shared option. Raises ConfigError.
     """
-    if draft.get(CONFIGURATION) is None:
-        draft.changes[CONFIGURATION] = template(CONFIGURATION).encode()
-    if is_released(draft.get(".gitignore") or b""):
-        draft.changes[".gitignore"] = template("gitignore").encode()
-
-    draft.changes |= draft.cluster.missing_environment()
+    _update_standard_files(draft)
     present = {node_id: parse(text, f"{CONFIGURATION} of {node_id}") for node_id, text in texts.items()}
+    # A folder of an earlier release has no record of what was last written, so that is reconstructed.
     last_written = {
         each: draft.options(record_of(each)) or first_options(generated[each], present[each]) for each in texts
     }
     edits = {node_id: differing(last_written[node_id], present[node_id]) for node_id in texts}
-    _share_common(draft, {node_id: own for node_id, own in edits.items() if node_id not in new})
+    _share_common_edits(draft, {node_id: own for node_id, own in edits.items() if node_id not in new})
     shared = _shared_options(draft, plugins_at)
+
     merged = {}
     for node_id, text in texts.items():
         wanted = generated[node_id] | shared
-        options = wanted | edits[node_id]
-        for key in edits[node_id].keys() & {_SERVICES, PLUGIN_FILES}:  # a node's own list still gets new entries
-            added = [each for each in wanted.get(key, ()) if each not in last_written[node_id].get(key, ())]
-            options[key] = list(dict.fromkeys([*(options[key] or ()), *added])) or options[key]
-
-        draft.notes += [
-            f"{node_id} alone has {describe(*each)}"
-            for each in differing(wanted, options).items()
-            if not is_founding(each[0]) and each[0] != ZONE
-        ]
-        draft.notes += [
-            f"{'.'.join(key)} holds a secret, which .gitignore does not keep out of git"
-            for key, value in options.items()
-            if value and holds_secret(key, value)
-        ]
+        options = _apply_edits(wanted, edits[node_id], last_written[node_id])
+        draft.notes += _describe_deviations(node_id, wanted, options)
         merged[node_id] = reorder(edit(text, differing(present[node_id], options)), shared)
         draft.changes[record_of(node_id)] = dump(wanted)
         draft.nodes[node_id] = options
-
     return merged
+
+
+def _update_standard_files(draft: Draft) -> None:
+    """Add the shared raftkv.toml and admin.env if they are missing, and replace an earlier release's .gitignore."""
+    if draft.get(CONFIGURATION) is None:
+        draft.changes[CONFIGURATION] = template(CONFIGURATION).encode()
+    if is_released(draft.get(".gitignore") or b""):
+        draft.changes[".gitignore"] = template("gitignore").encode()
+    draft.changes |= draft.cluster.missing_environment()
+
+
+def _apply_edits(wanted: Options, edits: Options, last_written: Options) -> Options:
+    """Return a node's options with its manual edits. An edited list of services or plugins still gets new entries."""
+    options = wanted | edits
+    for key in edits.keys() & {_SERVICES, PLUGIN_FILES}:
+        added = [each for each in wanted.get(key, ()) if each not in last_written.get(key, ())]
+        options[key] = list(dict.fromkeys([*(options[key] or ()), *added])) or options[key]
+    return options
+
+
+def _describe_deviations(node_id: str, wanted: Options, options: Options) -> list[str]:
+    """Return notes on the options that only this node has, and on secrets that could end up in git."""
+    notes = [
+        f"{node_id} alone has {describe(key, value)}"
+        for key, value in differing(wanted, options).items()
+        if not is_founding(key) and key != ZONE
+    ]
+    return notes + [
+        f"{'.'.join(key)} holds a secret, which .gitignore does not keep out of git"
+        for key, value in options.items()
+        if value and holds_secret(key, value)
+    ]
 
 
 def shared_files(draft: Draft) -> Files:
@@ -137,50 +153,68 @@ def merge_files(draft: Draft, node_id: str, wanted: Files) -> None:
 
 
 def _shared_options(draft: Draft, plugins_at: str) -> Options:
-    """Return the options that all nodes share, with the folder's plugins and the backup service added."""
-    shared = draft.options(CONFIGURATION)
-    file = draft.cluster.folder / CONFIGURATION
-    for key, value in shared.items():
-        if key in (_SERVICES, PLUGIN_FILES) and not isinstance(value, list):
-            raise ConfigError(f"{file}: {'.'.join(key)} must be a list")
-        if is_local(key) and not key[-1].endswith("bind"):
-            raise ConfigError(f"{file}: nodes cannot share {'.'.join(key)}; set it in a node's own file")
+    """Return the options that all nodes share, with the folder's plugin files and the backup service added.
 
-    files = [*shared.get(PLUGIN_FILES, ()), *(name for name in draft.plugins() if name.endswith(".py"))]
-    if files:
-        moved = (
-            plugins_at + name.removeprefix("plugins/") if name.startswith("plugins/") else name for name in files
+    `plugins_at` is the directory in which a node finds the files of the folder's `plugins/`.
+    """
+    shared = draft.options(CONFIGURATION)
+    _check_shared_options(shared, draft.cluster.folder / CONFIGURATION)
+
+    plugin_files = [*shared.get(PLUGIN_FILES, ()), *(name for name in draft.plugins() if name.endswith(".py"))]
+    if plugin_files:
+        paths_on_node = (
+            plugins_at + name.removeprefix("plugins/") if name.startswith("plugins/") else name
+            for name in plugin_files
         )
-        shared[PLUGIN_FILES] = list(dict.fromkeys(moved))
+        shared[PLUGIN_FILES] = list(dict.fromkeys(paths_on_node))
 
     if draft.cluster.choices.backup:
         shared[_SERVICES] = list(dict.fromkeys([*shared.get(_SERVICES, ()), SERVICE]))
     return shared
 
 
-def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
-    """Move manual option edits that all nodes share into the shared raftkv.toml, so that later nodes get them."""
-    shared = draft.options(CONFIGURATION)
-    common = {}
-    for key, value in next(iter(edits.values()), {}).items():
-        is_own = is_local(key) or key == ZONE  # a later node may be in another zone
-        if value is None or key in shared or is_own:
-            continue
-        if any(own.get(key) != value for own in edits.values()):
-            continue
+def _check_shared_options(shared: Options, file: Path) -> None:
+    for key, value in shared.items():
+        if key in (_SERVICES, PLUGIN_FILES) and not isinstance(value, list):
+            raise ConfigError(f"{file}: {'.'.join(key)} must be a list")
+        # A bind address such as 0.0.0.0:8080 can be the same on all hosts, unlike other options of one node.
+        if is_local(key) and not key[-1].endswith("bind"):
+            raise ConfigError(f"{file}: nodes cannot share {'.'.join(key)}; set it in a node's own file")
 
-        names = [name for name in named_files({key: value}) if name not in CERTIFICATES]
-        copies = {name: {draft.get(f"{node_id}/{name}") or draft.get(name) for node_id in edits} for name in names}
-        # The files that the option names must be the same on all nodes, and not conflict with a shared file.
-        are_files_identical = all(
-            len(each) == 1 and None not in each and draft.get(name) in (None, *each) for name, each in copies.items()
-        )
-        if are_files_identical:
-            draft.changes |= {name: each.pop() for name, each in copies.items()}
+
+def _share_common_edits(draft: Draft, edits: Mapping[str, Options]) -> None:
+    """Move manual option edits that all nodes have into the shared raftkv.toml, so that later nodes get them.
+
+    `edits` are keyed by node id. A value of None means that the option was removed.
+    """
+    shared = draft.options(CONFIGURATION)
+    first_nodes_edits = next(iter(edits.values()), {})
+    common = {}
+    for key, value in first_nodes_edits.items():
+        # The zone stays with each node, because a later node may be in another one.
+        can_be_shared = value is not None and key not in shared and not is_local(key) and key != ZONE
+        if not can_be_shared or any(own.get(key) != value for own in edits.values()):
+            continue
+        files = _find_common_files(draft, edits.keys(), named_files({key: value}))
+        if files is not None:
+            draft.changes |= files
             draft.notes.append(f"all nodes have {describe(key, value)}, so it goes into the shared {CONFIGURATION}")
             common[key] = value
 
     draft.changes[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", common)
+
+
+def _find_common_files(draft: Draft, node_ids: Collection[str], names: list[str]) -> Files | None:
+    """Return the named files, except certificates, if each is the same for all nodes and the folder; else None."""
+    files = {}
+    for name in names:
+        if name in CERTIFICATES:
+            continue
+        content, *other_versions = {draft.get(f"{node_id}/{name}") or draft.get(name) for node_id in node_ids}
+        if content is None or other_versions or draft.get(name) not in (None, content):
+            return None
+        files[name] = content
+    return files
 
 
 def _checksum(content: bytes) -> str:

@@ -45,7 +45,7 @@ PLUGIN_FILES: Final = ("plugins", "files")
 def parse(content: bytes, name: object) -> Options:
     """Parse TOML into flat options. Raises ConfigError with a message that starts with `name`."""
     try:
-        return dict(_leaves(msgspec.toml.decode(content.decode("utf-8-sig")), ()))
+        return dict(_flatten(msgspec.toml.decode(content.decode("utf-8-sig")), ()))
     except (msgspec.DecodeError, UnicodeError) as error:
         raise ConfigError(f"{name} is not valid TOML: {error}") from None
 
@@ -118,13 +118,14 @@ def _ordered(value: Any) -> Any:
 def describe(key: Key, value: Any) -> str:
     if value is None:
         return f"no {'.'.join(key)}"
-    for name in key[2:]:  # a plugin's option, and the tables within it
+    # From the third part on, the key names a plugin's option and the tables within it.
+    for name in key[2:]:
         value = mask_secrets(value, name)
     return f"{'.'.join(key)} = {MASK if holds_secret(key, value) else _text(value)}"
 
 
 def holds_secret(key: Key, value: Any) -> bool:
-    return any(is_secret(part) for path, _value in _nested({key: value}) for part in path)
+    return any(is_secret(part) for path, _value in _all_options({key: value}) for part in path)
 
 
 def is_founding(key: Key) -> bool:
@@ -141,18 +142,20 @@ def is_local(key: Key) -> bool:
 
 def named_files(options: Options) -> list[str]:
     """Return the files that the node reads from its configuration's folder."""
-    names = [value for key, value in _nested(options) if key[-1].endswith("_file") and key[-1] != "audit_file"]
+    names = [value for key, value in _all_options(options) if key[-1].endswith("_file") and key[-1] != "audit_file"]
     paths = [PurePosixPath(name) for name in (*names, *options.get(PLUGIN_FILES, ())) if isinstance(name, str)]
     return sorted({str(path) for path in paths if path.parts and {"/", "..", "~"}.isdisjoint(path.parts)})
 
 
-def _nested(options: Options) -> Iterator[tuple[Key, Any]]:
+def _all_options(options: Options) -> Iterator[tuple[Key, Any]]:
     """Yield (key, value) for each option, and recursively for the options inside TOML arrays of tables."""
     for key, value in options.items():
         yield key, value
-        for table in value if isinstance(value, list) else ():
-            if isinstance(table, dict):
-                yield from _nested(dict(_leaves(table, key)))
+        if not isinstance(value, list):
+            continue
+        for item in value:
+            if isinstance(item, dict):
+                yield from _all_options(dict(_flatten(item, key)))
 
 
 def _name(key: Key) -> str:
@@ -160,38 +163,52 @@ def _name(key: Key) -> str:
 
 
 def _text(value: Any) -> str:
-    line = tomlkit.array()  # within it, tables are inline
+    # Inside an array, tomlkit writes tables inline.
+    line = tomlkit.array()
     line.append(value)
     return line.as_string()[1:-1]
 
 
 def _edit_in_place(content: bytes, key: Key, value: Any) -> bytes:
     """Set one option of a TOML file, or remove it if `value` is None. Comments and layout are kept."""
-    # Descend along `key` for as long as its tables exist. The first table is the document itself.
-    tables: list[Any] = [tomlkit.parse(content)]
-    while len(tables) < len(key) and key[len(tables) - 1] in tables[-1]:
-        tables.append(tables[-1][key[len(tables) - 1]])
-
-    if value is not None:
-        for part in reversed(key[len(tables) :]):  # wrap the value in the tables that are missing
-            value = {part: value}
-        tables[-1][key[len(tables) - 1]] = value
+    document = tomlkit.parse(content)
+    tables = _find_existing_tables(document, key)
+    if value is None:
+        _remove_option(tables, key)
     else:
-        for table, part in reversed([*zip(tables, key, strict=False)]):
-            table.pop(part, None)
-            if table:  # empty tables are removed too, as the table of an uninstalled plugin would be rejected
-                break
+        first_missing, *further_missing = key[len(tables) - 1 :]
+        for name in reversed(further_missing):
+            value = {name: value}
+        tables[-1][first_missing] = value
+    return tomlkit.dumps(document).encode()
 
-    return tomlkit.dumps(tables[0]).encode()
+
+def _find_existing_tables(document: Any, key: Key) -> list[Any]:
+    """Return the document and the nested tables on the way to an option, as far as they exist."""
+    tables = [document]
+    for name in key[:-1]:
+        if name not in tables[-1]:
+            break
+        tables.append(tables[-1][name])
+    return tables
 
 
-def _leaves(table: Mapping[str, Any], path: Key) -> Iterator[tuple[Key, Any]]:
+def _remove_option(tables: list[Any], key: Key) -> None:
+    """Remove an option and the tables that it leaves empty, as that of an uninstalled plugin would be rejected."""
+    for table, name in reversed([*zip(tables, key, strict=False)]):
+        table.pop(name, None)
+        if table:
+            break
+
+
+def _flatten(table: Mapping[str, Any], path: Key) -> Iterator[tuple[Key, Any]]:
     """Yield each option of a parsed TOML table by its full key, with file names made relative to /etc/raftkv."""
     for name, value in table.items():
         key = (*path, name)
-        names_plugins = key in (PLUGIN_FILES, ("plugins",))  # `plugins = […]` is short for `plugins.files`
+        # `plugins = […]` is short for `plugins.files`.
+        names_plugins = key in (PLUGIN_FILES, ("plugins",))
         if isinstance(value, dict):
-            yield from _leaves(value, key)
+            yield from _flatten(value, key)
         elif names_plugins and isinstance(value, list):
             yield PLUGIN_FILES, [str(each).removeprefix(ETC).removeprefix("./") for each in value]
         else:

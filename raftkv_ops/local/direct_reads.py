@@ -69,12 +69,19 @@ class DirectReads(InProcessTransport):
         """The previous view, until its last reader has left."""
         self._view_lock = threading.RLock()
         """Serializes access to the read transaction. The event loop never blocks on this lock."""
-        self._wanted = asyncio.Event()
+        self._renewal_wanted = asyncio.Event()
         parts.on_acknowledged = self._follow_changes
 
     def get(self, key: bytes) -> tuple[Entry | None] | None:
-        """Return the key's entry in a 1-tuple, or None if the caller must fall back to HTTP. Thread-safe."""
-        if not 0 < len(key) <= KEY_BYTES_MAX or self._scrubber.census.unreadable_tables or self._digest_check.faulty:
+        """Read a key on the caller's thread, from a view of the storage that the node's event loop keeps current.
+
+        Returns a 1-tuple with the entry, or with None if the key does not exist. A bare None means that the caller
+        must send an ordinary request instead, which also reports any error.
+        """
+        if not 0 < len(key) <= KEY_BYTES_MAX:
+            return None
+        if self._scrubber.census.unreadable_tables or self._digest_check.faulty:
+            # This node's data is corrupt.
             return None
 
         # Ctrl-C can strike after any call, so the lock is taken inside the `try` block.
@@ -89,17 +96,20 @@ class DirectReads(InProcessTransport):
             view = self._view
             if view is not None and view.revision == self._machine.revision:
                 entry = _read_entry(view, key)
-                self._watched.is_floor_outdated = True  # a stale read must see what a get has seen
+                # This makes later stale reads see at least what this get has seen.
+                self._watched.is_floor_outdated = True
                 return (entry,)
-        except StorageError:  # the route meets the same error, and reports it
+        except StorageError:
             return None
         finally:
             try:  # noqa: SIM105 - `suppress` would be a call
                 lock.release()
-            except RuntimeError:  # this thread did not get it
+            except RuntimeError:
+                # This thread did not get the lock.
                 pass
 
-        with suppress(RuntimeError):  # the node has stopped
+        # The view is missing or behind. The call fails only if the node has stopped.
+        with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._renew_if_behind)
         return None
 
@@ -132,24 +142,26 @@ class DirectReads(InProcessTransport):
         view.revision = self._machine.revision
 
     def _renew_if_behind(self) -> None:
-        """A get also misses while an entry is being applied, after which the view is current again."""
+        """Ask for a new view, unless it is current again, as it is after a get that met a half-applied entry."""
         if self._view is None or self._view.revision != self._machine.revision:
-            self._wanted.set()
+            self._renewal_wanted.set()
 
     def _renew_after_commit(self, position: Position) -> None:
         if position == self._machine.visible:
             self._renewal = self._loop.call_later(_RENEW_INTERVAL_S, self._renew_after_commit, position)
         else:
-            self._wanted.set()
+            self._renewal_wanted.set()
 
     async def _follow_storage(self) -> None:
         """Replace the view whenever a new one is wanted, after the node has applied its log."""
         while True:
-            await self._wanted.wait()
-            self._wanted.clear()
+            await self._renewal_wanted.wait()
+            self._renewal_wanted.clear()
             await self._close_view()
-            with suppress(RequestError, StorageError):  # the route reports them
-                await self._buffered.barrier.reach("linearizable", _BARRIER_TIMEOUT_S)  # the log may need a replay
+            # Without a view, gets take the ordinary route, which reports these errors.
+            with suppress(RequestError, StorageError):
+                # After a start, the log may still have to be replayed.
+                await self._buffered.barrier.reach("linearizable", _BARRIER_TIMEOUT_S)
                 self._open_view()
 
     def _open_view(self) -> None:
@@ -194,12 +206,14 @@ def _read_entry(view: _View, key: bytes) -> Entry | None:
 
 
 def _to_entry(key: bytes, record: Record) -> Entry:
-    """Convert a record to the same `Entry` that the client would build from the HTTP response."""
+    """Convert a stored record to the same `Entry` that the client would build from an HTTP response's headers."""
     content_type = writer = ""
     if record.attributes:
         content_type = content_type_of(record.attributes).strip()
         writer = record.writer.strip() if is_header_text(record.writer) else ""
 
+    # HTTP sends a value without a type as `OCTETS`, which the client reports as "". It sends neither the version
+    # nor the revision of the key's creation.
     return Entry(
         key.decode("utf-8", "surrogateescape"),
         record.value,

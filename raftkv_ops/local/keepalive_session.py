@@ -28,26 +28,29 @@ class Session:
     def wait_until_open(self, timeout_s: float) -> bool:
         """Return True if the server has the store open, and False if the server has exited.
 
-        Raises TimeoutError, or OSError with the server's reason.
+        The server sends one line, which is empty or says why it cannot open the store; that raises OSError. Raises
+        TimeoutError if the line does not come.
         """
         self._sock.settimeout(timeout_s)
         try:
             while not self._line.endswith(b"\n"):
-                part = self._sock.recv(4096)
-                if not part:
+                chunk = self._sock.recv(4096)
+                if not chunk:
                     return False
-                self._line += part
+                self._line += chunk
         except ConnectionError:
             return False
 
         reason = self._line.decode(errors="replace").strip()
         if reason:
             raise OSError(reason)
+        # Nothing follows the line, so the socket becomes readable only when the server closes it.
         return not self._has_input()
 
     def close(self) -> None:
         """Close the session. If it was the last, wait until the server has closed the store."""
-        with self._sock, suppress(OSError):  # the server has exited
+        # The server may have exited already.
+        with self._sock, suppress(OSError):
             self._sock.settimeout(_CLOSE_TIMEOUT_S)
             self._sock.shutdown(socket.SHUT_WR)
             try:

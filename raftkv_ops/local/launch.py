@@ -7,8 +7,10 @@ import shlex
 import stat
 import subprocess
 import sys
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +28,7 @@ _DETACH: Final = (
 )
 """Script that spawns the server and exits, which detaches the server from the launching program."""
 _HARMLESS_VARIABLES: Final = ("PYTHON", "LD_LIBRARY_PATH", "LANG", "LC_")
+_ROOT_UID: Final = 0
 _NO_GROUP: Final = 65534
 _KILLED: Final = "it exited without a message"
 _RESTARTS_MAX: Final = 3
@@ -43,81 +46,99 @@ def find_python() -> str | None:
 
 
 def is_closed_to_owner(python: str, folder: StoreFolder) -> bool:
-    """Return whether directory permissions deny the store's owner access to Python, this package or the store.
+    """When running as root, return whether the store's owner could not reach Python, this package or the store.
 
     The owner's own directories are ignored, so that the owner cannot force this result.
     """
-    account = _account(folder)
+    account = _owner_popen_arguments(folder)
     if not account:
+        # This is not root, or the store belongs to root.
         return False
 
-    own = {account["user"], folder.path.stat().st_uid} - {0}
+    owner_uids = {account["user"], folder.path.stat().st_uid} - {_ROOT_UID}
     groups = {account["group"], *account["extra_groups"]}
     paths = (Path(python), Path(__file__), folder.node)
     parents = {parent for path in paths for parent in (*path.absolute().parents, *path.resolve().parents)}
-    for directory in filter(Path.is_dir, parents):  # the package may lie in a zip file
+    # Not every parent is a directory, because the package may lie in a zip file.
+    for directory in filter(Path.is_dir, parents):
         status = directory.stat()
         search_permission = stat.S_IXGRP if status.st_gid in groups else stat.S_IXOTH
-        if status.st_uid not in own and not status.st_mode & search_permission:
+        if status.st_uid not in owner_uids and not status.st_mode & search_permission:
             return True
 
     return False
 
 
 def launch_server(python: str, folder: StoreFolder) -> Future[None]:
-    """Spawn the server, and return a future that completes when a server listens.
+    """Spawn the store's background server, and return a future that completes when a server listens.
 
-    The call or the future raises OSError if this environment cannot run a server.
+    Root spawns it as the store's owner. The call or the future raises OSError if this environment cannot run it.
     """
-    environ = {**os.environ, "PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path)}
-    account = _account(folder)
-    if account:  # that user can read the server's environment
-        environ = {name: value for name, value in environ.items() if name.startswith(_HARMLESS_VARIABLES)}
-
-    def failure(reason: object) -> OSError:
-        if not account:
-            cannot_run_python = isinstance(reason, (FileNotFoundError, PermissionError))
-            advice = f"; check that this user can run {python}" if cannot_run_python else ""
-            return OSError(f"cannot start its server: {reason}{advice}")
-        return OSError(
-            f"cannot start its server as user {account['user']}, who owns it: {reason}. That user must be able to "
-            f"run {python} and to reach the folder. If only root uses the store, run `chown -R root "
-            f"{shlex.quote(str(folder.path))}`"
-        )
-
-    def spawn() -> subprocess.Popen[bytes]:
-        return subprocess.Popen(  # noqa: S603 - this environment's Python
-            [python, "-S", "-c", _DETACH, python, "-m", "raftkv_ops.local.server", str(folder.path)],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            cwd=Path(python).parent,  # `-m` imports from there, so other users must not be able to write there
-            env=environ,
-            **system.DETACHED,
-            **account,
-        )
-
+    account = _owner_popen_arguments(folder)
+    spawn = partial(_spawn, python, folder, account, _server_environment(is_other_user=bool(account)))
     try:
         process = spawn()
     except OSError as error:
-        raise failure(error) from error
+        raise _launch_error(error, python, folder, account) from error
 
     started: Future[None] = Future()
 
     def report() -> None:
-        """Complete the future with the server's result, restarting a server that was killed during startup."""
-        reason = _read_failure(process)
-        with suppress(OSError):  # the first failure is reported
-            for _ in range(_RESTARTS_MAX):
-                if reason == _KILLED:
-                    reason = _read_failure(spawn())
+        reason = _wait_for_start(process, spawn)
         if reason:
-            started.set_exception(failure(reason))
+            started.set_exception(_launch_error(reason, python, folder, account))
         else:
             started.set_result(None)
 
     StoreThread(report, "raftkv-launch").start()
     return started
+
+
+def _server_environment(*, is_other_user: bool) -> dict[str, str]:
+    """Return this process's environment and import path; for another user, who can read it, only harmless parts."""
+    environ = {**os.environ, "PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path)}
+    if is_other_user:
+        return {name: value for name, value in environ.items() if name.startswith(_HARMLESS_VARIABLES)}
+    return environ
+
+
+def _spawn(
+    python: str, folder: StoreFolder, account: dict[str, Any], environ: dict[str, str]
+) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(  # noqa: S603 - this environment's Python
+        [python, "-S", "-c", _DETACH, python, "-m", "raftkv_ops.local.server", str(folder.path)],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        # `-m` imports from the working directory, so other users must not be able to write there.
+        cwd=Path(python).parent,
+        env=environ,
+        **system.DETACHED,
+        **account,
+    )
+
+
+def _wait_for_start(process: subprocess.Popen[bytes], spawn: Callable[[], subprocess.Popen[bytes]]) -> str:
+    """Return why the server did not start, or "". A server that is killed during its start is spawned again."""
+    reason = _read_failure(process)
+    # If spawning fails now, the earlier failure is reported.
+    with suppress(OSError):
+        for _ in range(_RESTARTS_MAX):
+            if reason == _KILLED:
+                reason = _read_failure(spawn())
+    return reason
+
+
+def _launch_error(reason: object, python: str, folder: StoreFolder, account: dict[str, Any]) -> OSError:
+    if not account:
+        cannot_run_python = isinstance(reason, (FileNotFoundError, PermissionError))
+        advice = f"; check that this user can run {python}" if cannot_run_python else ""
+        return OSError(f"cannot start its server: {reason}{advice}")
+    return OSError(
+        f"cannot start its server as user {account['user']}, who owns it: {reason}. That user must be able to "
+        f"run {python} and to reach the folder. If only root uses the store, run `chown -R root "
+        f"{shlex.quote(str(folder.path))}`"
+    )
 
 
 def _read_failure(process: subprocess.Popen[bytes]) -> str:
@@ -131,7 +152,7 @@ def _read_failure(process: subprocess.Popen[bytes]) -> str:
     return last_line.decode(errors="replace") or _KILLED
 
 
-def _account(folder: StoreFolder) -> dict[str, Any]:
+def _owner_popen_arguments(folder: StoreFolder) -> dict[str, Any]:
     """Return the Popen arguments that drop privileges from root to the store's owner."""
     if sys.platform == "win32":
         return {}
@@ -143,6 +164,7 @@ def _account(folder: StoreFolder) -> dict[str, Any]:
 
     try:
         user = pwd.getpwuid(owner.uid)
-    except KeyError:  # as in many containers
+    except KeyError:
+        # In many containers, the user has no entry in /etc/passwd.
         return {"user": owner.uid, "group": owner.gid or _NO_GROUP, "extra_groups": []}
     return {"user": owner.uid, "group": user.pw_gid, "extra_groups": os.getgrouplist(user.pw_name, user.pw_gid)}

@@ -137,14 +137,17 @@ class NodeThread:
         self._has_thread = False
         """Set by the thread itself: after Ctrl-C in `Thread.start`, it may never run."""
         self._stopping: Future[None] = Future()
+        """Cancelling this future tells the node to stop."""
         load_selected(config, registry)
         thread = StoreThread(lambda: self._run(config, registry, listens), "raftkv-node")
         try:
             thread.start()
             self._started.wait()
             if self.has_ended.is_set():
+                # The node has failed to start, and this raises its error.
                 self.ended.result()
         except BaseException:
+            # After Ctrl-C the node must not keep running, with no object through which to stop it.
             self._stopping.cancel()
             if self._has_thread:
                 self.has_ended.wait()
@@ -188,7 +191,8 @@ class NodeThread:
         try:
             system.block_sigpipe()
             ignore_abandoned_requests()
-            self._loop = system.new_event_loop()  # on Windows' main thread, this would take over signals
+            # On Windows, a loop that is created on the main thread would take over the program's signals.
+            self._loop = system.new_event_loop()
             park_at_exit(self._loop)
             with closing(self._loop), ExitStack() as stack:
                 self.data = data = DataDirectory.open(config, environ={})

@@ -94,47 +94,61 @@ class _Server:
             _logger.exception("the local store failed with an unexpected error")
             if not self._host.done():
                 self._host.set_exception(error)
-                self._ending.wait(_FIRST_SESSION_S)  # until the programs have read the reason
+                # The server stays until the programs have read the reason.
+                self._ending.wait(_FIRST_SESSION_S)
         finally:
-            if self._listener.is_reachable():  # otherwise the files may be another server's
+            # If the socket or the address file was replaced, it may be another server's.
+            if self._listener.is_reachable():
                 self._listener.withdraw()
 
     def keep_successor_running(self) -> None:
-        """After retiring, keep the successor server alive by holding a session with it while this server has
-        sessions.
+        """If a newer server has taken the store over, hold a session with it for as long as this one has sessions.
+
+        A server exits with its last session, and this server's clients have none with the new one yet.
         """
         if not self._is_retiring:
             return
+        # This tells the new server that the store's folder is free.
         self._retired.set()
-        until = time.monotonic() + _SUCCESSOR_TIMEOUT_S
-        while (sock := dial(self._folder, Purpose.SESSION, _GREETING_TIMEOUT_S)) is None:
-            if self._ending.wait(_RETRY_INTERVAL_S) or time.monotonic() > until:
-                return
+        sock = self._connect_to_successor()
+        if sock is None:
+            return
         with closing(Session(sock)) as session:
             while not self._ending.wait(_POLL_INTERVAL_S) and session.wait_until_open(_RETIRE_TIMEOUT_S):
                 pass
 
+    def _connect_to_successor(self) -> socket.socket | None:
+        """Open a session with the new server. Return None if it does not listen soon, or if this server ends."""
+        deadline = time.monotonic() + _SUCCESSOR_TIMEOUT_S
+        while (sock := dial(self._folder, Purpose.SESSION, _GREETING_TIMEOUT_S)) is None:
+            if self._ending.wait(_RETRY_INTERVAL_S) or time.monotonic() > deadline:
+                return None
+        return sock
+
     def _serve(self) -> None:
-        """Open the store once it is free, and serve it for as long as a program needs it."""
+        """Open the store once it is free, and serve it until no program needs it, or a newer server takes over."""
         while not self._host.done():
-            if not self._is_needed(_RETRY_INTERVAL_S):
+            if not self._is_still_needed_after(_RETRY_INTERVAL_S):
                 return
-            with suppress(DirectoryLocked):  # a program still has it
+            # The program that has been running the store itself may not have closed it yet.
+            with suppress(DirectoryLocked):
                 self._host.set_result(self._open_store())
 
         host = self._host.result()
         _logger.info("serving %s", self._folder.path)
         try:
-            while host.is_serving and not self._is_retiring and self._is_needed(_POLL_INTERVAL_S):
+            while host.is_serving and not self._is_retiring and self._is_still_needed_after(_POLL_INTERVAL_S):
                 pass
         finally:
+            # A server that hands the store over keeps running for its sessions.
             if not self._is_retiring:
                 self._ending.set()
             host.close()
 
+        # This raises the node's error, if it has failed.
         host.node.ended.result()
 
-    def _is_needed(self, wait_s: float) -> bool:
+    def _is_still_needed_after(self, wait_s: float) -> bool:
         is_forgotten = not self._has_had_session and time.monotonic() - self._began > _FIRST_SESSION_S
         return not (self._ending.wait(wait_s) or is_forgotten) and self._listener.is_reachable()
 
@@ -142,12 +156,13 @@ class _Server:
         while True:
             try:
                 sock, _address = self._listener.sock.accept()
-                threading.Thread(target=self._greet, args=(sock,), daemon=True).start()
-            except (OSError, RuntimeError) as error:  # out of descriptors or threads
+                threading.Thread(target=self._serve_connection, args=(sock,), daemon=True).start()
+            except (OSError, RuntimeError) as error:
+                # The process has run out of file descriptors or threads.
                 _logger.warning("cannot accept a connection: %s", error)
                 time.sleep(_POLL_INTERVAL_S)
 
-    def _greet(self, sock: socket.socket) -> None:
+    def _serve_connection(self, sock: socket.socket) -> None:
         """Read what a new connection is for, and hand it to the part that serves that purpose."""
         try:
             sock.settimeout(_GREETING_TIMEOUT_S)
@@ -158,23 +173,28 @@ class _Server:
             sock.close()
             return
 
+        is_store_open = self._host.done() and not self._host.exception()
         if purpose is Purpose.SESSION:
             self._keep_session(sock)
-        elif purpose is Purpose.HTTP and self._host.done() and not self._host.exception():
+        elif purpose is Purpose.HTTP and is_store_open:
             self._host.result().node.adopt(sock)
         elif purpose in (Purpose.CHECK_CODE, Purpose.RETIRE) and self._code.has_changed():
+            # RaftKV was upgraded or removed since this server started.
             self._answer_as_outdated(sock, purpose)
         else:
+            # For a probe, or a question about code that is up to date, the handshake was the whole response.
             sock.close()
 
     def _answer_as_outdated(self, sock: socket.socket, purpose: Purpose) -> None:
-        with sock, suppress(OSError):  # the other side has left
+        # The other side may have disconnected.
+        with sock, suppress(OSError):
             if purpose is Purpose.CHECK_CODE:
                 sock.sendall(OUTDATED)
                 return
             _logger.info("RaftKV's installed code was changed or removed; exiting so a new server can start")
             self._is_retiring = True
-            self._retired.wait()  # the end of the connection tells the successor that the folder is free
+            # Closing the connection tells the new server that the folder is free, so it stays open until then.
+            self._retired.wait()
 
     def _keep_session(self, sock: socket.socket) -> None:
         """Tell a program whether the store has opened, and wait until it leaves. The last one ends the server."""
@@ -182,7 +202,8 @@ class _Server:
         def tell(host: Future[Host]) -> None:
             error = host.exception()
             reason = "" if error is None else describe_with_advice(error) or repr(error)
-            with suppress(OSError):  # the program has left
+            # The program may have disconnected.
+            with suppress(OSError):
                 sock.sendall(reason.replace("\n", " ").encode(errors="replace") + b"\n")
 
         with self._sessions_lock:
@@ -192,7 +213,8 @@ class _Server:
                 return
 
         self._host.add_done_callback(tell)
-        with suppress(OSError):  # the program was killed
+        # A killed program resets the connection.
+        with suppress(OSError):
             sock.recv(1)
 
         with self._sessions_lock:
@@ -222,7 +244,8 @@ def _prepare(folder: StoreFolder) -> _Server:
 
     A missing plugin raises RaftkvError before the process that hosts the store is disturbed.
     """
-    if sys.platform != "win32":  # the program's settings are inherited
+    # The server has inherited the program's signal mask and its limit on open files.
+    if sys.platform != "win32":
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         allow_files(_SOCKETS_MAX)
     log = RotatingFileHandler(folder.log_file, maxBytes=_LOG_BYTES_MAX, backupCount=1, encoding="utf-8")
@@ -241,7 +264,8 @@ def _load_code(folder: StoreFolder) -> Registry:
 
 
 def _report_start() -> None:
-    with suppress(OSError):  # the program no longer waits
+    # The program may have stopped waiting.
+    with suppress(OSError):
         os.write(1, STARTED)
     nothing = os.open(os.devnull, os.O_WRONLY)
     for descriptor in (1, 2):
@@ -254,24 +278,33 @@ def main() -> None:
     folder = StoreFolder(sys.argv[1])
     try:
         if is_outdated(folder):
-            _load_code(folder)  # first, so that the old server stays if this one cannot serve
+            # The code is loaded first, so that the old server stays if this one cannot serve.
+            _load_code(folder)
             retire_server(folder, _RETIRE_TIMEOUT_S)
         lock = _acquire_server_lock(folder)
         server = _prepare(folder) if lock else None
     except (RaftkvError, OSError) as error:
+        # The program that launched this server reads only the last line.
         sys.exit(describe_with_advice(error).replace("\n", " "))
 
     _report_start()
     if lock and server:
-        with suppress(KeyboardInterrupt):
-            signal.signal(signal.SIGTERM, signal.default_int_handler)  # until now it kills, and another server starts
-            server.run()
-        _logger.info("ended")
-        logging.shutdown()
-        lock.close()
-        with suppress(KeyboardInterrupt, OSError):  # the programs then meet the successor's error themselves
-            server.keep_successor_running()
-        os._exit(0)  # at once, as the last program waits for this
+        _run_and_exit(server, lock)
+
+
+def _run_and_exit(server: _Server, lock: DirectoryLock) -> None:
+    with suppress(KeyboardInterrupt):
+        # Until now SIGTERM kills this process, and the program then launches another server.
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
+        server.run()
+    _logger.info("ended")
+    logging.shutdown()
+    lock.close()
+    # If the new server has failed, the programs meet its error themselves.
+    with suppress(KeyboardInterrupt, OSError):
+        server.keep_successor_running()
+    # Python's own shutdown is skipped, because the last program is waiting for this exit.
+    os._exit(0)
 
 
 if __name__ == "__main__":

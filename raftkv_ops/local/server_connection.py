@@ -90,7 +90,8 @@ class Listener:
             self.sock = system.unix_socket()
             with _short_path(folder) as path:
                 self.sock.bind(path)
-        except OSError:  # Windows, a file system without sockets, or a long path on macOS
+        except OSError:
+            # Unix sockets fail on Windows, on some file systems, and with a long path on macOS.
             self.sock = socket.socket()
             self.sock.bind((_LOOPBACK, 0))
             port = self.sock.getsockname()[1]
@@ -123,27 +124,19 @@ class Listener:
 
 
 def dial(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> socket.socket | None:
-    """Connect to the store's server; return None if none responds in time.
+    """Connect to the store's background server, and authenticate both sides. Return None if none responds in time.
 
     Raises OSError if the server is incompatible.
     """
-    try:
-        address = msgspec.json.decode(folder.address_file.read_bytes(), type=_Address)
-        if address.inode != _inode(folder):
-            return None
-    except (FileNotFoundError, NotADirectoryError, PermissionError, msgspec.DecodeError):
-        return None  # the next lock holder reports or repairs the problem
+    address = _read_address(folder)
+    if address is None:
+        return None
 
-    if address.protocol != _PROTOCOL:
-        raise OSError(
-            f"process {folder.server.lock_holder()} serves the store with a newer release of raftkv; upgrade this "
-            f"environment, or end the programs that use the store and remove {folder.address_file}"
-        )
-
-    with suppress(OSError), ExitStack() as undo:
-        sock = undo.enter_context(socket.socket() if address.port else system.unix_socket())
+    with suppress(OSError), ExitStack() as close_on_failure:
+        sock = close_on_failure.enter_context(socket.socket() if address.port else system.unix_socket())
         if address.port:
-            sock.settimeout(min(timeout_s, _PROBE_TIMEOUT_S))  # an unrelated process may never reply
+            # An unrelated process may have a dead server's port by now, and never reply.
+            sock.settimeout(min(timeout_s, _PROBE_TIMEOUT_S))
             sock.connect((_LOOPBACK, address.port))
         else:
             sock.settimeout(timeout_s)
@@ -152,10 +145,29 @@ def dial(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> socket.sock
 
         sock.sendall(address.client_secret.encode() + purpose.value)
         if hmac.compare_digest(_receive(sock, len(address.server_secret)), address.server_secret.encode()):
-            undo.pop_all()
+            close_on_failure.pop_all()
             return sock
 
     return None
+
+
+def _read_address(folder: StoreFolder) -> _Address | None:
+    """Return the address that a server has published, or None. Raises OSError if the server is incompatible."""
+    try:
+        address = msgspec.json.decode(folder.address_file.read_bytes(), type=_Address)
+        is_from_copied_store = address.inode != _inode(folder)
+    except (FileNotFoundError, NotADirectoryError, PermissionError, msgspec.DecodeError):
+        # The next process that locks the store reports or repairs the problem.
+        return None
+    if is_from_copied_store:
+        return None
+
+    if address.protocol != _PROTOCOL:
+        raise OSError(
+            f"process {folder.server.lock_holder()} serves the store with a newer release of raftkv; upgrade this "
+            f"environment, or end the programs that use the store and remove {folder.address_file}"
+        )
+    return address
 
 
 def is_served(folder: StoreFolder) -> bool:
@@ -188,7 +200,8 @@ def retire_server(folder: StoreFolder, timeout_s: float) -> None:
 def _ask(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> bytes:
     sock = dial(folder, purpose, timeout_s)
     if sock:
-        with sock, suppress(OSError):  # the server has exited, or hangs
+        # The server may have exited, or hang.
+        with sock, suppress(OSError):
             sock.settimeout(timeout_s)
             return sock.recv(1)
     return b""
@@ -210,7 +223,8 @@ def _remove_address(folder: StoreFolder) -> None:
     folder.socket_file.unlink(missing_ok=True)
     try:
         folder.address_file.unlink(missing_ok=True)
-    except PermissionError:  # on Windows, a program is reading it
+    except PermissionError:
+        # Windows cannot remove a file that a program is reading.
         os.truncate(folder.address_file, 0)
 
 

@@ -43,7 +43,7 @@ class StoreFolder:
             raise OSError("the store's directory was removed while a background task was using it; restore it")
 
     def create(self) -> None:
-        """Create the store's directory and its `raftkv-sharing` subdirectory, both private, if missing.
+        """Create the store's directory and its `raftkv-sharing` subdirectory, both private, if they are missing.
 
         Raises DataDirectoryError or OSError.
         """
@@ -53,32 +53,37 @@ class StoreFolder:
                 f"the target of the link {self.node} is missing or inaccessible to this user; mount or restore it"
             )
 
-        maker = self._find_link_maker()
-        if maker and not self.host.path.exists():
-            self._refuse_foreign_link(maker)
+        link_owner = self._find_link_owner()
+        if link_owner and not self.host.path.exists():
+            self._refuse_foreign_link(link_owner)
 
         try:
             for path in (self.path, self.host.path):
                 if not path.exists():
-                    owner = self.other_owner()  # the server runs as that user, so no other may get them
-                    if owner and self.path.exists():
-                        owner = owner._replace(top=path)
-                    make_folder(path)
-                    if owner:
-                        owner.restore_ownership()
+                    self._make_directory_for_owner(path)
         except OSError as error:
             raise unusable_directory_error(self.path, error) from error
 
-    def _refuse_foreign_link(self, maker: Owner) -> None:
+    def _make_directory_for_owner(self, path: Path) -> None:
+        """Create a directory. Root gives it to the store's owner, because the server runs as that user."""
+        owner = self.other_owner()
+        if owner and self.path.exists():
+            # Only the new directory changes its owner, not the existing store around it.
+            owner = owner._replace(top=path)
+        make_folder(path)
+        if owner:
+            owner.restore_ownership()
+
+    def _refuse_foreign_link(self, link_owner: Owner) -> None:
         """Raise OSError if the `node1` symlink and the data have different owners.
 
         The symlink's owner would get the sharing directory, locking out the data's owner.
         """
         owner = self._find_data_owner()
-        if owner and owner.uid != maker.uid:
+        if owner and owner.uid != link_owner.uid:
             raise OSError(
-                f"user {maker.uid} has made the link {self.node}, but the store belongs to user {owner.uid}; open it "
-                "as its owner, not as root"
+                f"user {link_owner.uid} has made the link {self.node}, but the store belongs to user {owner.uid}; "
+                "open it as its owner, not as root"
             )
 
     def other_owner(self) -> Owner | None:
@@ -88,10 +93,10 @@ class StoreFolder:
         user's.
         """
         owner = self._find_data_owner()
-        maker = self._find_link_maker()
-        if maker is None or (owner and owner.uid == maker.uid):
+        link_owner = self._find_link_owner()
+        if link_owner is None or (owner and owner.uid == link_owner.uid):
             return owner
-        return maker
+        return link_owner
 
     def _find_data_owner(self) -> Owner | None:
         owner = (other_owner(self.node) if os.path.lexists(self.node) else None) or other_owner(self.path)
@@ -101,7 +106,7 @@ class StoreFolder:
         is_folder = os.path.isdir(self._data) and not os.path.islink(self._data)  # noqa: PTH112, PTH114
         return other_owner(Path(self._data)) if is_folder else None
 
-    def _find_link_maker(self) -> Owner | None:
+    def _find_link_owner(self) -> Owner | None:
         """When running as root, return the non-root owner of the `node1` symlink; otherwise None."""
         if system.IS_LINUX and not os.geteuid():
             with suppress(FileNotFoundError, NotADirectoryError):
@@ -120,13 +125,16 @@ class StoreFolder:
         """
         locked = []
         for layout in (self.host, Layout(self.path), Layout(self._data)):
-            with suppress(OSError):  # the thread had not come so far
+            # The thread may not have created these files yet.
+            with suppress(OSError):
                 locked += [layout.lock_file.stat(), layout.path.stat()]
         with suppress(OSError), Path(os.devnull).open("rb") as nothing:
             for descriptor in map(int, os.listdir("/dev/fd")):  # noqa: PTH208
-                with suppress(OSError):  # the descriptor of `listdir` itself is already closed
+                # The descriptor of `listdir` itself is already closed.
+                with suppress(OSError):
                     if any(os.path.samestat(os.fstat(descriptor), each) for each in locked):
-                        os.dup2(nothing.fileno(), descriptor, inheritable=False)  # its owner may still close it
+                        # The descriptor is replaced instead of closed, because its owner may still close it.
+                        os.dup2(nothing.fileno(), descriptor, inheritable=False)
 
     def identify(self) -> FolderId:
         """Return a value that changes if the store is removed, moved or replaced."""

@@ -13,7 +13,6 @@ import socket
 import tempfile
 import time
 from concurrent.futures import Future, wait
-from contextlib import suppress
 from typing import Final
 
 from raftkv_client.values import Entry
@@ -41,13 +40,15 @@ _OPEN_ERRORS: Final = (RaftkvError, OSError, RuntimeError)
 """The errors that opening a store can meet. Python raises RuntimeError if the system refuses a thread."""
 
 _logger = logging.getLogger("raftkv")
-_logger.addHandler(logging.NullHandler())  # or Python would print warnings by itself
+# Without a handler, Python would print the warnings to the program's standard error.
+_logger.addHandler(logging.NullHandler())
 
 
 class FileStore:
     """A single-node store in a `raftkv up` folder.
 
-    One process runs the node in-process; several share a background server.
+    The store is closed until the first `connect`. Then either this process runs the node itself (`_host`), or it has
+    a `_session` with a background server, which several processes share. While that server starts, `_launch` is set.
     """
 
     def __init__(self, name: str) -> None:
@@ -71,7 +72,8 @@ class FileStore:
 
     def connect(self, timeout_s: float) -> socket.socket:
         """Open the store if necessary, and return a new connection, retrying until the timeout. Raises OSError."""
-        self._folder.check_may_open()  # first, so that the program's own next call gets the error below
+        # This stops background tasks first, so that the program's own next call is the one to get the error below.
+        self._folder.check_may_open()
         if self.is_removed():
             self.release()
             raise OSError(
@@ -79,13 +81,14 @@ class FileStore:
                 "now, or a new store. Close all clients before you remove a store"
             )
 
-        until = boottime() + timeout_s
+        deadline = boottime() + timeout_s
         try:
-            while (sock := self._try_to_connect(until)) is None:
-                if boottime() >= until:
+            while (sock := self._try_to_connect(deadline)) is None:
+                if boottime() >= deadline:
                     raise TimeoutError
                 time.sleep(_RETRY_INTERVAL_S)
         except TimeoutError as error:
+            # Whichever step has timed out, the message names the likely cause.
             raise self.timeout_error() from error
         except _OPEN_ERRORS as error:
             self.release()
@@ -95,7 +98,8 @@ class FileStore:
 
     def timeout_error(self) -> TimeoutError:
         found_no_host = self._is_shared or not self._may_host or self._folder.other_owner()
-        if self._launch and found_no_host:  # the last server may have exited, and its pid be another program's by now
+        if self._launch and found_no_host:
+            # The lock's pid is not shown: the last server may have exited, and another program may have its pid.
             return TimeoutError("its server is still starting; allow a longer timeout")
         return TimeoutError(
             f"process {self._folder.host.lock_holder()} has it open, and did not share it in time; if that process "
@@ -120,7 +124,8 @@ class FileStore:
 
     def leave_to_parent(self) -> None:
         """In a forked child, drop the parent's node, session and locks without closing them for the parent."""
-        if self._is_opening:  # on a thread that the child does not have
+        if self._is_opening:
+            # The store was being opened on a thread that the child does not have.
             self._may_host = self._is_opening = False
             self._folder.drop_inherited_locks()
         if self._host is not None:
@@ -162,49 +167,71 @@ class FileStore:
             raise OSError(
                 "the path is a node's data directory; use the path given to `raftkv up --data-dir`, or a new one"
             )
-
-        sock = dial(folder, Purpose.SESSION, _left_s(until))
-        if sock:
-            is_newcomer = not self._is_shared
-            self._session = Session(sock)
-            self._launch = None
-            self._is_shared = True
-            if is_newcomer:
-                self._replace_outdated_server(until)
+        if self._try_to_join_server(until):
             return
 
         folder.create()
         python = find_python()
-        owner = folder.other_owner()
-        if owner and (python is None or is_closed_to_owner(python, folder)) and not folder.has_links():
-            owner = None  # as in a container whose Python lies below /root
-        if owner and python is None:
-            raise OSError(
-                f"the store belongs to user {owner.uid}; run a frozen program (PyInstaller) as that user, not as root"
-            )
-
-        should_stay_shared = self._is_shared and python  # other processes may depend on a server
-        if self._may_host and not owner and not should_stay_shared:
-            self._is_opening = True
-            try:
-                with suppress(DirectoryLocked):
-                    call_for_store(self, self._start_host)
-                    return
-            finally:
-                self._is_opening = False
+        if self._should_run_in_process(python) and self._try_to_run_in_process():
+            return
 
         if python is None:
             holder = folder.host.lock_holder()
             raise cannot_share(
                 folder, f"process {holder} has the store open; a frozen program (PyInstaller) cannot share it"
             )
-
         if boottime() < until:
-            try:
-                self._launch_server(python, _left_s(until))
-            except OSError:
-                if not (self._is_shared and self._wait_for_successor(until)):
-                    raise
+            self._launch_or_wait_for_server(python, until)
+
+    def _try_to_join_server(self, until: float) -> bool:
+        """Open a session with the store's background server, and return whether there is one."""
+        sock = dial(self._folder, Purpose.SESSION, _left_s(until))
+        if not sock:
+            return False
+        is_first_session = not self._is_shared
+        self._session = Session(sock)
+        self._launch = None
+        self._is_shared = True
+        if is_first_session:
+            self._replace_outdated_server(until)
+        return True
+
+    def _should_run_in_process(self, python: str | None) -> bool:
+        """Return whether this process should run the node itself. `python` is None if it cannot launch a server.
+
+        Root leaves another user's store to a server that runs as that user. Raises OSError if it must, but cannot.
+        """
+        folder = self._folder
+        owner = folder.other_owner()
+        if owner and (python is None or is_closed_to_owner(python, folder)) and not folder.has_links():
+            # The owner cannot run a server, as in a container whose Python lies below /root.
+            owner = None
+        if owner and python is None:
+            raise OSError(
+                f"the store belongs to user {owner.uid}; run a frozen program (PyInstaller) as that user, not as root"
+            )
+
+        # Once the store has been shared, other processes may depend on a server.
+        should_stay_shared = self._is_shared and python
+        return self._may_host and not owner and not should_stay_shared
+
+    def _try_to_run_in_process(self) -> bool:
+        """Start the node in this process. Return False if another process has the store open."""
+        self._is_opening = True
+        try:
+            call_for_store(self, self._start_host)
+        except DirectoryLocked:
+            return False
+        finally:
+            self._is_opening = False
+        return True
+
+    def _launch_or_wait_for_server(self, python: str, until: float) -> None:
+        try:
+            self._launch_server(python, _left_s(until))
+        except OSError:
+            if not (self._is_shared and self._wait_for_successor(until)):
+                raise
 
     def _start_host(self) -> None:
         self._host = Host(self._folder, Registry.discover(), self._is_server_waiting)
@@ -218,7 +245,8 @@ class FileStore:
         try:
             if not wait((launch,), timeout_s).done:
                 return False
-        except BaseException:  # an interrupt may have left the future's mutex taken
+        except BaseException:
+            # An interrupt may have left the future's mutex locked, so the future is dropped.
             self._launch = None
             raise
         self._launch = None
@@ -304,7 +332,8 @@ class MemoryStore:
         if not self._folder:
             self._lock.acquire()
             self._folder = tempfile.mkdtemp(prefix="raftkv-memory-")
-            if multiprocessing.parent_process() is not None:  # a forked one ends without the handlers of `atexit`
+            # A forked process ends without running the handlers of `atexit`.
+            if multiprocessing.parent_process() is not None:
                 multiprocessing.util.Finalize(None, self.at_exit, exitpriority=-1)
 
         registry = Registry.discover()
@@ -337,7 +366,8 @@ class MemoryStore:
         """Remove the store's temporary directory, and release its lock."""
         if not self._folder:
             return
-        if self._node is not None and not IS_LINUX:  # Windows may keep a folder with open files
+        # Windows may refuse to remove a folder with open files.
+        if self._node is not None and not IS_LINUX:
             self._restarts = False
             self._node.stop()
         shutil.rmtree(self._folder, ignore_errors=True)

@@ -164,51 +164,77 @@ def up(
     single_process = single_process or not IS_LINUX
     if single_process:
         wanted = one_node(wanted, restart=restart)
-    has_restore_options = any(each is not None for each in (at, epoch, key_file, credentials_file))
-    if restore is None and has_restore_options:
-        raise ConfigError("--at, --epoch, --key-file and --credentials-file require --restore")
-
-    source = None if restore is None else BackupSource.parse(restore, at, epoch, key_file, credentials_file)
-    backup_variables = sorted(name for name in os.environ if name.startswith("RAFTKV_SERVICE__BACKUP"))
-    if source and source.address and backup_variables:
-        raise ConfigError(
-            f"a cluster from `up --restore` must not upload backups; unset {', '.join(backup_variables)}"
-        )
-    if not any(data_dir.glob("node*")):
+    source = _parse_restore_options(restore, at, epoch, key_file, credentials_file)
+    is_new_cluster = not any(data_dir.glob("node*"))
+    if is_new_cluster:
+        # Taking the lock creates the directory, which invalid options must not leave behind.
         _dry_run(wanted, registry, data_dir)
 
     with ExitStack() as held:
         lock = held.enter_context(closing(DirectoryLock.acquire(Layout(data_dir))))
-        if fresh:
-            _dry_run(wanted, registry, data_dir)
-
-        if source is not None:
-            laid_out = _restore(source, wanted, registry, data_dir, fresh=fresh)
-        else:
-            if fresh:
-                wipe(data_dir)
-            laid_out = lay_out(data_dir, wanted, registry, os.environ)
-
+        laid_out = _prepare_nodes(source, wanted, registry, data_dir, fresh=fresh)
         console = registry.find("plugin", "console")
         has_console = console is not None and console.status == "ok"
         if single_process:
             _run_here(laid_out[0], registry, data_dir, has_console=has_console)
             return
 
-        if len(laid_out) > 1:
-            laid_out = [with_one_worker(node, registry) for node in laid_out]
-        should_restart = len(laid_out) > 1 if restart is None else restart
-        members = [
-            held.enter_context(closing(LocalMember(node, registry, restart=should_restart))) for node in laid_out
-        ]
-        ports.check(laid_out, registry)
-        own_fds = [*lock.descriptors, *(number for member in members for number in member.own_fds)]
-        if all(preload(node.config, own_fds) for node in laid_out) and not is_fork_unsafe(own_fds):
-            for member in members:
-                member.use_forks()
+        members = _create_members(laid_out, registry, lock, held, restart=restart)
         status = _run(members, introduction(members, wanted, data_dir, registry), has_console=has_console)
 
     raise typer.Exit(status)
+
+
+def _parse_restore_options(
+    restore: str | None, at: str | None, epoch: str | None, key_file: Path | None, credentials_file: Path | None
+) -> BackupSource | None:
+    """Return the backup that `--restore` names, or None without that option. Raises ConfigError."""
+    if restore is None:
+        if any(each is not None for each in (at, epoch, key_file, credentials_file)):
+            raise ConfigError("--at, --epoch, --key-file and --credentials-file require --restore")
+        return None
+
+    source = BackupSource.parse(restore, at, epoch, key_file, credentials_file)
+    backup_variables = sorted(name for name in os.environ if name.startswith("RAFTKV_SERVICE__BACKUP"))
+    if source.address and backup_variables:
+        raise ConfigError(
+            f"a cluster from `up --restore` must not upload backups; unset {', '.join(backup_variables)}"
+        )
+    return source
+
+
+def _prepare_nodes(
+    source: BackupSource | None, wanted: ClusterOptions, registry: Registry, data_dir: Path, *, fresh: bool
+) -> list[Node]:
+    """Return the nodes in `data_dir`: the existing ones, or new ones, which get the data of `source` if given."""
+    if fresh:
+        # Invalid options must be noticed before the old cluster is removed.
+        _dry_run(wanted, registry, data_dir)
+    if source is not None:
+        return _restore(source, wanted, registry, data_dir, fresh=fresh)
+    if fresh:
+        wipe(data_dir)
+    return lay_out(data_dir, wanted, registry, os.environ)
+
+
+def _create_members(
+    nodes: list[Node], registry: Registry, lock: DirectoryLock, held: ExitStack, *, restart: bool | None
+) -> list[LocalMember]:
+    """Return a supervisor for each node, ready to start. `held` closes them."""
+    has_several_nodes = len(nodes) > 1
+    if has_several_nodes:
+        nodes = [with_one_worker(node, registry) for node in nodes]
+    if restart is None:
+        restart = has_several_nodes
+    members = [held.enter_context(closing(LocalMember(node, registry, restart=restart))) for node in nodes]
+    ports.check(nodes, registry)
+
+    # Forking from this process, with the nodes' modules already imported, is faster than starting new interpreters.
+    own_fds = [*lock.descriptors, *(descriptor for member in members for descriptor in member.own_fds)]
+    if all(preload(node.config, own_fds) for node in nodes) and not is_fork_unsafe(own_fds):
+        for member in members:
+            member.use_forks()
+    return members
 
 
 def _run_here(node: Node, registry: Registry, data_dir: Path, *, has_console: bool) -> None:
@@ -244,42 +270,45 @@ def _restore(
         if fresh:
             wipe(data_dir)
         laid_out = lay_out(data_dir, wanted, registry, os.environ)
-        _fill([node for node in laid_out if not node.config.node.join_as_observer], backup, registry, data_dir)
+        _restore_on_all_nodes(
+            [node for node in laid_out if not node.config.node.join_as_observer], backup, registry, data_dir
+        )
 
     return laid_out
 
 
-def _fill(nodes: Sequence[Node], backup: Path, registry: Registry, data_dir: Path) -> None:
-    """Restore the backup on all nodes of a new cluster, in parallel processes. If one of them fails, remove the
-    cluster."""
+def _restore_on_all_nodes(nodes: Sequence[Node], backup: Path, registry: Registry, data_dir: Path) -> None:
+    """Restore the backup on all nodes of a new cluster in parallel. If one of them fails, remove the cluster."""
     from multiprocessing import get_context  # noqa: PLC0415  (slow to import, and rarely needed)
 
     from raftkv_client.cli.progress_bar import progress_bar  # noqa: PLC0415
     from raftkv_server.node.storage.backup import restore  # noqa: PLC0415
 
-    def fill(node: Node) -> None:
-        signal(SIGINT, SIG_IGN)  # the parent process stops this one
+    def restore_in_child(node: Node) -> None:
+        # On Ctrl-C, the parent process kills this one.
+        signal(SIGINT, SIG_IGN)
         try:
             restore(node.config, registry, backup, lambda _done, _all: None)
         except Exception as error:  # noqa: BLE001 - reported like a command's error
             sys.exit(report(error))
 
+    # The first node is restored in this process, which shows the progress.
     first, *others = nodes
-    filling = [get_context("fork").Process(target=fill, args=(node,)) for node in others]
+    children = [get_context("fork").Process(target=restore_in_child, args=(node,)) for node in others]
     try:
-        for process in filling:
-            process.start()
+        for child in children:
+            child.start()
         with progress_bar("restore") as progress:
             restore(first.config, registry, backup, progress)
-        for node, process in zip(others, filling, strict=True):
-            process.join()
-            if process.exitcode:
+        for node, child in zip(others, children, strict=True):
+            child.join()
+            if child.exitcode:
                 raise DataDirectoryError(f"restoring {node.name} failed, so no cluster was created")
     except BaseException:
-        for process in filling:
-            if process.pid is not None:
-                process.kill()
-                process.join()
+        started_children = [child for child in children if child.pid is not None]
+        for child in started_children:
+            child.kill()
+            child.join()
         wipe(data_dir)
         raise
 
@@ -289,25 +318,27 @@ def _dry_run(wanted: ClusterOptions, registry: Registry, data_dir: Path) -> None
     with TemporaryDirectory(prefix="raftkv-", dir=next(iter(temporary_places(data_dir)), None)) as elsewhere:
         laid_out = lay_out(Path(elsewhere), wanted, registry, os.environ)
         ports.check(laid_out, registry)
-        check_machine(laid_out[0].config, registry, prepare=True)  # the others differ only in their addresses
+        # One node is enough, because the others differ only in their addresses.
+        check_machine(laid_out[0].config, registry, prepare=True)
 
 
 def introduction(
     members: Sequence[LocalMember], wanted: ClusterOptions, data_dir: Path, registry: Registry
 ) -> list[str]:
-    """Return the lines to print before the nodes start."""
+    """Return the lines that `raftkv up` prints first: what it runs, and whatever differs from what a user expects."""
     config = members[0].node.config
     count = "1 node" if len(members) == 1 else f"{len(members)} nodes"
     lines = [
         f"raftkv {__version__}: {count}, storage {config.storage.name}, consensus {config.consensus.name}, "
         f"data in {data_dir}"
     ]
-    if wanted.nodes is None and wanted.consensus is None and len(members) == 1:
-        lines.append(_why_one(members[0], registry))
+    is_single_node_unexpected = len(members) == 1 and wanted.nodes is None and wanted.consensus is None
+    if is_single_node_unexpected:
+        lines.append(_explain_single_node(members[0], registry))
     if wanted.http_port is None:
-        summary = ports.moved(members[0].node, registry)
-        if summary:
-            lines.append(summary)
+        unusual_ports = ports.moved(members[0].node, registry)
+        if unusual_ports:
+            lines.append(unusual_ports)
     if not config.transports:
         lines.append(
             "No transport is usable, so only the node socket is served; `raftkv plugins` shows why http is missing."
@@ -319,7 +350,7 @@ def introduction(
     return lines + [f"{member.node.name}: {warning}" for member in members for warning in member.node.warnings]
 
 
-def _why_one(member: LocalMember, registry: Registry) -> str:
+def _explain_single_node(member: LocalMember, registry: Registry) -> str:
     """Explain why `raftkv up` starts one node instead of three."""
     replicated = consensus_engines(registry)
     if not replicated:
@@ -338,70 +369,86 @@ def _run(members: Sequence[LocalMember], introduction: Sequence[str], *, has_con
     with Signals() as signals:
         for member in members:
             member.start()
-        view = open_view()  # its imports overlap with the nodes' start
+        # The view is opened after the start, so that its slow imports overlap with the nodes' own.
+        view = open_view()
         try:
             with suppress(OSError):
                 for line in introduction:
                     view.say(line)
-            return _watch(members, view, signals, has_console=has_console)
+            return _supervise(members, view, signals, has_console=has_console)
         finally:
             with suppress(OSError):
                 view.close()
 
 
-def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals, *, has_console: bool) -> int:
-    """Supervise the nodes and show their status until all have exited. Returns the exit code."""
-    hints: list[str] = []
+def _supervise(members: Sequence[LocalMember], view: Plain | Table, signals: Signals, *, has_console: bool) -> int:
+    """Supervise the local nodes and show their status until all have exited. Return the command's exit code."""
+    example_lines: list[str] = []
     while True:
         now = time.monotonic()
-        stops = signals.stops
+        stop_signal_count = signals.stops
         for member in members:
-            if stops == 1:  # the first signal stops the nodes gracefully, and a further one forces them
+            if stop_signal_count == 1:
                 member.stop()
-            elif stops:
+            elif stop_signal_count > 1:
                 member.force()
             member.step(now)
 
-        rows = [member.row(now) for member in members]
-        answering = [member for member, row in zip(members, rows, strict=True) if row.applied is not None]
-        rows = compare(rows, {member.node.name: member.samples.digests for member in answering})
-        hints = hints or example_commands(rows, has_console=has_console)
-        with suppress(OSError):  # nodes need a clean stop even if the output goes to a full disk
-            view.show(rows, hints)
+        status_rows = _status_rows(members, now)
+        example_lines = example_lines or example_commands(status_rows, has_console=has_console)
+        # A failed write, as to a full disk, must not end the loop, or the nodes would get no clean stop.
+        with suppress(OSError):
+            view.show(status_rows, example_lines)
             for member in members:
                 while member.failures:
                     view.say(member.failures.pop(0))
 
         if all(member.ended for member in members):
-            counted = [member for member in members if not (stops and member.down)]
-            return max((member.exit_code for member in counted), default=0)
+            return _exit_code(members, was_stop_requested=stop_signal_count > 0)
 
-        times = [member.wake_at for member in members]
-        signals.wait(
-            [descriptor for member in members for descriptor in member.descriptors],
-            until=min((at for at in times if at is not None), default=None),
-        )
+        descriptors = [descriptor for member in members for descriptor in member.descriptors]
+        wake_times = [member.wake_at for member in members]
+        signals.wait(descriptors, until=min((at for at in wake_times if at is not None), default=None))
+
+
+def _status_rows(members: Sequence[LocalMember], now: float) -> list[Row]:
+    """Return each node's status row, marked if the node's data digest differs from those of its peers."""
+    rows = [member.row(now) for member in members]
+    responding = [member for member, row in zip(members, rows, strict=True) if row.applied is not None]
+    return compare(rows, {member.node.name: member.samples.digests for member in responding})
+
+
+def _exit_code(members: Sequence[LocalMember], *, was_stop_requested: bool) -> int:
+    """Return the nodes' highest exit code. After a requested stop, nodes that were already down do not count."""
+    if was_stop_requested:
+        members = [member for member in members if not member.down]
+    return max((member.exit_code for member in members), default=0)
 
 
 def example_commands(rows: Sequence[Row], *, has_console: bool = False) -> list[str]:
-    """Return commands to try once all nodes have started: a write to one node, and a read from another if there is
-    one. If the nodes use other URLs than the defaults, `export` lines come first. The console's URL is above them."""
+    """Return example commands that write a key at one node and read it at another, once all have started."""
     if any(row.state in {"starting", "waiting", "catching up"} for row in rows):
         return []
-    ready = [dict(row.urls) for row in rows if row.state == "ready"]
-    nodes = [urls for urls in ready if "http" in urls]
-    if not nodes:
+    ready_nodes = [dict(row.urls) for row in rows if row.state == "ready"]
+    node_urls = [urls for urls in ready_nodes if "http" in urls]
+    if not node_urls:
         return []
 
-    exports = [
-        f"  export {variable}={','.join(node[what] for node in nodes if what in node)}"
-        for what, variable, usual in _CLIENT_LISTENERS
-        if nodes[0].get(what, usual) != usual
+    write_url = node_urls[0]["http"]
+    read_url = node_urls[1]["http"] if len(node_urls) > 1 else write_url
+    lines = [f"console  {write_url}/console/"] if has_console else []
+    lines += ["Try it:", *_export_lines(node_urls)]
+    lines += [f"  curl -X PUT -d world {write_url}/v1/kv/hello", f"  curl {read_url}/v1/kv/hello"]
+    etcd_endpoints = ",".join(urls["etcd"] for urls in node_urls if "etcd" in urls)
+    if etcd_endpoints:
+        lines.append(f"  etcdctl --endpoints {etcd_endpoints} get hello")
+    return lines
+
+
+def _export_lines(node_urls: Sequence[dict[str, str]]) -> list[str]:
+    """Return the `export` lines that point commands at the nodes, for each listener that is not at its default."""
+    return [
+        f"  export {variable}={','.join(urls[listener] for urls in node_urls if listener in urls)}"
+        for listener, variable, default_url in _CLIENT_LISTENERS
+        if node_urls[0].get(listener, default_url) != default_url
     ]
-    write_url = nodes[0]["http"]
-    read_url = nodes[1]["http"] if len(nodes) > 1 else write_url
-    lines = ["Try it:", *exports, f"  curl -X PUT -d world {write_url}/v1/kv/hello", f"  curl {read_url}/v1/kv/hello"]
-    endpoints = ",".join(node["etcd"] for node in nodes if "etcd" in node)
-    if endpoints:
-        lines.append(f"  etcdctl --endpoints {endpoints} get hello")
-    return [f"console  {write_url}/console/", *lines] if has_console else lines

@@ -45,18 +45,20 @@ __all__ = [
 ]
 
 HTTP_PORT: Final = 8080
-_RAFT: Final = NodeSettings().raft_bind
+_DEFAULT_RAFT_BIND: Final = NodeSettings().raft_bind
 _UNPRIVILEGED: Final = 1024
+_DEFAULT_VOTERS: Final = 3
+_PORT_STEP: Final = 100
 
 _CONFIG: Final = "raftkv.toml"
 _DATA: Final = "data"
-_MANAGEMENT: Final = "transport.http.management_bind"
-_ETCD: Final = "transport.etcd.bind"
+_MANAGEMENT_BIND_KEY: Final = "transport.http.management_bind"
+_ETCD_BIND_KEY: Final = "transport.etcd.bind"
 _LOG: Final = "node.log"
 _SEGMENT: Final = "16MiB"
 """The log's segment size. It is the smallest allowed, as all nodes preallocate two segments on one disk."""
-_OURS: Final = frozenset({_CONFIG, _DATA, SECRET_FILE, _LOG, f"{_LOG}.1"})
-_OBSERVER: Final = "node.join_as_observer"
+_OWN_FILE_NAMES: Final = frozenset({_CONFIG, _DATA, SECRET_FILE, _LOG, f"{_LOG}.1"})
+_OBSERVER_KEY: Final = "node.join_as_observer"
 _TITLE: Final = """\
 raftkv: {node}, {of} on this machine, written by `raftkv up`.
 `raftkv serve` with this file starts this node alone. Every key is listed; those that are
@@ -130,7 +132,7 @@ def check_conflict(root: Path, wanted: ClusterOptions) -> bool:
     On conflict, raise ConfigError if it has data, and return True if it has never run and can be recreated.
     """
     directories = _node_directories(root)
-    conflict = _conflict(directories, wanted) if directories else ""
+    conflict = _find_conflict(directories, wanted) if directories else ""
     if conflict and any(Layout(directory / _DATA).holds_data() for directory in directories):
         raise ConfigError(conflict)
     return bool(conflict)
@@ -138,41 +140,48 @@ def check_conflict(root: Path, wanted: ClusterOptions) -> bool:
 
 def wipe(root: Path) -> None:
     """Remove the nodes in `root`, if `raftkv up` made them and none of them is running. Nothing else is removed."""
-    found = sorted(path for path in root.glob("node*") if re.fullmatch(r"node\d+", path.name))
-    for path in found:
-        _check_ours(path)
+    node_folders = sorted(path for path in root.glob("node*") if re.fullmatch(r"node\d+", path.name))
+    for folder in node_folders:
+        _require_only_own_files(folder)
 
     with ExitStack() as locks:
-        for path in found:
-            if (path / _DATA).exists():
-                locks.callback(DirectoryLock.acquire(Layout(path / _DATA)).close)
-        if not IS_LINUX:  # Windows keeps a locked file; and here, whoever starts a node needs the caller's lock
+        # A running node holds the lock of its data directory, so taking the lock fails.
+        for folder in node_folders:
+            if (folder / _DATA).exists():
+                locks.callback(DirectoryLock.acquire(Layout(folder / _DATA)).close)
+        if not IS_LINUX:
+            # Windows cannot remove a locked file. Outside Linux, the caller's own lock keeps nodes from starting.
             locks.close()
-        for path in found:
-            shutil.rmtree(path)
+        for folder in node_folders:
+            shutil.rmtree(folder)
 
 
-def _check_ours(path: Path) -> None:
-    """Raise DataDirectoryError if the folder holds anything that `raftkv up` did not create."""
+def _require_only_own_files(path: Path) -> None:
+    """Raise DataDirectoryError if a node's folder holds anything that `raftkv up` did not create."""
     remedy = f"so --fresh removed nothing in {path.parent}; move it away or choose another --data-dir"
     if path.is_symlink() or not path.is_dir():
         raise DataDirectoryError(f"{path} is not a folder that raftkv up created, {remedy}")
 
-    names = _names(path)
-    foreign = sorted(names - _OURS)
-    if foreign:
-        raise DataDirectoryError(f"{path} holds {foreign[0]!r}, which raftkv up did not create, {remedy}")
+    names = _list_names(path)
+    foreign_names = sorted(names - _OWN_FILE_NAMES)
+    if foreign_names:
+        raise DataDirectoryError(f"{path} holds {foreign_names[0]!r}, which raftkv up did not create, {remedy}")
+    # Only the secret is written before the configuration, so a crash can leave nothing else without it.
     if names - {SECRET_FILE} and _CONFIG not in names:
         raise DataDirectoryError(f"{path} holds no {_CONFIG}, {remedy}")
 
     data = Layout(path / _DATA)
-    known = {each.name for each in vars(data).values() if each.parent == data.path}
-    foreign = sorted(_names(data.path) - known) if data.path.exists() else []
-    if foreign:
-        raise DataDirectoryError(f"{data.path} holds {foreign[0]!r}, which raftkv did not create, {remedy}")
+    foreign_names = sorted(_list_names(data.path) - _own_names(data)) if data.path.exists() else []
+    if foreign_names:
+        raise DataDirectoryError(f"{data.path} holds {foreign_names[0]!r}, which raftkv did not create, {remedy}")
 
 
-def _names(folder: Path) -> set[str]:
+def _own_names(data: Layout) -> set[str]:
+    """Return the names that a node may create directly in its data directory."""
+    return {path.name for path in vars(data).values() if path.parent == data.path}
+
+
+def _list_names(folder: Path) -> set[str]:
     """Return the names in a folder. A temporary file left by a crash counts as the file it was to replace."""
     return {UNFINISHED.sub("", each.name).removesuffix(".new") for each in folder.iterdir()}
 
@@ -185,7 +194,8 @@ def _node_directories(root: Path) -> list[Path]:
         directories.append(path)
         path = root / f"node{len(directories) + 1}"
 
-    if not directories and path.exists() and _names(path) - {SECRET_FILE}:  # a crash may leave only the secret
+    # A crash may have left only the secret, which is written before the configuration.
+    if not directories and path.exists() and _list_names(path) - {SECRET_FILE}:
         raise DataDirectoryError(
             f"{path} is not empty and holds no {_CONFIG}; move it away, or choose another --data-dir"
         )
@@ -197,9 +207,35 @@ def _node_directories(root: Path) -> list[Path]:
 
 def _create_cluster(root: Path, wanted: ClusterOptions, registry: Registry) -> list[Path]:
     """Write a folder with a configuration for each node of a new cluster, and return the folders."""
-    count, consensus = _size(wanted, registry)
-    names = [f"node{number}" for number in range(1, count + (wanted.observers or 0) + 1)]
-    shared: dict[str, Any] = {
+    voter_count, consensus = _choose_size_and_engine(wanted, registry)
+    node_count = voter_count + (wanted.observers or 0)
+    names = [f"node{number}" for number in range(1, node_count + 1)]
+    shared = _shared_options(wanted, registry, consensus)
+    if node_count > 1:
+        shared |= {"cluster.members": names[:voter_count], "cluster.secret_file": SECRET_FILE}
+
+    configuration_by_name = {}
+    for index, name in enumerate(names):
+        values = {**shared, "node.id": name, "node.data_dir": _DATA, "node.bootstrap": index == 0}
+        if index >= voter_count:
+            values[_OBSERVER_KEY] = True
+        values |= _addresses(values, wanted, index, registry)
+        configuration_by_name[name] = _render_configuration(root / name, node_count, values, registry)
+
+    secret = fresh_secret()
+    # The first node is written last, because its configuration marks the cluster as complete.
+    for name in reversed(names):
+        make_folder(root / name)
+        if node_count > 1:
+            write_file(root / name / SECRET_FILE, secret)
+        write_file(root / name / _CONFIG, configuration_by_name[name].encode())
+
+    return [root / name for name in names]
+
+
+def _shared_options(wanted: ClusterOptions, registry: Registry, consensus: str) -> dict[str, Any]:
+    """Return the options that all nodes of a new cluster have, by dotted name."""
+    options: dict[str, Any] = {
         "cluster.name": "raftkv",
         "cluster.id": fresh_cluster_id(),
         "consensus.use": consensus,
@@ -207,56 +243,31 @@ def _create_cluster(root: Path, wanted: ClusterOptions, registry: Registry) -> l
         "log.segment_bytes": _SEGMENT,
     }
     if wanted.storage:
-        shared["storage.use"] = wanted.storage
-    if len(names) > 1:
-        shared |= {"cluster.members": names[:count], "cluster.secret_file": SECRET_FILE}
-
-    texts = []
-    for number, name in enumerate(names):
-        values = {**shared, "node.id": name, "node.data_dir": _DATA, "node.bootstrap": number == 0}
-        if number >= count:
-            values[_OBSERVER] = True
-        values |= _addresses(values, wanted, number, registry)
-        texts.append(_text(root / name, len(names), values, registry))
-
-    secret = fresh_secret()
-    for name, text in reversed(list(zip(names, texts, strict=True))):  # node1 last: it marks the cluster complete
-        make_folder(root / name)
-        if len(names) > 1:
-            write_file(root / name / SECRET_FILE, secret)
-        write_file(root / name / _CONFIG, text.encode())
-
-    return [root / name for name in names]
+        options["storage.use"] = wanted.storage
+    return options
 
 
 def _transports(used: Sequence[str], wanted: ClusterOptions) -> list[str]:
     return [*used, "etcd"] if wanted.etcd_port is not None and "etcd" not in used else [*used]
 
 
-def _size(wanted: ClusterOptions, registry: Registry) -> tuple[int, str]:
-    """Choose the number of nodes and the consensus engine for a new cluster, from the options or the defaults."""
-    replicated = consensus_engines(registry)
+def _choose_size_and_engine(wanted: ClusterOptions, registry: Registry) -> tuple[int, str]:
+    """Choose the number of voters and the consensus engine for a new cluster, from the options or the defaults."""
+    replicating_engines = consensus_engines(registry)
     if wanted.observers:
-        with_observers = consensus_engines(registry, "observers")
-        if not with_observers or wanted.consensus not in (None, *with_observers):
-            remedy = (
-                f"use --consensus {with_observers[0]}"
-                if with_observers
-                else "`raftkv plugins` shows why sidecar is missing"
-            )
-            raise ConfigError(f"--observers needs a consensus engine that has observers; {remedy}")
-        return wanted.nodes or 3, wanted.consensus or with_observers[0]
+        return wanted.nodes or _DEFAULT_VOTERS, _choose_engine_with_observers(wanted, registry)
 
     if wanted.consensus is not None:
+        # This raises PluginError if the engine is unusable.
         registry.consensus(wanted.consensus)
-        count = wanted.nodes or (3 if wanted.consensus in replicated else 1)
+        count = wanted.nodes or (_DEFAULT_VOTERS if wanted.consensus in replicating_engines else 1)
         consensus = wanted.consensus
     else:
-        count = wanted.nodes or (3 if replicated else 1)
-        consensus = replicated[0] if replicated and count > 1 else "solo"
+        count = wanted.nodes or (_DEFAULT_VOTERS if replicating_engines else 1)
+        consensus = replicating_engines[0] if replicating_engines and count > 1 else "solo"
 
-    if count > 1 and consensus not in replicated:
-        remedy = f"--consensus {replicated[0]}" if replicated else "install an engine that does"
+    if count > 1 and consensus not in replicating_engines:
+        remedy = f"--consensus {replicating_engines[0]}" if replicating_engines else "install an engine that does"
         raise ConfigError(
             f"--nodes {count}: consensus {consensus!r} does not replicate, so it runs one node; "
             f"use --nodes 1, or {remedy}"
@@ -265,7 +276,15 @@ def _size(wanted: ClusterOptions, registry: Registry) -> tuple[int, str]:
     return count, consensus
 
 
-def _text(directory: Path, count: int, values: Mapping[str, Any], registry: Registry) -> str:
+def _choose_engine_with_observers(wanted: ClusterOptions, registry: Registry) -> str:
+    engines = consensus_engines(registry, "observers")
+    if not engines or wanted.consensus not in (None, *engines):
+        remedy = f"use --consensus {engines[0]}" if engines else "`raftkv plugins` shows why sidecar is missing"
+        raise ConfigError(f"--observers needs a consensus engine that has observers; {remedy}")
+    return wanted.consensus or engines[0]
+
+
+def _render_configuration(directory: Path, count: int, values: Mapping[str, Any], registry: Registry) -> str:
     of = f"one of {count} nodes" if count > 1 else "the only node"
     title = _TITLE.format(node=directory.name, of=of)
     return render(registry, values, title=title)
@@ -274,70 +293,76 @@ def _text(directory: Path, count: int, values: Mapping[str, Any], registry: Regi
 # an existing cluster
 
 
-def _conflict(directories: list[Path], wanted: ClusterOptions) -> str:
-    """Return an error message if the options ask for a different cluster than the existing one, or ""."""
-    values = _values(directories[-1])  # after a restore, the first node's file lists only that node
+def _find_conflict(directories: list[Path], wanted: ClusterOptions) -> str:
+    """Return an error message if the options ask for another cluster than the one in the nodes' folders, or ""."""
+    # The last node's file is read, because after a restore the first node's lists only that node.
+    values = _read_options(directories[-1])
     root = directories[0].parent
     members = list(values.get("cluster.members", ())) or [values.get("node.id")]
-    observing = [each.name for each in directories if _values(each).get(_OBSERVER)]
-    members = [each for each in members if each not in observing]
-    observers = len(observing)
+    observers = [each.name for each in directories if _read_options(each).get(_OBSERVER_KEY)]
+    voters = [each for each in members if each not in observers]
     if wanted.restored:
         return f"--restore starts a new cluster, but {root} holds one; choose another --data-dir, or pass --fresh"
 
-    for asked, option, existing in (
-        (wanted.nodes, "--nodes", len(members)),
-        (wanted.observers, "--observers", observers),
-        (wanted.storage, "--storage", values.get("storage.use")),
-        (wanted.consensus, "--consensus", values.get("consensus.use")),
+    for option, requested, existing in (
+        ("--nodes", wanted.nodes, len(voters)),
+        ("--observers", wanted.observers, len(observers)),
+        ("--storage", wanted.storage, values.get("storage.use")),
+        ("--consensus", wanted.consensus, values.get("consensus.use")),
     ):
-        if asked is not None and existing is not None and asked != existing:
-            message = (
-                f"{option} {asked}: {root} holds a cluster with {option} {existing}; omit the option to continue "
-                "with it, choose another --data-dir, or start over with --fresh, which removes its data"
-            )
-            if option == "--consensus":
-                message += (
-                    f". To keep the data and change to {asked!r}, run raftkv seal and raftkv migrate, then set "
-                    f'use = "{asked}" in each {_CONFIG}'
-                )
-            return message
+        if requested is not None and existing is not None and requested != existing:
+            return _describe_option_conflict(root, option, requested, existing)
 
-    if len(directories) - observers != len(members):
+    if len(directories) - len(observers) != len(voters):
         return (
-            f"{root} holds {len(directories)} of the {len(members)} nodes {', '.join(members)}; restore the missing "
+            f"{root} holds {len(directories)} of the {len(voters)} nodes {', '.join(voters)}; restore the missing "
             "folders, or start over with --fresh, which removes the data of all nodes"
         )
-
     return ""
 
 
+def _describe_option_conflict(root: Path, option: str, requested: object, existing: object) -> str:
+    message = (
+        f"{option} {requested}: {root} holds a cluster with {option} {existing}; omit the option to continue "
+        "with it, choose another --data-dir, or start over with --fresh, which removes its data"
+    )
+    if option == "--consensus":
+        message += (
+            f". To keep the data and change to {requested!r}, run raftkv seal and raftkv migrate, then set "
+            f'use = "{requested}" in each {_CONFIG}'
+        )
+    return message
+
+
 def _move_ports(directories: list[Path], wanted: ClusterOptions, registry: Registry) -> None:
-    """Rewrite the configuration files whose ports differ from the requested ones."""
+    """Rewrite the configuration files of existing nodes whose ports differ from the requested ones."""
     if wanted.http_port is None and wanted.management_port is None and wanted.etcd_port is None:
         return
-    # A member that moves must be listed. But until a node has joined, the list may still name the first voters.
-    joiners = [each for each in directories if _values(each).get("node.join_addr")]
-    lists_all = any(Layout(each / _DATA).has_joined() for each in joiners)
-    for number, directory in enumerate(directories):
-        values = _values(directory)
+    # A member's new address takes effect only through `cluster.members`, which so far lists the first voters.
+    # Once another node has joined them, the list must name all nodes.
+    joiners = [each for each in directories if _read_options(each).get("node.join_addr")]
+    has_any_joined = any(Layout(each / _DATA).has_joined() for each in joiners)
+    members_option = {"cluster.members": [each.name for each in directories]} if has_any_joined else {}
+
+    for index, directory in enumerate(directories):
+        values = _read_options(directory)
+        # A port for etcd's API also turns that transport on.
         changes = {"transport.use": _transports(values.get("transport.use", registry.defaults("transport")), wanted)}
-        everyone = {"cluster.members": [each.name for each in directories]} if lists_all else {}
-        addresses = _addresses(values | changes | everyone, wanted, number, registry)
+        addresses = _addresses(values | changes | members_option, wanted, index, registry)
         changes |= {key: address for key, address in addresses.items() if _is_asked_for(key, wanted)}
         if any(values.get(key) != value for key, value in changes.items()):
-            text = _text(directory, len(directories), {**values, **changes}, registry)
+            text = _render_configuration(directory, len(directories), {**values, **changes}, registry)
             write_file(directory / _CONFIG, text.encode())
 
 
 def _is_asked_for(key: str, wanted: ClusterOptions) -> bool:
     """Return whether the command-line options override the address setting `key` of an existing cluster."""
-    if key == _ETCD or wanted.http_port is not None:
+    if key == _ETCD_BIND_KEY or wanted.http_port is not None:
         return True
-    return wanted.management_port is not None and key in {_MANAGEMENT, "node.join_addr"}
+    return wanted.management_port is not None and key in {_MANAGEMENT_BIND_KEY, "node.join_addr"}
 
 
-def _values(directory: Path) -> dict[str, Any]:
+def _read_options(directory: Path) -> dict[str, Any]:
     """Return the options set in the raftkv.toml of a node's `directory`, by dotted name."""
     return _flat(File(directory / _CONFIG).table, "")
 
@@ -355,7 +380,7 @@ def _load(directory: Path, registry: Registry, environ: Mapping[str, str]) -> No
     """Load the file as `raftkv serve` would, but ignore environment variables for keys that differ between nodes."""
     per_node_variables = {
         variable(tuple(key.split(".")))
-        for key in ("node.data_dir", "node.join_addr", *_values(directory))
+        for key in ("node.data_dir", "node.join_addr", *_read_options(directory))
         if key.startswith(("cluster.", "node.")) or _is_bind(key)
     }
     shared = {
@@ -370,75 +395,102 @@ def _load(directory: Path, registry: Registry, environ: Mapping[str, str]) -> No
 # addresses
 
 
-def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, number: int, registry: Registry) -> dict[str, Any]:
+def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, index: int, registry: Registry) -> dict[str, Any]:
     """Return a node's address options by dotted name, with the ports shifted so that local nodes do not collide.
 
-    `number` counts nodes from 0. `values` holds the options in the node's file; its members may be a plain list of
-    names.
+    `index` counts nodes from 0. `values` holds the options in the node's file.
     """
-    offset = wanted.offset + number
-    found: dict[str, Any] = {"node.raft_bind": _shifted(_RAFT, offset)}
-    for name in values.get("transport.use", ()):
-        for key, default in _binds(registry.transport(name).settings, ("transport", name)):
-            if key != _ETCD:  # etcd's clients expect their own port, wherever the others are
-                found[key] = _shifted(default, offset)
-
-    if wanted.etcd_port is not None:
-        found[_ETCD] = f"127.0.0.1:{wanted.etcd_port + number}"
-    if wanted.management_port is not None and _MANAGEMENT in found:
-        found[_MANAGEMENT] = f"127.0.0.1:{wanted.management_port + number}"
+    offset = wanted.offset + index
+    addresses: dict[str, Any] = {"node.raft_bind": _shifted(_DEFAULT_RAFT_BIND, offset)}
+    addresses |= _transport_addresses(values.get("transport.use", ()), wanted, index, registry)
 
     consensus = values.get("consensus.use", "solo")
-    engine_binds = _binds(registry.consensus(consensus).settings, ("consensus", consensus))
+    engine_binds = _default_binds(registry.consensus(consensus).settings, ("consensus", consensus))
     for key, default in engine_binds:
-        found[key] = _moved(default, offset * len(engine_binds))  # its default ports may be adjacent
+        # The engine's default ports may be adjacent, so each node moves on by their number.
+        addresses[key] = _shifted_with_wraparound(default, offset * len(engine_binds))
 
     members = values.get("cluster.members")
     if members:
-        found["cluster.members"] = {
-            name: _shifted(_RAFT, wanted.offset + place) for place, name in enumerate(members)
+        addresses["cluster.members"] = {
+            name: _shifted(_DEFAULT_RAFT_BIND, wanted.offset + member_index)
+            for member_index, name in enumerate(members)
         }
-    if values.get(_OBSERVER) or values.get("node.join_addr"):  # an earlier --restore has set that
-        found["node.join_addr"] = _shifted(found[_MANAGEMENT], -number)
-    return found
+    joins_through_first_node = values.get(_OBSERVER_KEY) or values.get("node.join_addr")
+    if joins_through_first_node:
+        addresses["node.join_addr"] = _shifted(addresses[_MANAGEMENT_BIND_KEY], -index)
+    return addresses
+
+
+def _transport_addresses(
+    transports: Sequence[str], wanted: ClusterOptions, index: int, registry: Registry
+) -> dict[str, str]:
+    """Return the addresses at which the transports of node number `index` listen, by dotted option name."""
+    addresses = {}
+    for name in transports:
+        for key, default in _default_binds(registry.transport(name).settings, ("transport", name)):
+            # etcd's clients expect their own port, so it does not move with the others.
+            if key != _ETCD_BIND_KEY:
+                addresses[key] = _shifted(default, wanted.offset + index)
+
+    if wanted.etcd_port is not None:
+        addresses[_ETCD_BIND_KEY] = f"127.0.0.1:{wanted.etcd_port + index}"
+    if wanted.management_port is not None and _MANAGEMENT_BIND_KEY in addresses:
+        addresses[_MANAGEMENT_BIND_KEY] = f"127.0.0.1:{wanted.management_port + index}"
+    return addresses
 
 
 def _added_addresses(directories: list[Path], registry: Registry, environ: Mapping[str, str]) -> dict[str, str]:
     """Return the first node's addresses for transports that only the environment selects, by their variables.
 
-    A default port moves with the cluster's other ports, and then in steps of 100 until it overlaps none of them.
+    The nodes' files have no ports for such a transport, so all nodes would otherwise bind the same one.
     """
-    if len(directories) == 1 or variable(("transport", "use")) not in environ:
+    node_count = len(directories)
+    if node_count == 1 or variable(("transport", "use")) not in environ:
         return {}
 
     first = _load(directories[0], registry, environ).config
-    files = [*map(_values, directories)]
+    files = [*map(_read_options, directories)]
     binds = [(key, value) for values in files for key, value in values.items() if _is_bind(key) and value]
+    keys_in_files = {key for key, _address in binds}
+    taken_ports = {str(address).rpartition(":")[2] for _key, address in binds}
     added_transports = [each.name for each in first.transports if each.name not in files[0].get("transport.use", ())]
-    taken = {str(address).rpartition(":")[2] for _key, address in binds}
-    offset = Address.parse(first.node.raft_bind).port - Address.parse(_RAFT).port
+    cluster_offset = Address.parse(first.node.raft_bind).port - Address.parse(_DEFAULT_RAFT_BIND).port
 
-    found = {}
+    addresses = {}
     for name in added_transports:
-        for key, default in _binds(registry.transport(name).settings, ("transport", name)):
+        for key, default in _default_binds(registry.transport(name).settings, ("transport", name)):
             variable_name = variable(tuple(key.split(".")))
             address = environ.get(variable_name, default)
-            if key in dict(binds) or not address or Address.parse(address).port <= 0:
+            if key in keys_in_files or not _has_fixed_port(address):
                 continue
-            address = _shifted(address, 0 if variable_name in environ or key == _ETCD else offset)
-            while variable_name not in environ and not taken.isdisjoint(_ports_from(address, len(directories))):
-                address = _shifted(address, 100)
-            taken.update(_ports_from(address, len(directories)))
-            found[variable_name] = address
+            if variable_name not in environ:
+                # Like the files' ports, a default moves with the cluster. etcd's clients expect their own.
+                address = _shifted(address, 0 if key == _ETCD_BIND_KEY else cluster_offset)
+                address = _skip_taken_ports(address, node_count, taken_ports)
+            taken_ports.update(_ports_from(address, node_count))
+            addresses[variable_name] = address
 
-    return found
+    return addresses
+
+
+def _has_fixed_port(address: str) -> bool:
+    """Return False for a listener that is off, on a Unix socket, or on a port that the system chooses."""
+    return bool(address) and Address.parse(address).port > 0
+
+
+def _skip_taken_ports(address: str, node_count: int, taken_ports: set[str]) -> str:
+    """Move an address up until its port and those after it, one for each node, are not taken."""
+    while not taken_ports.isdisjoint(_ports_from(address, node_count)):
+        address = _shifted(address, _PORT_STEP)
+    return address
 
 
 def _ports_from(address: str, count: int) -> list[str]:
     return [str(Address.parse(address).port + number) for number in range(count)]
 
 
-def _binds(settings: type[Struct], path: tuple[str, ...]) -> list[tuple[str, str]]:
+def _default_binds(settings: type[Struct], path: tuple[str, ...]) -> list[tuple[str, str]]:
     """Return the addresses that a plugin listens on by default."""
     return [
         (".".join(key), field.default)
@@ -452,7 +504,7 @@ def _is_bind(key: str) -> bool:
     return key.rpartition(".")[2] == "bind" or key.endswith("_bind")
 
 
-def _moved(address: str, offset: int) -> str:
+def _shifted_with_wraparound(address: str, offset: int) -> str:
     """Return `address` with its port shifted by `offset`, wrapping around after 65535.
 
     A consensus engine's own default ports may be high, and are rarely in use.

@@ -32,7 +32,7 @@ LOG_BYTES_MAX: Final = 8 << 20
 """At start, a larger log is rotated; one old file is kept."""
 LAST_LINES: Final = 5
 
-_WORDS: Final = {
+_STATE_BY_PHASE: Final = {
     Phase.STARTING: "starting",
     Phase.RESTARTING: "restarting",
     Phase.DRAINING: "stopping",
@@ -54,8 +54,8 @@ class LocalMember:
         """
         self.node = node
         self._restart = restart
-        self._bound = [each for each in bound(node.config, registry) if each.transport]
-        self.urls: Final = [(each.what, url(node.config, each)) for each in self._bound]
+        self._listeners = [each for each in bound(node.config, registry) if each.transport]
+        self.urls: Final = [(each.what, url(node.config, each)) for each in self._listeners]
         self._log = _open_log(node.log_file)
         self._launch = prepare(node.config, registry, output=self._log.buffer)
         self._supervisor = NodeSupervisor(
@@ -66,12 +66,12 @@ class LocalMember:
         """Set while the node runs."""
         self._status: dict[str, Any] | None = None
         """The latest status response."""
-        self._answered_at = 0.0
+        self._last_response_at = 0.0
         """Time of the latest status response, or of the node's start before the first one."""
         self.samples: Final = Samples()
-        self._listening = False
+        self._accepts_clients = False
         """Whether its transports have accepted connections since the start."""
-        self._ask_at = 0.0
+        self._next_poll_at = 0.0
         self._ended_at: float | None = None
         self._stopping = False
         self.down = False
@@ -89,7 +89,7 @@ class LocalMember:
         self._supervisor.launch = replace(self._launch, forks=True)
 
     def start(self) -> None:
-        self._listening = False
+        self._accepts_clients = False
         self._ended_at = None
         self.down = False
         self._supervisor.start()
@@ -129,11 +129,11 @@ class LocalMember:
         if self._ended_at is not None:
             return self._ended_at + RESTART_S if self._will_restart else None
         asks = self._supervisor.state is Phase.RUNNING
-        times = [self._supervisor.wake_at, self._ask_at if asks else None]
+        times = [self._supervisor.wake_at, self._next_poll_at if asks else None]
         return min((time for time in times if time is not None), default=None)
 
     def step(self, now: float) -> None:
-        """Process events since the last call, and restart or poll the node when due."""
+        """Advance the supervision of this local node: notice its exit, restart it when due, and poll its status."""
         if self._ended_at is not None:
             if self._will_restart and now >= self._ended_at + RESTART_S:
                 self.start()
@@ -141,39 +141,41 @@ class LocalMember:
 
         supervisor = self._supervisor
         supervisor.step()
-        if supervisor.exit_code and not self._stopping:
+        has_failed = supervisor.exit_code and not self._stopping
+        if has_failed:
             self.down = True
 
         if supervisor.state is Phase.RUNNING:
             self._poll(now)
         else:
-            self._forget()
+            self._drop_status()
 
         if supervisor.state is Phase.ENDED:
             self._ended_at = now
             if self.down and not self._stopping:
-                self.failures += _last_lines(self.node)
+                self.failures += _last_log_lines(self.node)
 
     def _poll(self, now: float) -> None:
-        """Request the node's status when that is due, and record a response that has arrived."""
+        """Request the node's status when that is due, and record a response that has arrived. Never blocks for it."""
         if self._probe is None:
             from raftkv_ops.up.status_polling import StatusProbe  # noqa: PLC0415  (slow, and by now the nodes run)
 
             self._probe = StatusProbe(Layout(self.node.config.node.data_dir), self.node.name)
-            self._answered_at = now
+            self._last_response_at = now
 
-        if now >= self._ask_at:
-            self._listening = self._listening or all(accepts(each.address) for each in self._bound)
+        if now >= self._next_poll_at:
+            self._accepts_clients = self._accepts_clients or all(accepts(each.address) for each in self._listeners)
             self._probe.ask()
-            ready = self._listening and (self._status or {}).get("ready")
-            self._ask_at = next_round(now) if ready else now + STARTING_S
+            # A starting node is polled often, so that it shows as ready without delay.
+            is_ready = self._accepts_clients and self._status is not None and self._status.get("ready")
+            self._next_poll_at = next_round(now) if is_ready else now + STARTING_S
 
-        answer = self._probe.step()
-        if answer is not None:
-            self._warn_of_low_space(answer["space"])
-            self._status = answer
-            self._answered_at = now
-            self.samples.take(answer, now)
+        status = self._probe.step()
+        if status is not None:
+            self._warn_of_low_space(status["space"])
+            self._status = status
+            self._last_response_at = now
+            self.samples.take(status, now)
 
     def _warn_of_low_space(self, space: dict[str, Any]) -> None:
         """Warn when the node runs low on space, because its state is still "ready"."""
@@ -185,7 +187,7 @@ class LocalMember:
                 f"{self.node.config_file}."
             )
 
-    def _forget(self) -> None:
+    def _drop_status(self) -> None:
         """Drop the connection and the last status, because the node is no longer running."""
         if self._probe is not None:
             self._probe.close()
@@ -194,7 +196,7 @@ class LocalMember:
 
     def row(self, now: float) -> Row:
         """Return the node's row for the status table of `raftkv up`, without the comparison of data hashes."""
-        silent = now - self._answered_at > ANSWER_S
+        silent = now - self._last_response_at > ANSWER_S
         status = None if silent else self._status
         state, detail = self._state(status, silent=silent)
         row = Row(self.node.name, state, detail, urls=self.urls, pid=self._supervisor.node_pid)
@@ -204,23 +206,25 @@ class LocalMember:
         return replace(row, applied=status["applied_index"], writes_s=self.samples.writes_s, **fields)
 
     def _state(self, status: dict[str, Any] | None, *, silent: bool) -> tuple[str, str]:
-        """Return the state and its detail, as the status table shows them."""
+        """Return the node's state and its detail for the status table. `silent`: it has not responded for seconds."""
         if self.down:
             return "down", ""
         if self._supervisor.state is not Phase.RUNNING:
-            return _WORDS[self._supervisor.state], ""
-        if status is None or not self._listening:
-            return "not answering" if silent else "starting", ""
+            return _STATE_BY_PHASE[self._supervisor.state], ""
+        if status is None or not self._accepts_clients:
+            return ("not answering" if silent else "starting"), ""
         if status["ready"]:
             return "ready", ""
 
-        reason = str(status["reasons"][0])
-        what, _, detail = reason.partition(": ")
-        return (what, detail) if what == "catching up" else ("waiting", reason)
+        why_not_ready = str(status["reasons"][0])
+        summary, _, detail = why_not_ready.partition(": ")
+        if summary == "catching up":
+            return summary, detail
+        return "waiting", why_not_ready
 
     def close(self) -> None:
         """Release the lock and close the log file. Call this after all of the node's processes have exited."""
-        self._forget()
+        self._drop_status()
         self._launch.close()
         self._log.close()
 
@@ -231,7 +235,7 @@ def _open_log(path: Path) -> TextIO:
     return path.open("a", encoding="utf-8")
 
 
-def _last_lines(node: Node) -> list[str]:
+def _last_log_lines(node: Node) -> list[str]:
     """Return the last log lines of a failed node, which show why it exited."""
     with node.log_file.open("rb") as file:
         file.seek(max(0, file.seek(0, 2) - (16 << 10)))

@@ -17,33 +17,42 @@ from raftkv_server.process.address_wait import Bound, bind_error, bound
 
 __all__ = ["accepts", "check", "moved", "url"]
 
-_PORTS: Final = 65_536
+_PORT_COUNT: Final = 65_536
+_UNIX_SOCKET_PORT: Final = -1
 _ACCEPT_S: Final = 0.2
 
 
 def check(nodes: Iterable[Node], registry: Registry) -> None:
-    """Raise ConfigError if two listeners share a port, or a port is in use."""
-    found = [(f"{node.name} ({each.what})", each) for node in nodes for each in bound(node.config, registry)]
-    for (one, here), (other, there) in combinations(found, 2):
-        if here.address.overlaps(there.address):
+    """Raise ConfigError if two listeners of the local nodes share a port, or a port is in use."""
+    named_listeners = [
+        (f"{node.name} ({each.what})", each) for node in nodes for each in bound(node.config, registry)
+    ]
+    for (first_name, first), (second_name, second) in combinations(named_listeners, 2):
+        if first.address.overlaps(second.address):
             raise ConfigError(
-                f"{one} and {other} would both listen on port {here.address.port}; use fewer --nodes, or change "
-                "one of the ports in its raftkv.toml, or in the option or variable that sets it"
+                f"{first_name} and {second_name} would both listen on port {first.address.port}; use fewer --nodes, "
+                "or change one of the ports in its raftkv.toml, or in the option or variable that sets it"
             )
 
-    for name, listener in found:
+    for name, listener in named_listeners:
         address = listener.address
-        fault = _fault(address)
-        if not fault:
-            continue
+        problem = _find_bind_problem(address)
+        if problem:
+            advice = _advise_moving(listener, [each for _name, each in named_listeners])
+            raise ConfigError(
+                f"{name} cannot listen on {address.host}:{address.port}: {problem}; stop the process that uses it, "
+                f"or {advice}"
+            )
 
-        is_etcd = listener.transport == "etcd"
-        free = _free_first_port([each for _name, each in found if (each.transport == "etcd") == is_etcd])
-        what, option = ("these ports", f"--etcd-port {free}") if is_etcd else ("all ports", f"--http-port {free}")
-        raise ConfigError(
-            f"{name} cannot listen on {address.host}:{address.port}: {fault}; stop the process that uses it, or "
-            f'move {what} with {option}, or with make: make up ARGS="{option}"'
-        )
+
+def _advise_moving(blocked: Bound, listeners: Sequence[Bound]) -> str:
+    """Suggest the option that moves a blocked listener to a free port. etcd's ports move apart from all others."""
+    is_etcd = blocked.transport == "etcd"
+    free_port = _free_first_port([each for each in listeners if (each.transport == "etcd") == is_etcd])
+    ports, option = (
+        ("these ports", f"--etcd-port {free_port}") if is_etcd else ("all ports", f"--http-port {free_port}")
+    )
+    return f'move {ports} with {option}, or with make: make up ARGS="{option}"'
 
 
 def moved(node: Node, registry: Registry) -> str:
@@ -60,7 +69,7 @@ def moved(node: Node, registry: Registry) -> str:
 
 def accepts(address: Address) -> bool:
     """Return whether a local process is listening at the address. Always true for a UNIX socket."""
-    if address.port == -1:
+    if address.port == _UNIX_SOCKET_PORT:
         return True
     try:
         socket.create_connection((_reached_at(address), address.port), _ACCEPT_S).close()
@@ -70,16 +79,18 @@ def accepts(address: Address) -> bool:
 
 
 def url(config: Config, listener: Bound) -> str:
-    """Return the address as a URL to paste into a browser or client."""
+    """Return a listener's address as a URL to paste into a browser or client."""
     address = listener.address
-    if address.port == -1:
+    if address.port == _UNIX_SOCKET_PORT:
         return address.host
     settings = next(each.settings for each in config.transports if each.name == listener.transport)
-    scheme = listener.transport
-    if scheme in {"http", "etcd"}:
+    if listener.transport in {"http", "etcd"}:
         scheme = "https" if settings.get("tls_cert_file") else "http"
+    else:
+        scheme = listener.transport
     host = _reached_at(address)
-    return f"{scheme}://{f'[{host}]' if ':' in host else host}:{address.port}"
+    is_ipv6 = ":" in host
+    return f"{scheme}://[{host}]:{address.port}" if is_ipv6 else f"{scheme}://{host}:{address.port}"
 
 
 def _reached_at(address: Address) -> str:
@@ -89,13 +100,14 @@ def _reached_at(address: Address) -> str:
     return address.host
 
 
-def _fault(address: Address, offset: int = 0) -> str:
-    """Explain why the address cannot be bound, or return "". A UNIX socket is never checked: its file may be
-    stale."""
-    if address.port == -1:
+def _find_bind_problem(address: Address, offset: int = 0) -> str:
+    """Explain why the address cannot be bound after its port is shifted by `offset`, or return ""."""
+    if address.port == _UNIX_SOCKET_PORT:
+        # An existing socket file proves nothing, because it may be stale.
         return ""
+    # Port 0, for which the system chooses a free one, is not shifted.
     port = address.port + offset if address.port else 0
-    if port >= _PORTS:
+    if port >= _PORT_COUNT:
         return "the port number is out of range"
     error = bind_error(Address(address.host, port))
     if error is None:
@@ -110,6 +122,6 @@ def _free_first_port(found: Sequence[Bound]) -> int:
     """
     first = next((each.address.port for each in found if each.what in {"http", "etcd"}), HTTP_PORT)
     for step in range(100, 10_000, 100):
-        if not any(_fault(each.address, step) for each in found):
+        if not any(_find_bind_problem(each.address, step) for each in found):
             return first + step
     return first + 1_000

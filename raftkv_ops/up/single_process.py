@@ -41,18 +41,12 @@ def one_node(wanted: ClusterOptions, *, restart: bool | None) -> ClusterOptions:
 
 
 def serve(config: Config, registry: Registry, ready_lines: Sequence[str]) -> None:
-    """Run the node until Ctrl-C or SIGTERM. Raises RaftkvError if it fails."""
-    registry.transport("http")  # raises PluginError with a remedy
+    """Run the node in this process until Ctrl-C or SIGTERM. Raises RaftkvError if it fails."""
+    # If the HTTP plugin is missing, this raises PluginError with a remedy, before the import below would fail.
+    registry.transport("http")
     from raftkv_ops.local.node import NodeThread  # noqa: PLC0415 - `raftkv up` also runs without that plugin
 
-    if [each.name for each in config.transports] != ["http"]:
-        _refuse("a transport.use other than http")
-    for key in ("tls_cert_file", "gunicorn_config_file"):
-        if config.transports[0].settings[key]:
-            _refuse(f"transport.http.{key}")
-
-    for kind in config.extensions.keys() - {"write_check"}:
-        _refuse(f"{kind}.use")
+    _refuse_features_of_workers(config)
     configure_logging(config.logging, node=config.node.id)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     node = NodeThread(config, registry, listens=True)
@@ -63,6 +57,17 @@ def serve(config: Config, registry: Registry, ready_lines: Sequence[str]) -> Non
 
     node.stop()
     node.ended.result()
+
+
+def _refuse_features_of_workers(config: Config) -> None:
+    """Raise ConfigError if the configuration uses something that only runs in a separate process."""
+    if [each.name for each in config.transports] != ["http"]:
+        _refuse("a transport.use other than http")
+    for key in ("tls_cert_file", "gunicorn_config_file"):
+        if config.transports[0].settings[key]:
+            _refuse(f"transport.http.{key}")
+    for kind in config.extensions.keys() - {"write_check"}:
+        _refuse(f"{kind}.use")
 
 
 def _refuse(what: str) -> None:

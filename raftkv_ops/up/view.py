@@ -7,7 +7,7 @@ import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 __all__ = ["Plain", "Row", "Table", "columns_of", "open_view"]
 
@@ -67,25 +67,15 @@ class Plain:
         print(text, flush=True)  # noqa: T201
 
     def show(self, rows: Sequence[Row], hints: Sequence[str]) -> None:
-        """Print the rows that changed. `hints`: commands to try, printed once."""
+        """Print a line for each node whose state has changed. `hints` are commands to try, and are printed once."""
         for row in rows:
-            alarm = row.digest if row.digest != "same" else ""
+            digest_alarm = row.digest if row.digest != "same" else ""
             role = row.role if len(rows) > 1 and row.state == "ready" else ""
-            summary = (row.state, re.sub(r"\d+", "", row.detail), role, alarm)  # a new number alone is not a change
-            if self._shown.get(row.name) == summary:
-                continue
-
-            self._shown[row.name] = summary
-            parts = [f"{row.name}: {row.state}: {row.detail}" if row.detail else f"{row.name}: {row.state}"]
-            if role:
-                parts.append(f"{role} of term {row.term}")
-            if alarm:
-                parts.append(f"its digest {alarm}")
-            if row.state == "ready":
-                parts += [f"{listener} {url}" for listener, url in row.urls]
-            if row.pid is not None:
-                parts.append(f"pid {row.pid}")
-            self.say("  ".join(parts))
+            # A new number alone, such as the progress of catching up, is not worth a line.
+            summary = (row.state, re.sub(r"\d+", "", row.detail), role, digest_alarm)
+            if self._shown.get(row.name) != summary:
+                self._shown[row.name] = summary
+                self.say(_format_line(row, role, digest_alarm))
 
         if hints and not self._hinted:
             self._hinted = True
@@ -94,6 +84,20 @@ class Plain:
 
     def close(self) -> None:
         """Do nothing; only `Table` has something to close."""
+
+
+def _format_line(row: Row, role: str, digest_alarm: str) -> str:
+    """Return a node's state as one line. An empty `role` or `digest_alarm` is left out."""
+    parts = [f"{row.name}: {row.state}: {row.detail}" if row.detail else f"{row.name}: {row.state}"]
+    if role:
+        parts.append(f"{role} of term {row.term}")
+    if digest_alarm:
+        parts.append(f"its digest {digest_alarm}")
+    if row.state == "ready":
+        parts += [f"{listener} {url}" for listener, url in row.urls]
+    if row.pid is not None:
+        parts.append(f"pid {row.pid}")
+    return "  ".join(parts)
 
 
 class Table:
@@ -120,23 +124,25 @@ class Table:
         from rich.table import Table as Grid  # noqa: PLC0415
         from rich.text import Text  # noqa: PLC0415
 
-        if self._live.console.width != self._width:
-            self._begin_anew()
+        was_terminal_resized = self._live.console.width != self._width
+        if was_terminal_resized:
+            self._redraw_from_scratch()
         table = Grid(box=None, pad_edge=False, padding=(0, _GAP, 0, 0))
         columns = columns_of(rows, self._width)
         for title in columns:
-            right = title in _NUMBERS
-            table.add_column(title, justify="right" if right else "left", no_wrap=title != "state", overflow="fold")
+            justify: Literal["right", "left"] = "right" if title in _NUMERIC_COLUMNS else "left"
+            # Only the state may wrap, because a URL on two lines cannot be copied.
+            table.add_column(title, justify=justify, no_wrap=title != "state", overflow="fold")
 
-        for place, row in enumerate(rows):
+        for row_index, row in enumerate(rows):
             styles = {"state": _STYLES.get(row.state, "yellow"), "digest": _STYLES.get(row.digest, "")}
-            table.add_row(*(Text(cells[place], style=styles.get(title, "")) for title, cells in columns.items()))
+            table.add_row(*(Text(cells[row_index], style=styles.get(title, "")) for title, cells in columns.items()))
 
         have_all_ended = all(row.state in {"down", "stopped"} for row in rows)
         below = [] if have_all_ended else ["", *hints, "Ctrl-C stops all nodes; their data stays."]
         self._live.update(Group(table, *map(Text, below)), refresh=True)
 
-    def _begin_anew(self) -> None:
+    def _redraw_from_scratch(self) -> None:
         """Clear the screen: the terminal has re-wrapped the old lines, so their number is unknown."""
         console = self._live.console
         self._live.transient = True
@@ -150,24 +156,53 @@ class Table:
         self._live.stop()
 
 
-_NUMBERS: Final = frozenset({"pid", "term", "applied", "revision", "writes/s", "lag"})
+_NUMERIC_COLUMNS: Final = frozenset({"pid", "term", "applied", "revision", "writes/s", "lag"})
 
 
 def columns_of(rows: Sequence[Row], width: int) -> dict[str, list[str]]:
     """Return the status table's columns, as cells by title, reduced to fit a terminal of `width` characters.
 
-    Only the state may wrap: a URL on two lines cannot be copied.
-
-    A single node has fewer columns, because some only make sense in comparison. On a narrow terminal, URLs lose their
-    host first (a single node keeps its first URL whole, for copying), then whole columns go.
+    On a narrow terminal, URLs first lose their hosts, and then the least useful columns are dropped.
     """
-    first, *further = dict.fromkeys(listener for row in rows for listener, _url in row.urls) or [""]
-    several = len(rows) > 1
-    columns = {
+    listeners = list(dict.fromkeys(listener for row in rows for listener, _url in row.urls))
+    columns = _all_columns(rows, listeners)
+    client_listener, other_listeners = listeners[:1], listeners[1:]
+    if len(rows) > 1:
+        shortened = [*other_listeners, *client_listener]
+        dropped = [
+            *reversed(other_listeners),
+            "revision",
+            "pid",
+            "term",
+            "applied",
+            "writes/s",
+            "lag",
+            "digest",
+            "role",
+        ]
+    else:
+        # These columns are useful only for comparing nodes.
+        for title in ("term", "applied", "lag", "digest"):
+            del columns[title]
+        # A single node keeps its main URL whole, for copying.
+        shortened = other_listeners
+        dropped = ["writes/s", *reversed(other_listeners), "revision", "pid", "role"]
+
+    for title in shortened:
+        if _needed_width(columns) > width:
+            columns[title] = [_port_only(url) for url in columns[title]]
+    for title in dropped:
+        if _needed_width(columns) > width:
+            del columns[title]
+    return columns
+
+
+def _all_columns(rows: Sequence[Row], listeners: Sequence[str]) -> dict[str, list[str]]:
+    return {
         "node": [row.name for row in rows],
         "state": [f"{row.state}: {row.detail}" if row.detail else row.state for row in rows],
         "role": [row.role or "-" for row in rows],
-        **{title: [dict(row.urls).get(title, "-") for row in rows] for title in (first, *further) if title},
+        **{listener: [dict(row.urls).get(listener, "-") for row in rows] for listener in listeners},
         "pid": [_number(row.pid) for row in rows],
         "term": [_number(row.term) for row in rows],
         "applied": [_number(row.applied) for row in rows],
@@ -176,31 +211,13 @@ def columns_of(rows: Sequence[Row], width: int) -> dict[str, list[str]]:
         "lag": [_number(row.lag) for row in rows],
         "digest": [row.digest or "-" for row in rows],
     }
-    if not several:
-        for title in ("term", "applied", "lag", "digest"):
-            del columns[title]
-
-    shortened = [*further, first] if several and first else further
-    for title in shortened:
-        if _needed(columns) > width:
-            columns[title] = [_port(url) for url in columns[title]]
-
-    if several:
-        dropped = [*reversed(further), "revision", "pid", "term", "applied", "writes/s", "lag", "digest", "role"]
-    else:
-        dropped = ["writes/s", *reversed(further), "revision", "pid", "role"]
-
-    for title in dropped:
-        if _needed(columns) > width:
-            del columns[title]
-    return columns
 
 
 def _number(value: float | None) -> str:
     return "-" if value is None else f"{value:.0f}"
 
 
-def _needed(columns: Mapping[str, Sequence[str]]) -> int:
+def _needed_width(columns: Mapping[str, Sequence[str]]) -> int:
     """Return the terminal width that a table with these columns needs.
 
     The state column counts with its longest word, or "restarting", so that columns do not move.
@@ -210,6 +227,6 @@ def _needed(columns: Mapping[str, Sequence[str]]) -> int:
     return sum(widths) + max(map(len, words)) + _GAP * len(columns)
 
 
-def _port(url: str) -> str:
+def _port_only(url: str) -> str:
     """Shorten a URL to its port, `:6000`."""
     return f":{url.rpartition(':')[2]}" if "://" in url else url

@@ -30,26 +30,31 @@ def with_one_worker(node: Node, registry: Registry) -> Node:
 
 
 def _merge_workers(transport: Selected, registry: Registry) -> Selected:
-    """Return the transport with one worker that has the limits of all its workers, if that is possible."""
+    """Return the transport's settings for one worker with the limits of all its workers, or else unchanged."""
     plugin = registry.transport(transport.name)
     settings = registry.settings(plugin, transport.settings)
-    if not isinstance(settings, ListenerSettings) or settings.workers:
+    if not isinstance(settings, ListenerSettings):
+        return transport
+    has_user_chosen_workers = bool(settings.workers)
+    if has_user_chosen_workers:
         return transport
 
+    # This sets `workers` to the number that the transport would start by default.
     settings.fit_to_cpu_limit()
     if not _fits_file_limit(settings.connections_max * settings.workers):
         return transport
 
-    table = {**transport.settings, "workers": 1}
-    for name in (*settings.scaled_limits, *_MEMORY_LIMITS):
-        if hasattr(settings, name):
-            table[name] = getattr(settings, name) * settings.workers
+    merged = {**transport.settings, "workers": 1}
+    for limit_name in (*settings.scaled_limits, *_MEMORY_LIMITS):
+        if hasattr(settings, limit_name):
+            merged[limit_name] = getattr(settings, limit_name) * settings.workers
 
     try:
-        registry.settings(plugin, table)
-    except ConfigError:  # the user's limits add up to more than one worker may have
+        registry.settings(plugin, merged)
+    except ConfigError:
+        # The user's limits add up to more than one worker may have.
         return transport
-    return structs.replace(transport, settings=table)
+    return structs.replace(transport, settings=merged)
 
 
 def _fits_file_limit(connections: int) -> bool:

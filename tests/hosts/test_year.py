@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from raftkv_core import __version__
-from raftkv_ops.deploy.rollout import on_all
+from raftkv_ops.deploy.rollout import run_in_parallel
 from raftkv_ops.init.toml_editing import edit, parse
 from raftkv_testing.deployment import wait_for
 from tests.hosts import company
@@ -121,12 +121,12 @@ def check(lab: Lab) -> None:
             assert answer in said, (url, key, said)
         assert mark in lab.run(f"ETCDCTL_ENDPOINTS={url.replace(':8080', ':2379')} etcdctl get red/mark")
 
-    on_all(check_member, lab.run('echo "$RAFTKV_URL"').strip().split(","))
+    run_in_parallel(check_member, lab.run('echo "$RAFTKV_URL"').strip().split(","))
     if has_examples:
         wait_for(lambda: f"red/{mark}" in (lab.home / "posted").read_text(), "the webhook")
     epoch = lab.wait_saved()
     backups = [f"raftkv backups verify --epoch {epoch}", f"rm -f newest; raftkv backups fetch newest --epoch {epoch}"]
-    doctor, *_ = on_all(lab.run, ["raftkv doctor", *backups])
+    doctor, *_ = run_in_parallel(lab.run, ["raftkv doctor", *backups])
     assert mark.encode() in (lab.home / "newest").read_bytes()
     assert "checked 3 of 3 members: nothing needs action" in doctor
 
@@ -137,7 +137,7 @@ def releases(lab: Lab) -> set[str]:
 
 def starts(lab: Lab) -> list[str]:
     """Return what changes with each restart of a node."""
-    return on_all(lambda host: lab.on(host, "systemctl show --property InvocationID raftkv"), (1, 2, 3))
+    return run_in_parallel(lambda host: lab.on(host, "systemctl show --property InvocationID raftkv"), (1, 2, 3))
 
 
 def upgrade(lab: Lab) -> None:

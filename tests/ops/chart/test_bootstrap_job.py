@@ -35,7 +35,7 @@ class Pod(ChartPod):
         if self._namespace.get(RECORD)["data"]["first_node"] == self.volume:
             self.history = "an epoch"
 
-    def give_up(self):
+    def show_log_and_roll_back(self):
         pass
 
 

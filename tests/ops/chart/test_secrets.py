@@ -32,7 +32,7 @@ def made_days_ago(days):
     namespace, then = MemoryNamespace(), certificates._now() - timedelta(days=days)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(certificates, "_now", lambda: then)
-        patch.setattr(certificates, "_shake_hands", lambda *_: None)
+        patch.setattr(certificates, "_try_handshake", lambda *_: None)
         run_job(namespace)
     return namespace
 

@@ -42,7 +42,7 @@ class Member(Node):
         self.events.append(self.id)
         self.is_up, self.applied = not self.is_broken, 0
 
-    def give_up(self) -> None:
+    def show_log_and_roll_back(self) -> None:
         self.events.append(f"undo {self.id}")
 
 
@@ -56,7 +56,7 @@ def planned(states: str) -> tuple[Rollout, list[Member], list[str]]:
     nodes, events = [], []
     nodes += [Member(f"node{n}", nodes, events, is_up=state == "+") for n, state in enumerate(states, 1)]
     for node in nodes:
-        node.ask()
+        node.refresh_status()
     return Rollout("c", nodes), nodes, events
 
 
@@ -142,7 +142,7 @@ def two_sites() -> tuple[list[Site], list[str]]:
     roles = dict(zip((node.id for node in nodes), ["leader", *2 * ["follower"], *3 * ["observer"]], strict=True))
     for node in nodes:
         node.roles = roles
-        node.ask()
+        node.refresh_status()
     return nodes, events
 
 
@@ -163,7 +163,7 @@ def test_new_voters_are_admitted_before_new_observers(capsys: pytest.CaptureFixt
     for node, observes in zip(nodes[4:], (True, False), strict=True):
         del node.roles[node.id]
         node.status, node.may_join, node.observes = {}, True, observes
-    nodes[0].ask()
+    nodes[0].refresh_status()
     Rollout("c", nodes).confirm(dry_run=True, yes=True)
     assert "admit node6\nadmit node5 as an observer" in capsys.readouterr().out
 
@@ -174,7 +174,7 @@ def test_a_voter_is_not_removed_before_its_successor_can_join() -> None:
     del nodes[5].roles["node6"]
     nodes[5].is_up, nodes[5].may_join, nodes[5].obstacle = False, True, "it cannot be reached"
     for node in nodes:
-        node.ask()
+        node.refresh_status()
     with pytest.raises(RaftkvError, match="not a healthy majority; node3 does not count, as it is leaving"):
         Rollout("c", [node for node in nodes if node.id != "node3"], ["node3"]).carry_out()
     assert events == []

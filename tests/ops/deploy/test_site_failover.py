@@ -86,7 +86,7 @@ def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sites:
     methods: dict[tuple[type, str], Any] = {
         (Ssh, "lock"): lambda ssh: made.lock(ssh),  # noqa: PLW0108 - a bound method would not get the instance
         (Ssh, "run"): lambda ssh, _script: made.records.get(ssh._host, b""),
-        (Host, "inspect"): lambda host, _data_dir: host.ask(),
+        (Host, "inspect"): lambda host, _data_dir: host.refresh_status(),
         (Host, "write"): lambda host, _file, content: made.records.update({host.place: content}),
         **{
             (Host, name): lambda *arguments, name=name: getattr(made, name)(*arguments)
@@ -260,7 +260,7 @@ def test_broken_host_at_the_old_site_does_not_block_a_failover(sites: Sites, mon
     def inspect(host: Host, _data_dir: str) -> None:
         if host.id == "node1":
             raise CommandFailed("Input/output error")
-        host.ask()
+        host.refresh_status()
 
     sites.unreachable.clear()
     monkeypatch.setattr(Host, "inspect", inspect)

@@ -61,7 +61,7 @@ def test_hung_host_times_out(monkeypatch):
 
 
 def test_ssh_timeout_is_still_raised_if_the_caller_suppressed_the_command_error(monkeypatch):
-    """`Node.ask` takes any failure for a node that does not run, but the host's lock is gone by then."""
+    """`Node.refresh_status` takes any failure for a node that does not run, but the host's lock is gone by then."""
     commands = iter([["sh", "-c", "echo locked; exec tail -f /dev/null"], ["tail", "-f", "/dev/null"]])
     monkeypatch.setattr(ssh.Ssh, "_command", lambda _ssh, _script: next(commands))
     monkeypatch.setattr(ssh, "HUNG_S", 0.01)
