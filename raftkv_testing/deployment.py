@@ -168,7 +168,8 @@ management_bind = "127.0.0.1:{self.management_port}"
         """Kill the remaining processes, and remove the folder of the node's socket, which lies outside its
         directory."""
         self.kill_all()
-        with suppress(OSError):  # there is no socket, or the disk with its path is gone
+        # There may be no socket, or the disk with its path may be gone.
+        with suppress(OSError):
             socketdir.remove((self.data / "run" / "socket").read_text().strip())
 
     def kill(self, who: ProcessKind) -> int:
@@ -184,8 +185,10 @@ management_bind = "127.0.0.1:{self.management_port}"
 
     def kill_all(self) -> None:
         """Kill every process with kill -9; return when all have exited and closed their files."""
-        killed = set(self.pids())  # some end with the supervisor, and cannot be found while they do
-        if self.process is not None:  # first, so that it restarts nothing
+        # The processes are listed first, because some exit with the supervisor, and cannot be found while they do.
+        killed = set(self.pids())
+        # The supervisor is killed first, so that it restarts nothing.
+        if self.process is not None:
             self.process.kill()
             self.process.wait(timeout=DEADLINE_S)
             self.process = None
@@ -211,28 +214,31 @@ management_bind = "127.0.0.1:{self.management_port}"
     def _processes(self) -> Iterator[tuple[int, ProcessKind]]:
         """Yield the pid and kind of each process of this node.
 
-        They are found by their environment, which also finds those that outlived their parent. The engine's children
-        share the node's session, and the transport's first process leads a session of its own.
+        They are found by a variable in their environment, which also finds those that outlived their parent.
         """
         if self.process is not None and self.process.poll() is None:
             yield self.process.pid, "supervisor"
-        mark = f"{RESOLVED}={self._resolved}".encode()
+        own_variable = f"{RESOLVED}={self._resolved}".encode()
         for entry in Path("/proc").iterdir():
             try:
-                if not entry.name.isdecimal() or mark not in (entry / "environ").read_bytes().split(b"\0"):
-                    continue
-                pid = int(entry.name)
-                arguments = (entry / "cmdline").read_bytes().split(b"\0")
-                if b"raftkv_server.node" in arguments:
-                    yield pid, "node"
-                elif b"raftkv_server.services" in arguments:
-                    yield pid, "service"
-                elif os.getsid(pid) == self._session_of_node():
-                    yield pid, "engine"
-                else:
-                    yield pid, "master" if os.getsid(pid) == pid else "worker"
-            except OSError:  # the process has exited
+                if entry.name.isdecimal() and own_variable in (entry / "environ").read_bytes().split(b"\0"):
+                    yield int(entry.name), self._classify_process(entry)
+            except OSError:
+                # The process has exited.
                 continue
+
+    def _classify_process(self, proc_entry: Path) -> ProcessKind:
+        """Tell from its directory in /proc which of the node's processes this is. Raises OSError if it has exited."""
+        pid = int(proc_entry.name)
+        arguments = (proc_entry / "cmdline").read_bytes().split(b"\0")
+        if b"raftkv_server.node" in arguments:
+            return "node"
+        if b"raftkv_server.services" in arguments:
+            return "service"
+        # The engine's children share the node's session, and the transport's first process leads one of its own.
+        if os.getsid(pid) == self._session_of_node():
+            return "engine"
+        return "master" if os.getsid(pid) == pid else "worker"
 
     def wait_ready(self, deadline_s: float = DEADLINE_S) -> None:
         """Wait until several readiness probes in a row succeed; after `kill("node")`, with a new node process."""
@@ -241,10 +247,12 @@ management_bind = "127.0.0.1:{self.management_port}"
             assert self.process is None or self.process.poll() is None, f"the node exited:\n{self.output()}"
             try:
                 if self._killed_node and self._node_pid() == self._killed_node:
-                    return False  # a worker may not have noticed yet
+                    # A worker may still report ready, because it has not noticed the kill yet.
+                    return False
                 # The kernel distributes connections, and some workers may connect to the node later than others.
                 return all(self.request("GET", "/readyz").status == 200 for _ in range(READINESS_PROBES))
-            except (OSError, ValueError):  # also between two runs of the node, when its pid file is missing or empty
+            except (OSError, ValueError):
+                # This also happens between two runs of the node, when its pid file is missing or empty.
                 return False
 
         wait_for(ready, f"readiness of the node in {self.folder}", deadline_s)
@@ -321,11 +329,13 @@ def _has_ended(pid: int) -> bool:
 
     Its parent may still have to collect the exit status.
     """
-    with suppress(OSError):  # the process is gone
+    # The process, or one of its threads, may be gone by now.
+    with suppress(OSError):
         for thread in Path(f"/proc/{pid}/task").iterdir():
-            with suppress(OSError):  # the thread is gone
+            with suppress(OSError):
                 fields_after_name = (thread / "stat").read_text().rpartition(")")[2].split()
                 state = fields_after_name[0]
-                if state not in "ZX":  # neither a zombie nor dead
+                is_zombie_or_dead = state in "ZX"
+                if not is_zombie_or_dead:
                     return False
     return True

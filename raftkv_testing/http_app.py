@@ -71,7 +71,7 @@ class HttpApp:
 
     async def _run_lifespan(self, receive: Any, send: Any) -> None:
         """Implement ASGI's lifespan protocol: open the site with its routes at startup, and close it at shutdown."""
-        await receive()
+        _startup_event = await receive()
         try:
             await self._site.open(self._middleware)
             for route in self._routes:
@@ -81,8 +81,9 @@ class HttpApp:
             return
 
         await send({"type": "lifespan.startup.complete"})
+        # `falcon.testing` also sends an unknown event, which applications must ignore.
         while (await receive())["type"] != "lifespan.shutdown":
-            pass  # `falcon.testing` also sends an event that applications must ignore
+            pass
 
         try:
             await self._site.close()

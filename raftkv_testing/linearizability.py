@@ -46,39 +46,47 @@ class Operation:
 
 
 def linearizable(history: Sequence[Operation], initial: bytes | None = None, *, steps_max: int = STEPS_MAX) -> bool:
-    """Return whether the register history is linearizable. Raises Undecided after `steps_max` steps.
+    """Return whether the operations on one register fit a single order. Raises Undecided after `steps_max` steps.
 
-    This is a depth-first search. A state is the set of operations that are `done`, as a bit mask over their places in
-    `operations`, and the value `held` by the register. It succeeds when all operations with a known outcome are done.
+    This is a depth-first search over states: the set of operations that are done, as a bit mask, and the register's
+    value. It succeeds once all operations with a known outcome are done.
     """
     operations = sorted(_relevant(history), key=lambda operation: operation.begin)
-    ends = [math.inf if operation.end is None else operation.end for operation in operations]
-    required = sum(1 << place for place, operation in enumerate(operations) if operation.end is not None)
-    tried: set[tuple[int, bytes | None]] = set()
+    required = sum(1 << index for index, operation in enumerate(operations) if operation.end is not None)
+    visited: set[tuple[int, bytes | None]] = set()
     stack: list[tuple[int, bytes | None]] = [(0, initial)]
     while stack:
-        done, held = stack.pop()
+        done, value = stack.pop()
         if done & required == required:
             return True
-        if (done, held) in tried:
+        if (done, value) in visited:
             continue
 
-        tried.add((done, held))
-        if len(tried) > steps_max:
+        visited.add((done, value))
+        if len(visited) > steps_max:
             raise Undecided(f"no linearization of {len(operations)} operations found in {steps_max} steps")
-
-        earliest_end = math.inf  # an operation that begins after the end of another must follow it
-        for place, operation in enumerate(operations):
-            if operation.begin > earliest_end:
-                break
-            if done >> place & 1:
-                continue
-            is_possible, next_value = _step(operation, held)
-            if is_possible:
-                stack.append((done | 1 << place, next_value))
-            earliest_end = min(earliest_end, ends[place])
+        stack += _next_states(operations, done, value)
 
     return False
+
+
+def _next_states(operations: Sequence[Operation], done: int, value: bytes | None) -> list[tuple[int, bytes | None]]:
+    """Return the state after each operation that may come next. `done` has a bit for each of the `operations`."""
+    states = []
+    earliest_end = math.inf
+    for index, operation in enumerate(operations):
+        if operation.begin > earliest_end:
+            # This operation, like all later ones, began after a pending one had ended, so it must follow that.
+            break
+        bit = 1 << index
+        if done & bit:
+            continue
+        is_possible, next_value = _step(operation, value)
+        if is_possible:
+            states.append((done | bit, next_value))
+        if operation.end is not None:
+            earliest_end = min(earliest_end, operation.end)
+    return states
 
 
 def _relevant(history: Sequence[Operation]) -> list[Operation]:
@@ -92,15 +100,17 @@ def _relevant(history: Sequence[Operation]) -> list[Operation]:
     ]
 
 
-def _step(operation: Operation, held: bytes | None) -> tuple[bool, bytes | None]:
-    """Return whether the operation may come next, and the register's value after it."""
+def _step(operation: Operation, value: bytes | None) -> tuple[bool, bytes | None]:
+    """Return whether the operation's result fits the register's current `value`, and the value after it."""
     if operation.kind == "write":
         return True, operation.value
     if operation.kind == "read":
-        return operation.seen == held, held
-    equal = held == operation.expected
-    if operation.end is None:
-        return equal, operation.value  # if it has no effect, it can be left out
-    if operation.succeeded:
-        return equal, operation.value
-    return not equal and operation.seen == held, held
+        return operation.seen == value, value
+
+    # The operation is a compare-and-swap.
+    is_as_expected = value == operation.expected
+    is_outcome_unknown = operation.end is None
+    # With an unknown outcome, only success needs trying, because the search may also leave the operation out.
+    if is_outcome_unknown or operation.succeeded:
+        return is_as_expected, operation.value
+    return not is_as_expected and operation.seen == value, value

@@ -47,7 +47,7 @@ class Contracts:
         parent = item.getparent(pytest.Class)
         if parent is not None and parent.nodeid not in self._found and _is_contract(parent.obj):
             path, _, name = parent.nodeid.partition("::")
-            self._found[parent.nodeid] = _described(parent.obj, f"{name} ({path})")
+            self._found[parent.nodeid] = _summarize_contract(parent.obj, f"{name} ({path})")
         item.extra_keyword_matches.update(getattr(getattr(item, "function", None), "needs_capabilities", ()))
 
     def pytest_runtest_teardown(self, item: pytest.Item) -> None:
@@ -78,8 +78,8 @@ def _is_contract(found: Any) -> bool:
     return all(hasattr(found, name) for name in ("plugin", "capabilities", "capabilities_known"))
 
 
-def _described(contract: Any, where: str) -> list[str]:
-    """Return the summary lines of a contract class: what its plugin claims, and what is not tested."""
+def _summarize_contract(contract: Any, where: str) -> list[str]:
+    """Return the summary lines for one contract test class: what its plugin claims, and what is untested."""
     claimed = contract.capabilities()
     plugin = contract.plugin
     lines = [f"{where}: {plugin.kind} '{plugin.name}'"]
@@ -90,7 +90,8 @@ def _described(contract: Any, where: str) -> list[str]:
             lines.append(f"  not claimed  {name}: {count} {'test does' if count == 1 else 'tests do'} not apply")
 
     lines += [f"  NOT CHECKED  {promise}" for promise in _unchecked_promises(contract)]
-    if hasattr(contract, "own_operations"):
+    is_transport_contract = hasattr(contract, "own_operations")
+    if is_transport_contract:
         names = ", ".join(operation.name for operation in contract.own_operations)
         lines.append(f"  own_operations: {names or 'none, so operations beyond the claims are not tested'}")
     return lines

@@ -20,7 +20,10 @@ __all__ = ["main"]
 
 
 def main(count: int) -> None:
-    """Run one node, print its URL, and execute the commands on standard input until an empty line or its end."""
+    """Run one in-memory node for tests, and print its URL. Raises ConfigError if `count` asks for more nodes.
+
+    Then execute the commands on standard input, such as `stop node1`, until an empty line or the end of the input.
+    """
     if count > 1:
         require_linux("a cluster")
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -33,10 +36,13 @@ def main(count: int) -> None:
         try:
             _reply([f"http://127.0.0.1:{port}"])
             while words := sys.stdin.readline().split():
-                if words[0] in ("stop", "kill"):
+                command = words[0]
+                if command in ("stop", "kill"):
                     node.stop()
-                elif node.ended.done():  # `start` or `wait`, for a node that is down
+                elif node.ended.done():
+                    # The other commands, `start` and `wait`, both need a running node.
                     node = NodeThread(config, registry, listens=True)
+                # A reply of None means success.
                 _reply(None)
         finally:
             node.stop()

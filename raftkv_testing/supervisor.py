@@ -42,7 +42,8 @@ class ClusterSupervisor:
 
     def __init__(self, root: Path, count: int) -> None:
         self._registry = Registry.discover()
-        self._registry.transport("http")  # clients need it; raises PluginError with a remedy
+        # Clients need the HTTP plugin. If it is missing, this raises PluginError with a remedy.
+        self._registry.transport("http")
         wanted = ClusterOptions(nodes=count, storage="memory", http_port=free_http_port(count))
         self._nodes = {node.name: node for node in lay_out(root, wanted, self._registry, os.environ)}
         self._members: dict[str, LocalMember] = {}
@@ -66,7 +67,8 @@ class ClusterSupervisor:
             self._step(signals)
         for member in self._members.values():
             member.close()
-            with suppress(OSError):  # the node removed it when it stopped
+            # A node that stopped cleanly has removed its socket itself.
+            with suppress(OSError):
                 socketdir.remove(Layout(member.node.config.node.data_dir).socket_file.read_text().strip())
 
     def _start(self, name: str) -> None:
@@ -86,22 +88,26 @@ class ClusterSupervisor:
             member.step(time.monotonic())
 
     def _poll_commands(self) -> bool:
-        """Read the next command, if any, and reply to a finished one. Return False at the end of all commands."""
+        """Start the commands that have arrived on standard input, and reply once the current one has finished.
+
+        Never blocks. Returns False at an empty line or the end of the input.
+        """
         with suppress(BlockingIOError):
             commands = os.read(COMMANDS, 4_096).decode().splitlines()
             if not commands or "" in commands:
                 return False
             for command in commands:
-                if self._pending is not None:  # the client was interrupted and no longer waits
+                if self._pending is not None:
+                    # The client was interrupted and no longer waits, but every command needs its reply.
                     _reply(None)
                 self._begin(*command.split())
 
-        if self._pending is None:
-            return True
-        outcome = self._outcome(*self._pending)
-        if outcome is not None:
-            self._pending = None
-            _reply(outcome or None)  # an error text, or null for success
+        if self._pending is not None:
+            error = self._poll_command(*self._pending)
+            is_finished = error is not None
+            if is_finished:
+                self._pending = None
+                _reply(error or None)
         return True
 
     def _begin(self, command: str, name: str) -> None:
@@ -112,24 +118,26 @@ class ClusterSupervisor:
         elif command == "kill":
             member.force()
 
-    def _outcome(self, command: str, name: str, until: float) -> str | None:
-        """Poll a start, wait, stop or kill of the node `name`.
+    def _poll_command(self, command: str, name: str, until: float) -> str | None:
+        """Poll a `start`, `wait`, `stop` or `kill` of the node `name`, whose `wait` may last `until` that time.
 
-        Return an error text, "" for success, or None if pending.
+        Returns None while the command is pending, and then an error text, which is empty for success.
         """
         member = self._members[name]
         if command == "wait":
-            return self._fault(member, until)
-        if command == "start":
-            if member.ended:
-                member.close()
-                self._start(name)
-            # A node that is still shutting down is started by a later poll.
-            is_leaving = self._members[name].row(time.monotonic()).state in ("stopping", "down")
-            return None if is_leaving else ""
-        return "" if member.ended else None
+            return self._poll_until_serving(member, until)
+        if command in ("stop", "kill"):
+            return "" if member.ended else None
 
-    def _fault(self, member: LocalMember, until: float) -> str | None:
+        if member.ended:
+            # This replaces the member by a new one.
+            member.close()
+            self._start(name)
+        # A node that is still shutting down is started by a later poll.
+        is_shutting_down = self._members[name].row(time.monotonic()).state in ("stopping", "down")
+        return None if is_shutting_down else ""
+
+    def _poll_until_serving(self, member: LocalMember, until: float) -> str | None:
         """Return why the node does not serve, "" if it does, or None while it may still start."""
         now = time.monotonic()
         row = member.row(now)

@@ -32,42 +32,49 @@ __all__ = ["contradictions"]
 def contradictions(txn: ReadTransaction) -> list[str]:
     """Return inconsistencies, one sentence each; [] for a sound store."""
     checked = CheckedRead(txn)
-    return [*filter(None, [find_damage(checked)]), *_history(checked)]
+    return [*filter(None, [find_damage(checked)]), *_check_history(checked)]
 
 
-def _history(txn: ReadTransaction) -> Iterator[str]:
-    """Check the changes above the compacted revision: no gaps, correct totals, and the newest change of each key
-    matches `kv` or `tombstones`."""
+def _check_history(txn: ReadTransaction) -> Iterator[str]:
+    """Yield each contradiction in the uncompacted history, the table `changes`.
+
+    A change's position is its revision and its number within that revision. Each change records the history's size
+    before it, and the position of its key's previous change, which must link back to it through the table `next`.
+    """
     state = read_meta(txn).state
-    first = change_key(state.compacted + 1, 0)
-    total = total_before(txn.get, state, state.compacted + 1)
-    expected = (state.compacted + 1, 0)  # a change's position: its revision, and its number within that revision
-    newest: dict[bytes, tuple[tuple[int, int], int]] = {}
-    for key, row in txn.scan("changes", first):
-        at = CHANGE_KEY.unpack(key)
+    first_revision = state.compacted + 1
+    history_bytes = total_before(txn.get, state, first_revision)
+    expected = (first_revision, 0)
+    newest_change_by_key: dict[bytes, tuple[tuple[int, int], int]] = {}
+    for key, row in txn.scan("changes", change_key(first_revision, 0)):
+        position = CHANGE_KEY.unpack(key)
         first_of_next_revision = (expected[0] + 1, 0)
-        if at not in (expected, first_of_next_revision):
-            yield f"change {at} follows where {expected} was expected"
+        if position not in (expected, first_of_next_revision):
+            yield f"change {position} follows where {expected} was expected"
+        revision, number = position
+        expected = (revision, number + 1)
 
-        expected = (at[0], at[1] + 1)
         change = decode_change(row)
-        if change.total_before != total:
-            yield f"change {at} says {change.total_before} history bytes lie before it, the rows say {total}"
+        if change.total_before != history_bytes:
+            yield (
+                f"change {position} says {change.total_before} history bytes lie before it, the rows say "
+                f"{history_bytes}"
+            )
+        history_bytes += change_bytes(row)
 
-        total += change_bytes(row)
-        if change.prev[0] > state.compacted:
-            pointer = txn.get("next", change_key(*change.prev))
-            if pointer != encode_pointer(*at):
-                yield f"change {change.prev} does not name {at} as its key's next"
-        newest[change.key] = (at, change.op)
+        previous_revision, _previous_number = change.prev
+        is_previous_retained = previous_revision > state.compacted
+        if is_previous_retained and txn.get("next", change_key(*change.prev)) != encode_pointer(*position):
+            yield f"change {change.prev} does not name {position} as its key's next"
+        newest_change_by_key[change.key] = (position, change.op)
 
-    if total != state.history_total:
-        yield f"the state says {state.history_total} history bytes were made, the rows say {total}"
-    for user_key, (at, op) in newest.items():
-        yield from _newest(txn, user_key, at, op)
+    if history_bytes != state.history_total:
+        yield f"the state says {state.history_total} history bytes were made, the rows say {history_bytes}"
+    for user_key, (position, operation) in newest_change_by_key.items():
+        yield from _check_newest_change(txn, user_key, position, operation)
 
 
-def _newest(txn: ReadTransaction, key: bytes, at: tuple[int, int], op: int) -> Iterator[str]:
+def _check_newest_change(txn: ReadTransaction, key: bytes, at: tuple[int, int], op: int) -> Iterator[str]:
     """Yield an inconsistency if the key's row and tombstone do not match its newest change, `op` at `at`."""
     tombstone = txn.get("tombstones", table_key(key))
     present = txn.get("kv", table_key(key)) is not None

@@ -114,14 +114,19 @@ class BasicsContract(ConsensusKit):
 
     @on_cluster()
     async def test_a_restart_replays_what_the_machine_lacks(self, cluster: ClusterUnderTest) -> None:
-        """Entries that storage has are not applied again; the others are, in order and with their terms."""
+        """Entries that storage has are not applied again; the others are, in order and with their terms.
+
+        The members' recording state machines check every entry that they get. A violation fails the test.
+        """
         leader = await cluster.leader()
-        for number in range(10):
+        for _ in range(7):
             await leader.write()
-            if number == 6:
-                await cluster.settle()
-                for member in cluster.members.values():
-                    member.machine.store()
+        await cluster.settle()
+        # Storage keeps only the entries so far, so the next three must be replayed from the log.
+        for member in cluster.members.values():
+            member.machine.store()
+        for _ in range(3):
+            await leader.write()
 
         await cluster.settle()
         for member in cluster.members.values():
@@ -137,7 +142,8 @@ class BasicsContract(ConsensusKit):
         await cluster.leader()
         for member in list(cluster.members.values()):
             calls = [asyncio.ensure_future(member.submit(timeout_s=20.0)) for _ in range(10)]
-            for _ in range(5):  # let the calls reach the engine
+            # These iterations let the calls reach the engine.
+            for _ in range(5):
                 await asyncio.sleep(0)
             await member.stop(transfer=True)
             await asyncio.gather(*calls)
@@ -273,13 +279,16 @@ class BasicsContract(ConsensusKit):
                 await member.abandon()
 
         if cluster.running:
+            # This is long enough for a faulty engine to elect itself.
             await asyncio.sleep(2.0)
+        now = asyncio.get_running_loop().time
         for member in cluster.running:
             assert member.engine.status().role != "leader", f"{member} leads, but the cluster was never bootstrapped"
-            end = asyncio.get_running_loop().time() + (0.0 if member.is_simulated else LIMIT_S)
+            # In real time, a busy machine can make the refusal late, so an unknown outcome is retried.
+            retry_until = now() + (0.0 if member.is_simulated else LIMIT_S)
             submission = await member.submit(timeout_s=0.5)
-            while isinstance(submission.error, OutcomeUnknown) and asyncio.get_running_loop().time() < end:
-                submission = await member.submit(timeout_s=0.5)  # the machine may have been too busy
+            while isinstance(submission.error, OutcomeUnknown) and now() < retry_until:
+                submission = await member.submit(timeout_s=0.5)
             assert isinstance(submission.error, NotApplied), f"{member} accepted an entry before bootstrap"
             await member.stop()
 

@@ -89,15 +89,20 @@ async def _run_scenario(cluster: ClusterUnderTest, connections: Connections, sce
 
 
 async def _break_during_writes(cluster: ClusterUnderTest, connections: Connections) -> None:
-    """Break all connections while each member submits an entry. The cluster's referee checks the outcomes."""
+    """Break all of the engine's connections while each member submits an entry.
+
+    The cluster records every outcome, and fails the test if a write is applied twice, or despite a refusal.
+    """
     now = asyncio.get_running_loop().time
     deadline = now() + BREAKING_S
-    for steps in range(WRITE_STEPS):
+    # Each round breaks the connections one event loop iteration later, so that every step of a write gets hit.
+    for delay_iterations in range(WRITE_STEPS):
+        # These writes show that the members have reconnected after the previous round.
         for member in cluster.running:
             await member.write()
 
         writes = asyncio.gather(*(member.submit(timeout_s=REQUEST_TIMEOUT_S) for member in cluster.running))
-        for _ in range(steps):
+        for _ in range(delay_iterations):
             await asyncio.sleep(0)
         connections.break_all()
         await writes

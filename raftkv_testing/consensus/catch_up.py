@@ -25,27 +25,28 @@ class CopiesContract(ConsensusKit):
     async def test_a_member_catches_up_over_a_thin_link(self, cluster: ClusterUnderTest) -> None:
         """Over a slow link, catch-up from the log or by snapshot takes at most three times the pure transfer time."""
         for is_trimmed in (False, True):
-            away = cluster.others(await cluster.leader())[0]
-            away.power_loss()
+            lagging = cluster.others(await cluster.leader())[0]
+            lagging.power_loss()
             leader = await cluster.leader()
             for _ in range(2):
                 await leader.acknowledged(await leader.submit(cluster.new_entry(leader, 1_500_000)))
 
             await cluster.settle()
             if is_trimmed:
+                # Without the entries in the log, the lagging member needs a snapshot.
                 _trim(cluster)
 
-            for other in cluster.others(away):
-                cluster.network.throttle(other.node_id, away.node_id, THIN_RATE_BYTES)
+            for other in cluster.others(lagging):
+                cluster.network.throttle(other.node_id, lagging.node_id, THIN_RATE_BYTES)
             needed_s = sum(len(entry.data) for entry in leader.machine.commands) / THIN_RATE_BYTES
-            await away.start()
-            for _ in range(round(3 * needed_s)):
-                if away.machine.applied >= leader.machine.applied:
+            await lagging.start()
+            for _second in range(round(3 * needed_s)):
+                if lagging.machine.applied >= leader.machine.applied:
                     break
                 await asyncio.sleep(1.0)
 
-            assert away.machine.applied >= leader.machine.applied, (
-                f"after three times the {needed_s:.0f} s that 1 Mbit/s needs, {away.where()}: a message that is "
+            assert lagging.machine.applied >= leader.machine.applied, (
+                f"after three times the {needed_s:.0f} s that 1 Mbit/s needs, {lagging.where()}: a message that is "
                 "still arriving must not time out"
             )
             cluster.network.heal()
@@ -58,8 +59,9 @@ class CopiesContract(ConsensusKit):
         """
         leader = await cluster.leader()
         copy_s = SIMULATED_COPY_S if leader.is_simulated else REAL_COPY_S
-        for _ in range(3):  # real connections have buffers, which a few bytes a second would never fill
-            size = 3_000 if leader.is_simulated else 1_000_000
+        # Real connections have buffers, which would swallow a small snapshot however slowly it is read.
+        size = 3_000 if leader.is_simulated else 1_000_000
+        for _ in range(3):
             await leader.acknowledged(await leader.submit(cluster.new_entry(leader, size)))
 
         for each in cluster.running:
@@ -68,6 +70,7 @@ class CopiesContract(ConsensusKit):
         await newcomer.start()
         adding = asyncio.ensure_future(leader.engine.add_member(member, 1.5 * copy_s + 60))
         try:
+            # While the snapshot is under way, keep writing, and keep asking the others to trim their logs.
             while True:
                 done, _pending = await asyncio.wait((adding,), timeout=copy_s / 40)
                 if done:

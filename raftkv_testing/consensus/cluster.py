@@ -139,7 +139,8 @@ class ClusterMember:
             begins_log=begins_log,
         )
         life.on_end = self._ended
-        vars(self).pop("engine", None)  # drop the stopped engine, even if creating the new one fails
+        # The stopped engine is dropped even if creating the new one fails.
+        vars(self).pop("engine", None)
         context = replace(
             life.context,
             bind=self.bind or life.context.bind,
@@ -152,19 +153,24 @@ class ClusterMember:
         return request + self.node_id.encode()
 
     async def start(self, *, bootstrap: Sequence[Member] | None = None, room: int | None = None) -> None:
-        """Create and start the member; `bootstrap` lists the members of a new cluster."""
-        has_run = self._has_run
+        """Create and start the member's engine. A simulated crash during the start is no error.
+
+        `bootstrap` lists the members of a new cluster. `room` is the free capacity of the state machine's buffer.
+        """
+        is_restart = self._has_run
         self._has_run = True
         try:
             await self._begin(bootstrap, room)
         except SimulatedCrash:
             self.node.crashed()
         except (AssertionError, ConfigError):
+            # Tests expect these as they are.
             raise
         except Exception as error:
-            if self._node.life is None:
-                return  # it crashed meanwhile
-            if not has_run:
+            has_crashed_meanwhile = self._node.life is None
+            if has_crashed_meanwhile:
+                return
+            if not is_restart:
                 raise
             raise AssertionError(
                 f"{self} could not restart on its existing data: {error!r}; after any stop, a node must replay the "
@@ -284,7 +290,8 @@ class ClusterMember:
         data = self._cluster.new_entry(self) if data is None else data
         submission = Submission(data, self.machine.life)
         self._cluster.referee.submissions[data] = submission
-        with suppress(Unavailable):  # the member died
+        # The member may die during the call.
+        with suppress(Unavailable):
             await self._call(self._submit(submission, timeout_s))
         return submission
 
@@ -292,8 +299,10 @@ class ClusterMember:
         """Call the engine, and record the outcome in `submission`. Report a late or unexpected one as a violation."""
         complain = self._cluster.referee.complain
         try:
-            # The node always tries `place` first. Do so for every second entry only, so that `submit` is tested too.
-            if len(self._cluster.referee.submissions) % 2:
+            # A real node first tries `place`, the engine's fast path, which may decline with None. Only every second
+            # entry does so here, so that `submit` is tested too.
+            tries_fast_path = len(self._cluster.referee.submissions) % 2 == 1
+            if tries_fast_path:
                 submission.position = self.engine.place(submission.data)
             if submission.position is None:
                 submission.position = await self._in_time(self.engine.submit(submission.data, timeout_s), timeout_s)
@@ -324,7 +333,8 @@ class ClusterMember:
 
     async def acknowledged(self, submission: Submission) -> None:
         """Wait until the entry is applied on this member."""
-        waiting = asyncio.ensure_future(submission.acknowledged.wait())  # no polling: a read may follow at once
+        # This waits without polling, so that a test can read right after the acknowledgement.
+        waiting = asyncio.ensure_future(submission.acknowledged.wait())
         await asyncio.wait((waiting,), timeout=0.1)
         waiting.cancel()
         await self._cluster.until(
@@ -343,29 +353,21 @@ class ClusterMember:
         )
 
     async def write_at_last(self) -> Submission:
-        """Submit entries until one is acknowledged, and return its submission.
+        """Submit entries until one is applied here, and return its submission.
 
-        Use it when an election may be running.
-
-        The entries of the other attempts may be applied too.
+        Use this method when an election may be running. The entries of the other attempts may be applied too.
         """
         deadline = asyncio.get_running_loop().time() + LIMIT_S
-        tried: list[Submission] = []
+        attempts: list[Submission] = []
         while asyncio.get_running_loop().time() < deadline:
-            latest = await self.submit(timeout_s=1.0)
-            tried.append(latest)
-
-            retry_at = asyncio.get_running_loop().time() + 1.0
-            while latest.applied is None and latest.error is None:
-                if asyncio.get_running_loop().time() > retry_at:
-                    break
-                await asyncio.sleep(POLL_S)
-
-            for submission in tried:
+            attempts.append(await self.submit(timeout_s=1.0))
+            await _wait_for_outcome(attempts[-1], timeout_s=1.0)
+            for submission in attempts:
                 if submission.applied is not None:
                     return submission
 
             await asyncio.sleep(0.02)
+            # A violation of the contract explains a failure better than the timeout would.
             self._cluster.referee.check()
 
         raise AssertionError(f"{self} did not apply the entries submitted to it in time: {self.where()}")
@@ -462,6 +464,14 @@ class ClusterMember:
         )
 
 
+async def _wait_for_outcome(submission: Submission, timeout_s: float) -> None:
+    """Wait until the submitted entry is applied or has failed, or until the timeout."""
+    now = asyncio.get_running_loop().time
+    deadline = now() + timeout_s
+    while submission.applied is None and submission.error is None and now() <= deadline:  # noqa: ASYNC110
+        await asyncio.sleep(POLL_S)
+
+
 class ClusterUnderTest:
     """A test cluster of `count` initial members, whose logs all start at position `base`."""
 
@@ -510,15 +520,16 @@ class ClusterUnderTest:
     # ---------------------------------------------------------------- all of them
 
     async def start(self, *, written: bool = True) -> None:
-        """Start a new cluster. The first member bootstraps it, or all of them if they have data already.
+        """Start a new cluster. The first member bootstraps it, or all do if they are restored from a backup.
 
         With `written`, a cluster of several members also writes one entry and waits until all have applied it. Before
         that, an engine is not required to survive the loss of the first member.
         """
         try:
             await self.first.start(bootstrap=self.configured)
+            is_restored = self._base != NOTHING
             for member in list(self.members.values())[1:]:
-                await member.start(bootstrap=None if self._base == NOTHING else self.configured)
+                await member.start(bootstrap=self.configured if is_restored else None)
         except ConfigError as error:
             raise AssertionError(
                 f"a cluster of {len(self.members)} could not be started: {error!r}; an engine that claims "

@@ -63,7 +63,8 @@ class DurabilityContract(ConsensusKit):
         for member in cluster.running:
             member.node.executor.stalled = True
 
-        for _ in range(4):  # with and without `place`, and behind an unsynced entry
+        # Submissions alternate between the engine's two paths. Four try each, also behind an unsynced entry.
+        for _ in range(4):
             await leader.submit(timeout_s=0.02)
         with suppress(Unavailable):
             await leader.read_index("linearizable", timeout_s=0.02)
@@ -77,6 +78,8 @@ class DurabilityContract(ConsensusKit):
             member.node.executor.stalled = False
         await leader.write_at_last()
         await cluster.settle()
+
+        # `stop` must also return in time while an entry waits for the stalled disk.
         leader.node.executor.stalled = True
         await leader.submit(timeout_s=0.02)
         await leader.stop()
@@ -88,21 +91,25 @@ class DurabilityContract(ConsensusKit):
         leader = await cluster.leader()
         await leader.write()
         await cluster.settle()
+
+        # The first entry is synced, but waits, because the state machines have no room for it.
         for member in cluster.running:
             member.machine.room = 0
-
         await leader.submit(timeout_s=0.1)
         await asyncio.sleep(0.1)
+
+        # The second entry is never synced, because the disks stall.
         for member in cluster.running:
             member.node.executor.stalled = True
-
         await leader.submit(timeout_s=0.02)
         await asyncio.sleep(0.02)
+
+        # The referee fails the test if a state machine now gets the unsynced entry too.
         for member in cluster.running:
             member.machine.room = 1 << 30
-
         await asyncio.sleep(0.02)
         cluster.referee.check()
+
         for member in cluster.running:
             member.node.executor.stalled = False
         await leader.write_at_last()
@@ -127,7 +134,7 @@ class DurabilityContract(ConsensusKit):
     async def test_a_kill_loses_nothing_acknowledged(self, cluster: ClusterUnderTest) -> None:
         """All processes are killed during writes; every acknowledged entry returns at the same position."""
         for _ in range(3):
-            await _busy(cluster, 10)
+            await _keep_busy(cluster, 10)
             for member in cluster.running:
                 member.kill()
             await cluster.restart()
@@ -157,8 +164,10 @@ class DurabilityContract(ConsensusKit):
         for number in range(120):
             await leader.submit(cluster.new_entry(leader, 1_000))
             if number % 10 == 0:
+                # Unlike `submit`, this waits until the entry is applied.
                 await leader.write()
             if number in (20, 60):
+                # Storage becomes durable twice. All later entries exist only in the log, and must stay there.
                 await cluster.settle()
                 for member in cluster.members.values():
                     member.machine.store()
@@ -191,7 +200,7 @@ async def _lose_power_during_writes(cluster: ClusterUnderTest) -> None:
     """Three times, cut all power during writes, and restart a random majority before the other members."""
     choice = cluster.simulation.random
     for _ in range(3):
-        await _busy(cluster, choice.randrange(1, 30))
+        await _keep_busy(cluster, choice.randrange(1, 30))
         cluster.lose_power()
         members = list(cluster.members.values())
         choice.shuffle(members)
@@ -230,20 +239,22 @@ async def _fails(cluster: ClusterUnderTest, failing: ClusterMember) -> None:
     await (await cluster.leader()).write()
 
 
-async def _busy(cluster: ClusterUnderTest, acknowledged: int) -> None:
-    """Write on all members until `acknowledged` more entries are applied, and leave further writes in flight."""
+async def _keep_busy(cluster: ClusterUnderTest, entry_count: int) -> None:
+    """Write on random members until `entry_count` more entries are applied, and leave further writes in flight."""
     choice = cluster.simulation.random
-    enough = len(cluster.referee.commands) + acknowledged
+    wanted_total = len(cluster.referee.commands) + entry_count
 
     async def write() -> None:
         member = choice.choice(cluster.running)
         await member.submit(cluster.new_entry(member, choice.choice((10, 700, 5_000))))
 
-    while len(cluster.referee.commands) < enough:
-        calls = [asyncio.ensure_future(write()) for _ in range(choice.randrange(1, 8))]
+    while len(cluster.referee.commands) < wanted_total:
+        writes = [asyncio.ensure_future(write()) for _ in range(choice.randrange(1, 8))]
         await asyncio.sleep(choice.uniform(0, 0.002))
-        if choice.random() < 0.1:
+        should_commit_to_storage = choice.random() < 0.1
+        if should_commit_to_storage:
             for member in cluster.running:
                 member.machine.store()
+        # The other half of the time, the next writes overlap with these.
         if choice.random() < 0.5:
-            await asyncio.wait(calls)
+            await asyncio.wait(writes)

@@ -46,31 +46,51 @@ class FaultsContract(ConsensusKit):
 
 async def _inject_faults(kit: ConsensusKit, cluster: ClusterUnderTest, seconds: float) -> None:
     """Run four clients while random faults strike; then heal the cluster, and check what was applied."""
-    loop = asyncio.get_running_loop()
-    end = loop.time() + seconds
-    choice = cluster.simulation.random
+    deadline = asyncio.get_running_loop().time() + seconds
+    levels = _claimed_read_levels(kit)
+    clients = [asyncio.ensure_future(_run_client(cluster, levels, deadline)) for _ in range(4)]
+    await _strike_at_random(cluster, deadline)
+
+    # A read may wait until the faults have ended, so the clients are awaited only after that.
+    _end_faults(cluster)
+    await asyncio.gather(*clients)
+    await cluster.restart()
+    await cluster.leader()
+    for member in cluster.members.values():
+        await member.write_at_last()
+    cluster.referee.check()
+
+
+def _claimed_read_levels(kit: ConsensusKit) -> list[Level]:
     levels: list[Level] = []
     if "linearizable_reads" in kit.capabilities():
         levels.append("linearizable")
     if "lease_reads" in kit.capabilities():
         levels.append("lease")
+    return levels
 
-    async def client() -> None:
-        while loop.time() < end:
-            await asyncio.sleep(choice.uniform(0, 0.05))
-            if not cluster.running:
-                continue
-            member = choice.choice(cluster.running)
-            with suppress(Unavailable):
-                if levels and choice.random() < 0.4:
-                    await member.read(choice.choice(levels), timeout_s=0.5)
-                else:
-                    size = choice.choice((10, 10, 1_000))
-                    await member.submit(cluster.new_entry(member, size), timeout_s=0.5)
 
-    clients = [asyncio.ensure_future(client()) for _ in range(4)]
+async def _run_client(cluster: ClusterUnderTest, levels: list[Level], deadline: float) -> None:
+    """Send random reads and writes to random running members until `deadline`."""
+    choice = cluster.simulation.random
+    while asyncio.get_running_loop().time() < deadline:
+        await asyncio.sleep(choice.uniform(0, 0.05))
+        if not cluster.running:
+            continue
+        member = choice.choice(cluster.running)
+        with suppress(Unavailable):
+            if levels and choice.random() < 0.4:
+                await member.read(choice.choice(levels), timeout_s=0.5)
+            else:
+                size = choice.choice((10, 10, 1_000))
+                await member.submit(cluster.new_entry(member, size), timeout_s=0.5)
+
+
+async def _strike_at_random(cluster: ClusterUnderTest, deadline: float) -> None:
+    """Inflict random faults on random members until `deadline`, and restart some of those that are down."""
+    choice = cluster.simulation.random
     faults = [*_NODE_FAULTS, *(_CLUSTER_FAULTS if len(cluster.members) > 1 else ())]
-    while loop.time() < end:
+    while asyncio.get_running_loop().time() < deadline:
         await asyncio.sleep(choice.uniform(0.05, 0.6))
         fault = choice.choice(faults)
         fault(cluster, choice.choice(list(cluster.members.values())))
@@ -78,19 +98,15 @@ async def _inject_faults(kit: ConsensusKit, cluster: ClusterUnderTest, seconds: 
             if not member.running and choice.random() < 0.6:
                 await member.start()
 
+
+def _end_faults(cluster: ClusterUnderTest) -> None:
+    """Heal the network, cancel planned crashes, and let paused nodes and stalled disks continue."""
     cluster.network.heal()
     for member in cluster.members.values():
         member.node.disk.crash_at = None
         if member.running:
             member.node.clock.thaw()
             member.node.executor.stalled = False
-
-    await asyncio.gather(*clients)  # a read may wait for its index until the fault has ended
-    await cluster.restart()
-    await cluster.leader()
-    for member in cluster.members.values():
-        await member.write_at_last()
-    cluster.referee.check()
 
 
 def _power(_cluster: ClusterUnderTest, member: ClusterMember) -> None:

@@ -10,6 +10,7 @@ from unittest.mock import patch
 from raftkv_core.errors import ConfigError, Unavailable
 from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest
 from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
+from raftkv_testing.consensus.recording_fsm import Submission
 
 __all__ = ["LifecycleContract"]
 
@@ -84,11 +85,13 @@ class LifecycleContract(ConsensusKit):
             leader = await cluster.leader()
             await leader.write()
             await cluster.settle()
+            # Storage makes all entries so far durable, and the logs drop them.
             for member in cluster.running:
                 member.machine.store()
                 member.engine.trim(member.machine.durable.index)
 
             if lacks_entry:
+                # This entry is only in the logs, so the restart must replay it.
                 await leader.write()
             for member in cluster.running:
                 await member.go_down()
@@ -101,32 +104,26 @@ class LifecycleContract(ConsensusKit):
         """Megabytes of new or replayed entries arrive completely, in batches that each wait for buffer capacity."""
         leader = await cluster.leader()
         members = cluster.running
+
+        # With no room in the state machines' buffers, committed entries pile up in the engines.
         for member in members:
             member.machine.room = 0
-
-        submissions = []
-        for _ in range(BACKLOG_ENTRIES // 50):
-            entries = [cluster.new_entry(leader, BACKLOG_ENTRY_BYTES) for _ in range(50)]
-            submissions += await asyncio.gather(*map(leader.submit, entries))
-            if submissions[-1].error:  # the engine may limit its backlog
-                break
-
+        last_submission = await _submit_backlog(cluster, leader)
         await asyncio.sleep(0.1)
-        for member in members:
-            member.machine.limit_to_one_batch()
-
-        if leader.is_simulated and not submissions[-1].error:  # in real time, an election may have dropped it
-            await leader.acknowledged(submissions[-1])
+        _admit_one_batch_at_a_time(members)
+        # In real time, an election may have dropped the last entry.
+        if leader.is_simulated and not last_submission.error:
+            await leader.acknowledged(last_submission)
         await leader.write_at_last()
         await _check_batches(cluster)
+
+        # After a restart, the same entries are replayed from the log.
         for member in members:
             await member.stop()
-
         starting = asyncio.gather(*(member.start(room=0) for member in members))
-        await asyncio.sleep(0)  # each member creates its new state machine
-        for member in members:
-            member.machine.limit_to_one_batch()
-
+        # This lets each member create its new state machine.
+        await asyncio.sleep(0)
+        _admit_one_batch_at_a_time(members)
         await starting
         await _check_batches(cluster)
 
@@ -143,7 +140,8 @@ class LifecycleContract(ConsensusKit):
 async def _stop_and_check_log(member: ClusterMember, when: str) -> None:
     """Stop the member, and check that its engine closed the node's log, if it uses that log."""
     log = member.life.log
-    if log is None:  # the engine keeps its own log
+    if log is None:
+        # The engine keeps its own log.
         await member.stop()
         return
     with patch.object(log, "close", wraps=log.close) as close:
@@ -157,6 +155,21 @@ async def _try_read_index(member: ClusterMember, *, timeout_s: float) -> int | N
         return await member.read_index("linearizable", timeout_s=timeout_s)
     except Unavailable:
         return None
+
+
+async def _submit_backlog(cluster: ClusterUnderTest, leader: ClusterMember) -> Submission:
+    """Submit megabytes of entries, or fewer if the engine limits its backlog. Return the last submission."""
+    for _ in range(BACKLOG_ENTRIES // 50):
+        entries = [cluster.new_entry(leader, BACKLOG_ENTRY_BYTES) for _ in range(50)]
+        submissions = await asyncio.gather(*map(leader.submit, entries))
+        if submissions[-1].error:
+            break
+    return submissions[-1]
+
+
+def _admit_one_batch_at_a_time(members: list[ClusterMember]) -> None:
+    for member in members:
+        member.machine.limit_to_one_batch()
 
 
 async def _check_batches(cluster: ClusterUnderTest) -> None:

@@ -39,7 +39,8 @@ class MembershipContract(ConsensusKit):
         first = await cluster.leader()
         await cluster.settle()
         if type(first.engine).step_down is Consensus.step_down:
-            return  # the method is optional
+            # The method is optional, and this engine does not implement it.
+            return
         await first.engine.step_down(3.0)
         await until(lambda: not first.leads, lambda: f"{first} still leads after `step_down`")
         await (await cluster.leader()).stop()
@@ -238,7 +239,8 @@ class MembershipContract(ConsensusKit):
         await gone.stop()
         await leader.write()
         handing = asyncio.ensure_future(leader.engine.transfer_leadership(gone.node_id, 6.0))
-        await leader.write(timeout_s=TIMEOUT_S)  # this may wait until the attempt has ended
+        # The write may have to wait until the transfer has been given up.
+        await leader.write(timeout_s=TIMEOUT_S)
         try:
             await within(handing, "`transfer_leadership` must end within its timeout", 6.0 + leader.grace_s)
         except (Unavailable, OutcomeUnknown):
@@ -307,7 +309,8 @@ class MembershipContract(ConsensusKit):
         end = asyncio.get_running_loop().time() + 0.2
         handing = asyncio.ensure_future(old.engine.transfer_leadership(target.node_id, 1.0))
         await asyncio.gather(_read_until(end, old), _write_until(end, target))
-        await asyncio.gather(handing, return_exceptions=True)  # the cut may make it fail
+        # The broken link may make the transfer fail.
+        await asyncio.gather(handing, return_exceptions=True)
         cluster.network.heal()
         await (await cluster.leader()).write()
 
@@ -383,26 +386,29 @@ async def _change(member: ClusterMember, change: Callable[..., Awaitable[None]],
     Outside the simulation this retries, because a busy machine may cause an election at any time; an earlier attempt
     may then have succeeded.
     """
-    give_up = asyncio.get_running_loop().time() + (0.0 if member.is_simulated else LIMIT_S)
+    retry_until = asyncio.get_running_loop().time() + (0.0 if member.is_simulated else LIMIT_S)
     may_have_succeeded = False
     while True:
         try:
-            return await asyncio.wait_for(change(*arguments, TIMEOUT_S), TIMEOUT_S + member.grace_s)
+            await asyncio.wait_for(change(*arguments, TIMEOUT_S), TIMEOUT_S + member.grace_s)
+            return
         except (RaftkvError, asyncio.TimeoutError) as error:
             is_member_gone = isinstance(error, InvalidRequest) and error.code == "no_such_member"
             if may_have_succeeded and is_member_gone:
-                return None  # an earlier attempt removed it
+                # An earlier attempt has removed the member.
+                return
 
             is_retryable = isinstance(error, (Unavailable, OutcomeUnknown))
-            if not is_retryable or asyncio.get_running_loop().time() > give_up:
+            if not is_retryable or asyncio.get_running_loop().time() > retry_until:
                 raise AssertionError(
                     f"{change.__name__} raised {error!r} in a healthy cluster: an engine that claims "
                     "`membership` must support it"
                 ) from error
 
-            is_transfer_to_anyone = arguments == (None,)
-            if is_transfer_to_anyone and not member.leads:
-                return None  # another member leads now
+            is_leadership_transfer_to_anyone = arguments == (None,)
+            if is_leadership_transfer_to_anyone and not member.leads:
+                # Another member leads now, which is all that was asked.
+                return
             if isinstance(error, OutcomeUnknown):
                 may_have_succeeded = True
 

@@ -158,11 +158,16 @@ class ReadsContract(ConsensusKit):
 
 
 async def _write_and_read(kit: ConsensusKit, cluster: ClusterUnderTest, level: Level) -> None:
-    """Check that every member reads the writes of every member, first in turn and then concurrently."""
+    """Check that every member reads the writes of every member, first in turn and then concurrently.
+
+    `read` itself fails the test if it misses an acknowledged write.
+    """
     if "simulatable" in kit.capabilities():
         leader = await cluster.leader()
-        for follower in cluster.others(leader)[:1]:  # this follower learns of commits late, and must account for it
-            cluster.network.slow(leader.node_id, follower.node_id, (0.01, 0.02))
+        followers = cluster.others(leader)
+        if followers:
+            # This follower learns of commits late, so a read from its local state alone would be stale.
+            cluster.network.slow(leader.node_id, followers[0].node_id, (0.01, 0.02))
     for writer in cluster.members.values():
         for reader in cluster.members.values():
             await writer.write()

@@ -61,7 +61,7 @@ class Referee:
         self.alone: set[RecordingMachine] = set()
         """Machines whose last `on_alone` call was True."""
         self._positions: dict[bytes, list[Position]] = {}
-        self._passed: dict[int, str] = {}
+        self._skipped_by: dict[int, str] = {}
         self._led: dict[int, tuple[str, int]] = {}
 
     def complain(self, sentence: str) -> None:
@@ -79,25 +79,24 @@ class Referee:
             raise AssertionError("\n".join(self.complaints))
 
     def applied(self, machine: RecordingMachine, entry: Entry) -> None:
-        """Check a command entry that `machine` applies for the first time.
-
-        The entry counts as acknowledged if it was submitted to the same process.
-        """
-        before = self.commands.setdefault(entry.index, entry)
+        """Record that a member's state machine applies a command entry, and check that all members agree on it."""
+        first_at_index = self.commands.setdefault(entry.index, entry)
         position = Position(entry.index, entry.term)
         positions = self._positions.setdefault(entry.data, [])
         if position not in positions:
             positions.append(position)
 
-        if before != entry:
+        if first_at_index != entry:
             self.complain(
                 f"{machine.name} applied another entry at index {entry.index} (term {entry.term}) than was applied "
-                f"there before (term {before.term}): every node applies the same entries, and what was acknowledged "
-                "is never lost"
+                f"there before (term {first_at_index.term}): every node applies the same entries, and what was "
+                "acknowledged is never lost"
             )
-        elif entry.index in self._passed:
-            self._disagree(entry.index, machine.name, self._passed[entry.index])
+        elif entry.index in self._skipped_by:
+            # Another member has moved past this index without applying a command there.
+            self._disagree(entry.index, machine.name, self._skipped_by[entry.index])
 
+        # A real node acknowledges a write when the process that submitted the entry applies it.
         submission = self.submissions.get(entry.data)
         if submission is not None and submission.life == machine.life and submission.applied is None:
             self._check_alone(machine, entry)
@@ -107,7 +106,7 @@ class Referee:
 
     def passed(self, machine: RecordingMachine, index: int) -> None:
         """Record that `machine` moved past `index` without applying a command."""
-        self._passed.setdefault(index, machine.name)
+        self._skipped_by.setdefault(index, machine.name)
         if index in self.commands:
             self._disagree(index, "another node", machine.name)
 
@@ -135,7 +134,7 @@ class Referee:
         )
 
     def _check_submission(self, submission: Submission) -> None:
-        """Compare what `submit` reported with where, and whether, its entry was applied."""
+        """Compare what the engine's `submit` reported with where, and whether, the entry was applied."""
         applied_at = self._positions.get(submission.data, [])
         if len(applied_at) > 1:
             self.complain(f"one entry was applied at {applied_at}: `submit` must propose an entry at most once")
@@ -148,27 +147,28 @@ class Referee:
                 f"submit raised {error!r}, but the entry was applied at {tuple(applied_at[0])}: NotApplied promises "
                 "that it never is; raise OutcomeUnknown if the entry may have been sent"
             )
+        if submission.position is not None:
+            self._check_promised_position(submission.position, applied_at)
 
-        position = submission.position
-        if position is None:
-            return
-
-        if applied_at:
-            # With index 0, the engine promised only the term.
-            correct = applied_at if position.index else [Position(0, applied_at[0].term)]
-            if position not in correct:
+    def _check_promised_position(self, promised: Position, applied_at: list[Position]) -> None:
+        """Check that an entry was applied where `submit` said, or else that an entry of another term replaced it."""
+        if not applied_at:
+            replacement = self.commands.get(promised.index)
+            if replacement is not None and replacement.term == promised.term:
                 self.complain(
-                    f"submit returned {tuple(position)}, but the entry was applied at {tuple(applied_at[0])}: the "
-                    "position is the one at which it is applied, or something of another term is; index 0 stands for "
-                    "any of its term"
-                )
-        else:
-            there = self.commands.get(position.index)
-            if there is not None and there.term == position.term:
-                self.complain(
-                    f"submit returned {tuple(position)}, but another entry of that term was applied there: a "
+                    f"submit returned {tuple(promised)}, but another entry of that term was applied there: a "
                     "position belongs to one entry"
                 )
+            return
+
+        # With index 0, the engine promised only the term.
+        is_kept = promised in applied_at if promised.index else promised.term == applied_at[0].term
+        if not is_kept:
+            self.complain(
+                f"submit returned {tuple(promised)}, but the entry was applied at {tuple(applied_at[0])}: the "
+                "position is the one at which it is applied, or something of another term is; index 0 stands for "
+                "any of its term"
+            )
 
 
 @dataclass
@@ -275,9 +275,11 @@ class RecordingMachine:
         if self.stopped:
             self.referee.complain(f"{self.name} received entries after `stop` had returned: it ends the engine")
         if self._ended:
+            # The simulated process has died, so nothing that it does counts.
             return
 
         self.referee.note(self.name, "apply", prev_index, [tuple(entry) for entry in entries])
+        # Like a real state machine, this one applies nothing more after a fatal error.
         if not self._may_apply(prev_index, entries) or self.faults:
             return
         if any(entry.kind == EntryKind.COMMAND for entry in entries) and not self._has_epoch():
@@ -289,13 +291,13 @@ class RecordingMachine:
             if entry.index > self.applied.index:
                 self._take(entry)
 
-        # After `limit_to_one_batch`, a large batch fills the buffer for a moment.
+        # A test may have asked that each large batch fill the buffer for a moment, so that the engine must wait.
         if self._holds_one_batch and sum(len(entry.data) for entry in entries) >= _FULL_BATCH_BYTES:
             self.room = 0
             asyncio.get_running_loop().call_later(0.001, self.limit_to_one_batch)
 
     def _may_apply(self, prev_index: int, entries: Sequence[Entry]) -> bool:
-        """Report each rule that this call of `apply` breaks. Returns False if the entries leave a gap."""
+        """Report each rule that an engine breaks by applying `entries` after `prev_index`. Return False for a gap."""
         name = self.name
         complain = self.referee.complain
         if not self._room:
@@ -319,6 +321,7 @@ class RecordingMachine:
                 "start replays what the machine lacks, from `applied` on"
             )
 
+        # This is None for an engine that keeps its own log.
         synced = self._synced()
         if synced is not None and indexes and indexes[-1] > synced:
             complain(

@@ -161,6 +161,7 @@ class ReplicationContract(ConsensusKit):
                 await leader.write()
 
             leader.power_loss()
+            # While the others are paused, the lagging member's election timer runs out first.
             for other in others:
                 other.node.clock.freeze()
 
@@ -169,6 +170,7 @@ class ReplicationContract(ConsensusKit):
             for other in others:
                 other.node.clock.thaw()
 
+            # If the lagging member has won, `settle` fails, because acknowledged entries are lost.
             await cluster.leader()
             await cluster.settle()
             await leader.start()

@@ -62,19 +62,23 @@ class _Node:
         self.unsynced.clear()
 
     def lose_power(self, choice: random.Random | None) -> None:
-        """Lose the unsynced writes. With `choice`, a random share of their sectors survives, and one may be torn."""
+        """Lose this file's unsynced writes: all of them, or with `choice` a random share of their sectors."""
         if choice is not None:
-            sectors = [sector for write in self.unsynced for sector in _sectors(write)]
-            torn_place = choice.randrange(len(sectors)) if sectors and choice.random() < 0.5 else None
-            surviving_share = choice.choice((0.0, 0.5, 1.0))
-            for place, sector in enumerate(sectors):
-                if place == torn_place:
-                    _apply(self.durable, sector._replace(data=sector.data[: len(sector.data) // 3]))
-                elif surviving_share == 1.0 or (surviving_share and choice.random() < surviving_share):
-                    _apply(self.durable, sector)
-
+            self._keep_some_unsynced_sectors(choice)
         self.unsynced.clear()
         self.seen = bytearray(self.durable)
+
+    def _keep_some_unsynced_sectors(self, choice: random.Random) -> None:
+        """Make none, about half, or all of the unsynced sectors durable. Half the time, one is torn."""
+        sectors = [sector for write in self.unsynced for sector in _sectors(write)]
+        torn_index = choice.randrange(len(sectors)) if sectors and choice.random() < 0.5 else None
+        surviving_share = choice.choice((0.0, 0.5, 1.0))
+        for index, sector in enumerate(sectors):
+            if index == torn_index:
+                first_third = sector.data[: len(sector.data) // 3]
+                _apply(self.durable, sector._replace(data=first_third))
+            elif surviving_share == 1.0 or (surviving_share and choice.random() < surviving_share):
+                _apply(self.durable, sector)
 
 
 def _apply(data: bytearray, write: _Write) -> None:

@@ -124,16 +124,22 @@ class SimulatedNetwork:
         """
         for transport in list(self._connections):
             if transport.source.name == one and other in (None, transport.peer.source.name):
-                ends = (transport, transport.peer)
-                for end in ends:
-                    if deliver:
-                        end.deliver_now()
-                    end.drop()
-                for end in ends:
-                    if deliver:
-                        self._loop.call_later(RESET_S, end.reset)
-                    else:
-                        end.reset()
+                self._break_connection((transport, transport.peer), deliver=deliver)
+
+    def _break_connection(self, ends: tuple[_Transport, _Transport], *, deliver: bool) -> None:
+        """Make both ends of a connection lose all further data, and reset them.
+
+        With `deliver`, the data in transit arrives first, and the reset is delayed so that it can be read.
+        """
+        for end in ends:
+            if deliver:
+                end.deliver_now()
+            end.drop()
+        for end in ends:
+            if deliver:
+                self._loop.call_later(RESET_S, end.reset)
+            else:
+                end.reset()
 
     # ---------------------------------------------------------------- for endpoints and transports
 
@@ -189,7 +195,10 @@ class SimulatedNetwork:
             self._connections.remove(transport)
 
     def end_life(self, endpoint: Endpoint, *, silently: bool) -> None:
-        """Close the listeners and connections of a process that has ended; `silently` means that it lost power."""
+        """Close the listeners and connections of a simulated process that has ended.
+
+        `silently` means that its machine lost power, so that peers get no reset, and new connections time out.
+        """
         if silently:
             self._silent.add(endpoint.name)
         for address, (listener, _accept) in list(self._listening.items()):
@@ -237,7 +246,8 @@ class Endpoint:
 
     def call(self, callback: Callable[..., object], *args: Any) -> None:
         """Run a callback in this node's context, since delivery otherwise runs in the sender's."""
-        with suppress(SimulatedCrash):  # the machine crashed during the call
+        # The machine may crash during the call.
+        with suppress(SimulatedCrash):
             self._context.copy().run(callback, *args)
 
     def accepted(self, accept: Accept, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -249,7 +259,8 @@ class Endpoint:
 async def _handled(accept: Accept, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     try:
         await accept(reader, writer)
-    except (OSError, SimulatedCrash):  # a broken connection or a crash; asyncio's server ignores it too
+    except (OSError, SimulatedCrash):
+        # The connection broke, or the node crashed. asyncio's own server ignores that too.
         writer.close()
 
 
@@ -281,14 +292,14 @@ class _Transport(asyncio.Transport):
         self._loop = asyncio.get_running_loop()
         self._reader = asyncio.StreamReader(STREAM_BYTES, self._loop)
         self._protocol: asyncio.Protocol = asyncio.StreamReaderProtocol(self._reader, loop=self._loop)
-        self._under_way: deque[tuple[float, bytes | str]] = deque()
+        self._in_transit: deque[tuple[float, bytes | str]] = deque()
         self._buffered = 0
         self._high = HIGH_WATER_BYTES
         self._writing_paused = False
         self._reading_paused = False
         self._timer: asyncio.TimerHandle | None = None
         self._closing = False
-        self._dropping = False
+        self._drops_writes = False
         self._lost = False
 
     def streams(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
@@ -357,26 +368,31 @@ class _Transport(asyncio.Transport):
 
     # ---------------------------------------------------------------- delivery
 
-    def _send(self, what: bytes | str) -> None:
-        """Queue data or a control event for the peer, to arrive after the link's delay and transfer time."""
-        if self._dropping:
+    def _send(self, payload: bytes | str) -> None:
+        """Queue bytes, or the marker of an end of file or a reset, to arrive at the peer after the link's delay."""
+        if self._drops_writes:
             return
-        arrives = self._loop.time() + self._network.delay(self.source.name, self.peer.source.name)
-        if self._under_way:
-            arrives = max(arrives, self._under_way[-1][0])
+        was_idle = not self._in_transit
+        arrives_at = self._loop.time() + self._network.delay(self.source.name, self.peer.source.name)
+        if not was_idle:
+            # Like TCP, the connection keeps its order although delays vary.
+            previous_arrival, _previous_payload = self._in_transit[-1]
+            arrives_at = max(arrives_at, previous_arrival)
 
-        was_idle = not self._under_way
-        rate_bytes = self._network.rate_bytes(self.source.name, self.peer.source.name)
-        if rate_bytes and isinstance(what, bytes):
-            for start in range(0, len(what), PACKET_BYTES):
-                packet = what[start : start + PACKET_BYTES]
-                arrives += len(packet) / rate_bytes
-                self._under_way.append((arrives, packet))
+        bytes_per_s = self._network.rate_bytes(self.source.name, self.peer.source.name)
+        if bytes_per_s and isinstance(payload, bytes):
+            # On a throttled link, the data arrives packet by packet.
+            for start in range(0, len(payload), PACKET_BYTES):
+                packet = payload[start : start + PACKET_BYTES]
+                arrives_at += len(packet) / bytes_per_s
+                self._in_transit.append((arrives_at, packet))
         else:
-            self._under_way.append((arrives, what))
+            self._in_transit.append((arrives_at, payload))
 
-        self._buffered += len(what) if isinstance(what, bytes) else 0
+        if isinstance(payload, bytes):
+            self._buffered += len(payload)
         if was_idle:
+            # Otherwise a delivery is already scheduled.
             self.pump()
 
     def pump(self) -> None:
@@ -384,15 +400,15 @@ class _Transport(asyncio.Transport):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        while self._under_way and not self._is_held():
-            if self._under_way[0][0] > self._loop.time():
-                self._timer = self._loop.call_at(self._under_way[0][0], self.pump)
+        while self._in_transit and not self._is_held():
+            if self._in_transit[0][0] > self._loop.time():
+                self._timer = self._loop.call_at(self._in_transit[0][0], self.pump)
                 return
             self._deliver()
 
     def deliver_now(self) -> None:
         """Deliver all data regardless of its delay."""
-        while self._under_way and not self._is_held():
+        while self._in_transit and not self._is_held():
             self._deliver()
 
     def _is_held(self) -> bool:
@@ -407,7 +423,7 @@ class _Transport(asyncio.Transport):
 
     def _deliver(self) -> None:
         """Pass the oldest item in transit to the peer, and resume writing once the buffer is down to a quarter."""
-        _arrives, what = self._under_way.popleft()
+        _arrives, what = self._in_transit.popleft()
         if isinstance(what, bytes):
             self._buffered -= len(what)
             if self._writing_paused and self._buffered <= self._high // 4:
@@ -415,15 +431,17 @@ class _Transport(asyncio.Transport):
                 self._protocol.resume_writing()
         self.peer._arrived(what)
 
-    def _arrived(self, what: bytes | str) -> None:
-        """Handle data, an end of file or a reset from the peer. A closed end responds to data with a reset."""
-        if what == _RESET:
+    def _arrived(self, payload: bytes | str) -> None:
+        """Handle data, an end of file or a reset from the peer, as TCP would."""
+        is_closed_here = self._lost or self._closing
+        if payload == _RESET:
             self.reset()
-        elif self._lost or self._closing:
-            if what != _EOF and self._network.has_power(self.source.name):
+        elif is_closed_here:
+            # The kernel responds to data for a closed socket with a reset, unless the machine has no power.
+            if payload != _EOF and self._network.has_power(self.source.name):
                 self._send(_RESET)
-        elif isinstance(what, bytes):
-            self.source.call(self._protocol.data_received, what)
+        elif isinstance(payload, bytes):
+            self.source.call(self._protocol.data_received, payload)
         else:
             self._protocol.eof_received()
 
@@ -431,7 +449,7 @@ class _Transport(asyncio.Transport):
 
     def drop(self) -> None:
         """Drop all data in transit, and all later writes."""
-        self._dropping = True
+        self._drops_writes = True
         self._clear()
 
     def reset(self) -> None:
@@ -453,7 +471,7 @@ class _Transport(asyncio.Transport):
             self.abort()
 
     def _clear(self) -> None:
-        self._under_way.clear()
+        self._in_transit.clear()
         self._buffered = 0
         if self._timer is not None:
             self._timer.cancel()

@@ -60,7 +60,7 @@ class VirtualLoop(BaseEventLoop):
         self.ends_at: float | None = None
         """Latest simulated time that the loop may reach."""
         self._now = 0.0
-        self._turns = 0
+        self._iterations_without_time = 0
         self._timers: list[_Handle] = []
         self._count = itertools.count().__next__
         self.create_future = partial(asyncio.Future, loop=self)  # type: ignore[method-assign]
@@ -105,27 +105,29 @@ class VirtualLoop(BaseEventLoop):
                 return
 
     def _turn(self) -> None:
-        """Run one iteration: all callbacks and timers that are due. If none is, first jump to the next timer."""
+        """Run one iteration of the event loop. If no callback is ready, the clock first jumps to the next timer."""
         ready: deque[_Handle] = self._ready  # type: ignore[attr-defined]
         timers = self._timers
-        while timers and timers[0][CALLBACK] is None:  # cancelled
+        # The timers are a heap, earliest first. A cancelled timer or callback has None as its callback.
+        while timers and timers[0][CALLBACK] is None:
             heappop(timers)
 
         if not ready and not self._stopping:  # type: ignore[attr-defined]
             if not timers:
                 raise AssertionError("deadlock: no task can run and no timer is set")
             if timers[0][WHEN] > self._now:
-                self._pass_to(timers[0][WHEN])
+                self._advance_clock_to(timers[0][WHEN])
 
         now = self._now
         while timers and timers[0][WHEN] <= now:
             ready.append(heappop(timers))
 
-        self._turns += 1
-        if self._turns > TURNS_MAX:
-            self._turns = 0
+        self._iterations_without_time += 1
+        if self._iterations_without_time > TURNS_MAX:
+            self._iterations_without_time = 0
             raise AssertionError(f"the loop ran {TURNS_MAX:,} iterations without time passing: a task never waits")
 
+        # Callbacks that these schedule run in the next iteration.
         for _ in range(len(ready)):
             _when, _number, callback, args, context = ready.popleft()
             if callback is None:
@@ -137,9 +139,9 @@ class VirtualLoop(BaseEventLoop):
             except BaseException as error:  # noqa: BLE001 - like asyncio
                 self.call_exception_handler({"message": f"Exception in callback {callback!r}", "exception": error})
 
-    def _pass_to(self, when: float) -> None:
+    def _advance_clock_to(self, when: float) -> None:
         self._now = when
-        self._turns = 0
+        self._iterations_without_time = 0
         if self.ends_at is not None and when > self.ends_at:
             raise AssertionError(f"the simulation is not done after {self.ends_at:,} simulated seconds")
 
@@ -180,7 +182,8 @@ def run_virtual(work: Coroutine[Any, Any, T], *, limit_s: float = 3_600.0) -> T:
 
 
 async def _cancel_rest() -> None:
-    while left := asyncio.all_tasks() - {asyncio.current_task()}:  # a cancelled task may start others
+    # This repeats, because a cancelled task may start others.
+    while left := asyncio.all_tasks() - {asyncio.current_task()}:
         for task in left:
             task.cancel()
         await asyncio.gather(*left, return_exceptions=True)

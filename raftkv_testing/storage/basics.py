@@ -115,16 +115,15 @@ class BasicsContract(StorageKit):
 
     @pytest.mark.parametrize("key", [b"", LONGEST + b"k"], ids=["empty key", "key too long"])
     def test_a_key_out_of_bounds_is_refused(self, storage: Storage, key: bytes) -> None:
-        """Putting a key of invalid length raises StorageError and stores nothing."""
-        if key:  # the engine may claim longer keys than usual
+        """Putting a key that is empty or too long raises StorageError and stores nothing."""
+        if key:
+            # The engine may claim longer keys than usual, so the key is padded to exceed its own limit.
             key = key.ljust(longest_key_bytes(storage) + 1, b"k")
-        for many in (False, True):
-            rule = f"{'put_many' if many else 'put'} must refuse a key of {len(key)} bytes"
-            with storage.write() as txn, raises(StorageError, rule):
-                if many:
-                    txn.put_many("kv", [(key, b"v")])
-                else:
-                    txn.put("kv", key, b"v")
+
+        with storage.write() as txn, raises(StorageError, f"put must refuse a key of {len(key)} bytes"):
+            txn.put("kv", key, b"v")
+        with storage.write() as txn, raises(StorageError, f"put_many must refuse a key of {len(key)} bytes"):
+            txn.put_many("kv", [(key, b"v")])
         assert contents(storage) == {}, "a refused row must not be stored"
 
     def test_a_row_that_is_too_large_is_refused(self, storage: Storage) -> None:
@@ -272,7 +271,8 @@ class BasicsContract(StorageKit):
         assert before.used_bytes >= 0, "used_bytes must be a number of bytes"
         assert before.free_bytes > 0, "a new store must have free space"
         assert before.reserve_bytes >= 0, "reserve_bytes must be a number of bytes"
-        rows = seeded(1)  # random bytes, which no engine can compress
+        # The rows are random bytes, which no engine can compress.
+        rows = seeded(1)
         fill(storage, {"kv": {b"%d" % number: rows.randbytes(1 << 16) for number in range(64)}})
         grown = storage.space().used_bytes - before.used_bytes
         assert grown >= 64 << 16, (

@@ -163,7 +163,8 @@ class DurableContract(StorageKit):
             seen = shown_rows(full["rows"])
             assert seen == wanted, f"{rule}, but this process sees afterwards {_rows_short(seen)}"
 
-            wanted.setdefault("kv", {})[b"room"] = b"again"  # the child added this row once space was free
+            # The child added this row once space was free.
+            wanted.setdefault("kv", {})[b"room"] = b"again"
             found = self._found(report)
             assert found == wanted, (
                 f"{rule}, and once space was free a row was committed and synced; but the next process finds"
@@ -185,21 +186,25 @@ class DurableContract(StorageKit):
             assert is_allowed, f"{when} loses durable commits: sync every file that they are in"
 
     def _activations(self, role: str) -> list[dict[str, Any]]:
-        """Check that each crash in `activate` leaves the old or the new store, and both occur. Return the reports."""
+        """Check that a crash at any step of a restore's `activate` leaves the old or the new store, and both occur.
+
+        `role` names the child process that is killed at each step. Its reports, one per crash, are returned.
+        """
         reports = []
         seen = set()
         for report in self._reports(role):
             reports.append(report)
-            found = self._after_crash(report)
-            assert found in (OLD, NEW), (
-                f"activate must leave the old store or the new one, whole, but {_when(report)} there is neither:"
-                f" {found}"
+            rows = self._after_crash(report)
+            assert rows in (OLD, NEW), (
+                "activate must leave the old store or the new one, whole, "
+                f"but {_when(report)} there is neither: {rows}"
             )
-            seen.add("new" if found == NEW else "old")
+            version, expected_generation = ("new", 2) if rows == NEW else ("old", 1)
+            seen.add(version)
             generation = report["storage"]["generation"]
-            assert generation == (2 if found == NEW else 1), (
+            assert generation == expected_generation, (
                 f"the generation must say which store is valid, but {_when(report)} it is {generation}, with the"
-                f" {'new' if found == NEW else 'old'} rows"
+                f" {version} rows"
             )
 
         assert seen == {"old", "new"}, (

@@ -61,17 +61,18 @@ class StorageKit:
     def __init_subclass__(cls) -> None:
         """Reject unknown capabilities, and remove the tests of unclaimed ones by setting them to None."""
         if not hasattr(cls, "plugin"):
+            # This is a part of the contract, not yet a plugin's test class.
             return
-        held = cls.capabilities()
-        unknown = held - set(cls.capabilities_known)
+        claimed = cls.capabilities()
+        unknown = claimed - set(cls.capabilities_known)
         if unknown:
             raise TypeError(
                 f"{cls.__name__} declares unknown capabilities {unknown}; known: {', '.join(cls.capabilities_known)}"
             )
 
         for name in dir(cls):
-            needed = getattr(getattr(cls, name), "needs_capabilities", held)
-            if not needed <= held:
+            needed = getattr(getattr(cls, name), "needs_capabilities", frozenset())
+            if not needed <= claimed:
                 setattr(cls, name, None)
 
     @classmethod

@@ -320,17 +320,19 @@ def _copy(rows: Rows) -> Rows:
 
 
 def _copy_at_one_moment(source: Path, target: Path) -> None:
-    """Copy the files; start over if a background thread of the engine changed or removed some meanwhile."""
+    """Copy a store's files; start over if a background thread of the engine changed or removed some meanwhile."""
     while True:
-        before = _listing(source)
+        listing_before = _listing(source)
         try:
             shutil.copytree(source, target, symlinks=True)
         except shutil.Error as error:
-            only_vanished_files = all(os.strerror(errno.ENOENT) in str(fault) for fault in error.args[0])
-            if not only_vanished_files:
+            failures = error.args[0]
+            have_files_only_vanished = all(os.strerror(errno.ENOENT) in str(failure) for failure in failures)
+            if not have_files_only_vanished:
                 raise
         else:
-            if before is not None and _listing(source) == before:
+            # A listing is None if a file vanished while it was made.
+            if listing_before is not None and _listing(source) == listing_before:
                 return
         shutil.rmtree(target)
 

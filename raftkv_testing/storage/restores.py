@@ -129,8 +129,10 @@ class RestoresContract(StorageKit):
             elif ending == "activated":
                 ended.activate()
 
+            # Beginning a restore replaces any earlier one that is still open.
             current = storage.begin_restore()
             fill(current, NEW)
+            # The contract does not say what writing to an activated restore does.
             if ending != "activated":
                 _assert_refuses(ended, ending)
 
@@ -148,7 +150,8 @@ class RestoresContract(StorageKit):
             live.put("kv", b"live", b"v")
             restore = filler.submit(storage.begin_restore)
             filling = filler.submit(lambda: fill(restore.result(), rows))
-            wait([filling], 1.0)  # an engine with a single file may wait for the commit
+            # The wait may time out, because an engine with a single file may block until the commit.
+            wait([filling], 1.0)
             live.commit()
 
         filling.result()
@@ -198,23 +201,15 @@ class RestoresContract(StorageKit):
         storage.close()
 
     def test_maintain_changes_no_row(self, directory: Path) -> None:
-        """After thousands of replaced and removed rows, `maintain` changes no row, no generation and no open
-        snapshot, and later commits are kept as usual."""
+        """After many replaced and removed rows, `maintain` changes no row, no generation and no open snapshot.
+
+        Later commits are kept as usual.
+        """
         storage = self.make(directory)
         wanted: dict[bytes, bytes] = {}
         for round_ in range(3):
             rule = f"after maintain (call {round_ + 1}, with hundreds of rows replaced and removed before each)"
-            for number in range(10):
-                put = {b"%03d" % key: b"%d " % (10 * round_ + number) * 20 for key in range(number, 300, 3)}
-                removed = [b"%03d" % key for key in range(number + 1, 300, 6)]
-                with storage.write() as txn:
-                    txn.put_many("kv", put.items())
-                    txn.delete_many("kv", removed)
-                    txn.commit()
-                wanted.update(put)
-                for key in removed:
-                    wanted.pop(key, None)
-
+            _replace_and_remove_rows(storage, wanted, round_)
             storage.sync()
             generation = storage.generation
             with storage.read() as before:
@@ -239,11 +234,13 @@ class RestoresContract(StorageKit):
         """After repeated closing and opening, the rows and the generation are the same, whether or not the commits
         were synced."""
         wanted: dict[bytes, bytes] = {}
-        rule = "a new store is empty"  # each round sets the rule that the next one checks after reopening
+        # Each round sets the rule that the next one checks after reopening.
+        rule = "a new store is empty"
         generation = 0
         for round_ in range(6):
             storage = self.make(directory)
-            generation = generation or storage.generation  # that of the first round
+            # The first round's generation must never change.
+            generation = generation or storage.generation
             found = contents(storage).get("kv", {})
             assert found.keys() >= wanted.keys(), (
                 f"durable: {rule}, but {sorted(wanted.keys() - found.keys())} is gone"
@@ -280,7 +277,8 @@ class RestoresContract(StorageKit):
         storage = self.make(directory)
         first = storage.generation
         fill(storage, OLD)
-        for round_ in range(1, 12):  # past generation 10, which sorts before 9 as text
+        # This goes past generation 10, which sorts before 9 as text.
+        for round_ in range(1, 12):
             restore = storage.begin_restore()
             fill(restore, {"kv": {b"round": b"%d" % round_}})
             restore.activate()
@@ -294,6 +292,20 @@ class RestoresContract(StorageKit):
             assert storage.generation == first + round_, "durable: the generation must survive a reopening"
 
         storage.close()
+
+
+def _replace_and_remove_rows(storage: Storage, wanted: dict[bytes, bytes], round_: int) -> None:
+    """Overwrite and delete hundreds of rows in ten commits, and make the same changes to the model `wanted`."""
+    for number in range(10):
+        put = {b"%03d" % key: b"%d " % (10 * round_ + number) * 20 for key in range(number, 300, 3)}
+        removed = [b"%03d" % key for key in range(number + 1, 300, 6)]
+        with storage.write() as txn:
+            txn.put_many("kv", put.items())
+            txn.delete_many("kv", removed)
+            txn.commit()
+        wanted.update(put)
+        for key in removed:
+            wanted.pop(key, None)
 
 
 def _assert_refuses(restore: Restore, ending: str) -> None:

@@ -93,25 +93,30 @@ class SnapshotsContract(StorageKit):
 
     def test_snapshots_of_many_ages(self, storage: Storage) -> None:
         """Each snapshot between commits keeps its own state, in whatever order they are closed."""
-        for order in (list(range(8)), list(range(8))[::-1], [3, 0, 7, 1, 6, 2, 5, 4]):
-            opened: list[tuple[ReadTransaction, Rows]] = []
+        oldest_first = list(range(8))
+        for closing_order in (oldest_first, oldest_first[::-1], [3, 0, 7, 1, 6, 2, 5, 4]):
+            snapshots: list[tuple[ReadTransaction, Rows]] = []
             for round_ in range(8):
-                opened.append((storage.read(), contents(storage)))
+                snapshots.append((storage.read(), contents(storage)))
                 with storage.write() as txn:
                     txn.put("kv", b"%d" % round_, b"%d" % round_)
                     txn.put("kv", b"always", b"%d" % round_)
                     txn.delete("kv", b"%d" % (round_ - 2))
                     txn.commit()
 
-            for closing in order:
-                for txn_, wanted in opened:
-                    assert contents(txn_) == wanted, "a snapshot changed when another was closed"
-                opened[closing][0].close()
-                opened[closing] = (storage.read(), contents(storage))
+            for index in closing_order:
+                for snapshot, expected_rows in snapshots:
+                    assert contents(snapshot) == expected_rows, "a snapshot changed when another was closed"
+                # A snapshot of the newest state takes the place of the closed one.
+                old_snapshot, _rows = snapshots[index]
+                old_snapshot.close()
+                snapshots[index] = (storage.read(), contents(storage))
 
-            for txn_, wanted in opened:
-                assert contents(txn_) == wanted, "each snapshot must keep its own state, however many there are"
-                txn_.close()
+            for snapshot, expected_rows in snapshots:
+                assert contents(snapshot) == expected_rows, (
+                    "each snapshot must keep its own state, however many there are"
+                )
+                snapshot.close()
 
     def test_a_snapshot_outlives_many_commits(self, storage: Storage) -> None:
         """A backup's snapshot stays exact during hundreds of commits that change every row and reuse space."""
@@ -170,6 +175,7 @@ class SnapshotsContract(StorageKit):
         keys = [b"%02d" % number for number in range(20)]
 
         def commit(number: int) -> None:
+            """Set every row of two tables to the commit's number."""
             row = b"%d" % number
             fill(storage, {table: dict.fromkeys(keys, row) for table in ("kv", "changes")})
 
@@ -177,7 +183,7 @@ class SnapshotsContract(StorageKit):
         stop = threading.Event()
         faults: list[str] = []
 
-        def read_on() -> None:
+        def read_until_stopped() -> None:
             newest = 0
             while not stop.is_set() and not faults:
                 with storage.read() as txn:
@@ -190,7 +196,7 @@ class SnapshotsContract(StorageKit):
                     faults.append(f"a later snapshot saw an older commit: {number} after {newest}")
                 newest = number
 
-        threads = [threading.Thread(target=_noting(read_on, faults)) for _number in range(4)]
+        threads = [threading.Thread(target=_recording_errors(read_until_stopped, faults)) for _number in range(4)]
         for thread in threads:
             thread.start()
 
@@ -214,7 +220,7 @@ def _assert_ended(*calls: Callable[[], object]) -> None:
             call()
 
 
-def _noting(run: Callable[[], None], faults: list[str]) -> Callable[[], None]:
+def _recording_errors(run: Callable[[], None], faults: list[str]) -> Callable[[], None]:
     """Record exceptions in a thread as faults, because pytest would only warn about them."""
 
     def noting() -> None:

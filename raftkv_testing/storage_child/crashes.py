@@ -50,6 +50,9 @@ __all__ = ["activation", "activation_beside_a_reader", "commits", "corruption", 
 
 _Run = Callable[[list[int]], object]
 """The operation to interrupt. It records its progress in its argument: [commits made, commits synced]."""
+_NO_KILL = -1
+"""The step of the first run, in which the writer is not killed."""
+
 _Prepare = Callable[[Path], _Run]
 _Inspect = Callable[[Spec, Path], dict[str, Any]]
 
@@ -112,50 +115,65 @@ def _at_each_step(
 ) -> None:
     """Kill a writer at each of its steps in turn, and report what `inspect` finds after each kill.
 
-    Step -1 is a run without a kill. The series ends when a writer finishes before its step, or fails by itself.
     With `witness`, another process keeps a reader open meanwhile. With `cut`, torn appends are inspected too.
     """
-    spec.engine()  # import it once, not in each fork; only forks use the engine
-    for step in itertools.count(-1):
+    # The engine is imported once here, instead of in each fork. Only the forks use it.
+    spec.engine()
+    for step in itertools.count(_NO_KILL):
         directory = Path(spec.directory) / str(step)
-        writer = Process(partial(_write, prepare, directory, step >= 0))
-        fault = writer.receive()
+        writer = Process(partial(_write, prepare, directory, step != _NO_KILL))
+        setup_error = writer.receive()
         reader = Process(partial(_witness, spec, directory)) if witness else None
-        if reader is not None and not fault:
-            fault = reader.receive()
-
-        if fault:
-            print_report({"where": fault})
-            writer.end()
-            if reader is not None:
-                reader.end()
+        if reader is not None and not setup_error:
+            setup_error = reader.receive()
+        if setup_error:
+            print_report({"where": setup_error})
+            _end_processes(writer, reader)
             return
 
         death = kill_at(step, writer, directory)
-        is_past_last_step = step >= 0 and death.where is None
-        if is_past_last_step:
-            if reader is not None:
-                reader.end()
+        has_finished_before_step = step != _NO_KILL and death.where is None
+        if has_finished_before_step:
+            _end_processes(reader)
             return
 
-        report: dict[str, Any] = {"where": death.where, "done": death.done}
-        if reader is not None:
-            report["witness"] = reader.ask()
-
-        torn = list(_torn(directory, death)) if cut else []
-        report.update(inspect(spec, directory))
-        if reader is not None:
-            report["witness_then"] = reader.ask()
-            reader.end()
-
-        print_report(report)
-        for where, copy in torn:
-            print_report({"where": where, "done": death.done_before, **inspect(spec, copy)})
-            shutil.rmtree(copy)
-
+        _report_death(partial(inspect, spec), directory, death, reader, with_torn_appends=cut)
         shutil.rmtree(directory, ignore_errors=True)
-        if isinstance(death.where, dict):  # the writer failed by itself
+        has_failed_by_itself = isinstance(death.where, dict)
+        if has_failed_by_itself:
             return
+
+
+def _end_processes(*processes: Process | None) -> None:
+    for process in processes:
+        if process is not None:
+            process.end()
+
+
+def _report_death(
+    inspect: Callable[[Path], dict[str, Any]],
+    directory: Path,
+    death: Death,
+    reader: Process | None,
+    *,
+    with_torn_appends: bool,
+) -> None:
+    """Print what a new process finds after a writer's death, and what `reader` sees before and after that."""
+    report: dict[str, Any] = {"where": death.where, "done": death.done}
+    if reader is not None:
+        report["witness"] = reader.ask()
+
+    # The torn copies are made first, because inspecting the directory may repair it.
+    torn_copies = list(_torn(directory, death)) if with_torn_appends else []
+    report.update(inspect(directory))
+    if reader is not None:
+        report["witness_then"] = reader.ask()
+        reader.end()
+
+    print_report(report)
+    for where, copy in torn_copies:
+        print_report({"where": where, "done": death.done_before, **inspect(copy)})
+        shutil.rmtree(copy)
 
 
 def _torn(directory: Path, death: Death) -> Iterator[tuple[str, Path]]:
@@ -176,7 +194,8 @@ def _torn(directory: Path, death: Death) -> Iterator[tuple[str, Path]]:
 def _write(prepare: _Prepare, directory: Path, traced: bool, parent: Parent) -> Any:
     """Prepare the operation, wait for the parent, and run it; if `traced`, stop before each line."""
     run = prepare(directory)
-    done = [1, 1]  # commits made and synced: `_ready_to_commit` has already synced one
+    # These count the commits made and the commits synced. `_ready_to_commit` has already synced one.
+    done = [1, 1]
     parent.send_and_wait(None)
     if traced:
         stop_before_each_line(parent, done)
@@ -240,23 +259,27 @@ def _refused(spec: Spec, directory: Path, taken_bytes: int, _parent: Parent) -> 
 
 
 def _find_missing_sync(spec: Spec, directory: Path, with_sync: bool, _parent: Parent) -> dict[str, Any]:
-    """Commit in a process that is killed at its first fsync.
+    """Check that an engine really syncs, by committing in a process that the kernel kills at its first fsync.
 
-    If it survives, return the durability guarantee that the engine broke; "" if there is none to test.
+    With `with_sync`, an explicit `sync()` is tested; otherwise the engine's limit on unsynced commits. If the process
+    survives, it returns the guarantee that was broken, or "" if there is none to test.
     """
     storage = keep_until_exit(spec.prepare(directory))
-    commit_number(storage, 1)  # the first commit may sync for other reasons, such as a new file
+    # The first commit may sync for other reasons, such as a new file.
+    commit_number(storage, 1)
     storage.sync()
     at_risk = storage.commits_at_risk
     promises_automatic_sync = at_risk is not None and at_risk < AT_RISK_MAX
     if not with_sync and not promises_automatic_sync:
         return {"broken": ""}
-    if not die_at_a_sync():
+    is_trap_installed = die_at_a_sync()
+    if not is_trap_installed:
         return {"broken": ""}
 
+    # One commit more than may be at risk must make the engine sync by itself.
     count = 1 if with_sync or at_risk is None else at_risk + 1
-    for number in range(count):
-        commit_number(storage, number + 2)
+    for number in range(2, 2 + count):
+        commit_number(storage, number)
 
     if not with_sync:
         return {"broken": f"commits_at_risk is {at_risk}, but {count} commit(s) returned"}
@@ -264,27 +287,34 @@ def _find_missing_sync(spec: Spec, directory: Path, with_sync: bool, _parent: Pa
     return {"broken": "durable is claimed, but a commit and sync() returned"}
 
 
-def _read_corrupt_store(spec: Spec, directory: Path, intact: float, _parent: Parent) -> dict[str, Any]:
-    """Overwrite a store's files after the share `intact`, and read it. Only StorageError may be raised."""
+def _read_corrupt_store(spec: Spec, directory: Path, intact_share: float, _parent: Parent) -> dict[str, Any]:
+    """Corrupt a store's files, and read it. The read may succeed or raise StorageError, but nothing else."""
     storage = spec.storage(directory)
     fill(storage, {"kv": {b"%04d" % number: b"%d " % number * 40 for number in range(1_000)}})
     storage.close()
-    for path in directory.rglob("*"):
-        if path.is_file() and (size := path.stat().st_size) > SMALL_BYTES:
-            with path.open("r+b") as file:
-                start = file.seek(int(size * intact))
-                file.write(b"\xff" * min(size - start, 1 << 20))
+    _corrupt_large_files(directory, intact_share)
 
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a C library may crash on such files
+    # A C library may crash on such files, which must leave no core dump.
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     try:
         storage = spec.storage(directory)
         with storage.read() as txn:
             shown(txn)
     except StorageError as error:
+        # Corruption must not be reported as a full disk.
         if isinstance(error, StorageFull):
             raise
 
     return {}
+
+
+def _corrupt_large_files(directory: Path, intact_share: float) -> None:
+    """Overwrite up to a MiB of each large file with 0xff, after the first `intact_share` of its bytes."""
+    for path in directory.rglob("*"):
+        if path.is_file() and (size := path.stat().st_size) > SMALL_BYTES:
+            with path.open("r+b") as file:
+                start = file.seek(int(size * intact_share))
+                file.write(b"\xff" * min(size - start, 1 << 20))
 
 
 def _witness(spec: Spec, directory: Path, parent: Parent) -> Any:

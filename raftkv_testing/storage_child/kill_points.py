@@ -42,7 +42,9 @@ _READ_WHOLE_BYTES: Final = 1 << 20
 
 _STDLIB: Final = sysconfig.get_path("stdlib")
 _KIT: Final = str(Path(__file__).parents[1])
-_CHANGES: Final = frozenset({"open", "os.remove", "os.rename", "os.rmdir", "os.mkdir", "os.truncate", "os.link"})
+_FILE_CHANGE_EVENTS: Final = frozenset(
+    {"open", "os.remove", "os.rename", "os.rmdir", "os.mkdir", "os.truncate", "os.link"}
+)
 """Audit events of the standard library before which the process stops."""
 
 _State = dict[str, tuple[int, int]]
@@ -168,100 +170,109 @@ class Death(NamedTuple):
 def kill_at(step: int, writer: Process, directory: Path) -> Death:
     """Single-step the `writer` process, kill it once `directory` has changed `step` times, and return where it died.
 
-    If there are fewer changes, the process runs to its end. Before each line (`stop_before_each_line`), it reports
-    its position and completed work; at its end, only the work.
+    Before each line of code, the writer reports a list with its position and its completed work, and waits. If it
+    reaches its end, or fails, it reports a dict instead.
     """
-    changes = -1  # the first state that is seen is not a change
-    before: _State = {}
+    change_count = 0
+    previous_state: _State | None = None
     done_before: Any = None
-    appended: Appended | None = None
-    reported = writer.ask()
-    while isinstance(reported, list):
-        where, done = reported
-        state = _state(directory)
-        is_first_state = changes < 0
-        if is_first_state or state != before:
-            appended = None if is_first_state else _appended(directory, before, state)
-            changes += 1
-            before = state
-            if changes == step:
+    report = writer.ask()
+    while isinstance(report, list):
+        where, done = report
+        state = _read_state(directory)
+        if state != previous_state:
+            appended = None
+            if previous_state is not None:
+                change_count += 1
+                appended = _find_append(directory, previous_state, state)
+            previous_state = state
+            if change_count == step:
                 writer.end()
                 return Death(where, done, done_before, appended)
         done_before = done
-        reported = writer.ask()
+        report = writer.ask()
 
     writer.end()
-    return Death(reported) if "error" in reported else Death(None, reported["done"])
+    return Death(report) if "error" in report else Death(None, report["done"])
 
 
 def stop_before_each_line(parent: Parent, done: object) -> None:
-    """Before each line of code outside the standard library, and before each change that the standard library makes
-    to files, report the position and completed work, and wait. The kit's own lines count, because an engine may have
-    no Python code."""
+    """Make this process pause at each step, and report its position and the work `done` to its parent.
+
+    A step is a line of code outside the standard library, or a change that the standard library makes to files. The
+    test kit's own lines count too, because an engine may have no Python code.
+    """
 
     def pause_at(where: str) -> None:
         parent.send_and_wait([where, done])
 
-    def in_frame(frame: FrameType, event: str, _argument: object) -> Any:
+    def trace_lines(frame: FrameType, event: str, _argument: object) -> Any:
         if event == "line":
-            name = frame.f_code.co_filename
-            pause_at("the kit's next call" if name.startswith(_KIT) else f"{Path(name).name}:{frame.f_lineno}")
-        return in_frame
+            filename = frame.f_code.co_filename
+            pause_at(
+                "the kit's next call" if filename.startswith(_KIT) else f"{Path(filename).name}:{frame.f_lineno}"
+            )
+        return trace_lines
 
-    def on_call(frame: FrameType, _event: str, _argument: object) -> Any:
-        name = frame.f_code.co_filename
-        is_standard_library = name.startswith(("<", _STDLIB)) and "-packages" not in name
-        return None if name == __file__ or is_standard_library else in_frame
+    def trace_calls(frame: FrameType, _event: str, _argument: object) -> Any:
+        filename = frame.f_code.co_filename
+        is_standard_library = filename.startswith(("<", _STDLIB)) and "-packages" not in filename
+        return None if filename == __file__ or is_standard_library else trace_lines
 
-    def audit(event: str, _arguments: object) -> None:
-        if event in _CHANGES:
+    def on_audit_event(event: str, _arguments: object) -> None:
+        if event in _FILE_CHANGE_EVENTS:
             pause_at(event)
 
-    sys.addaudithook(audit)
-    sys.settrace(on_call)
+    sys.addaudithook(on_audit_event)
+    sys.settrace(trace_calls)
 
 
-def _state(directory: Path) -> _State:
-    """Return everything that a new process could find in the directory."""
-    found: _State = {}
+def _read_state(directory: Path) -> _State:
+    """Return the size and checksum of each file below a directory, by relative path; {} if it does not exist."""
+    state: _State = {}
     try:
         for entry in os.scandir(directory):
             path = directory / entry.name
             if entry.is_dir(follow_symlinks=False):
-                inside = _state(path)
-                found.update({f"{entry.name}/{name}": content for name, content in inside.items()})
-            else:
-                with suppress(FileNotFoundError):  # a thread of the engine has just removed it
-                    size = entry.stat().st_size
-                    found[entry.name] = (size, zlib.crc32(path.read_bytes()) if size <= _READ_WHOLE_BYTES else 0)
-    except OSError:  # the directory does not exist (yet)
+                state.update({f"{entry.name}/{name}": content for name, content in _read_state(path).items()})
+                continue
+            # A thread of the engine may remove the file just now.
+            with suppress(FileNotFoundError):
+                size = entry.stat().st_size
+                checksum = zlib.crc32(path.read_bytes()) if size <= _READ_WHOLE_BYTES else 0
+                state[entry.name] = (size, checksum)
+    except OSError:
         return {}
 
-    found[""] = _FOLDER
-    return found
+    # This entry makes the creation of an empty directory count as a change.
+    state[""] = _FOLDER
+    return state
 
 
-def _appended(directory: Path, before: _State, after: _State) -> Appended | None:
-    """Return the append to a file if that was the only change.
+def _find_append(directory: Path, before: _State, after: _State) -> Appended | None:
+    """Return which file grew, and from what size to what, if an append to it was the only change of the directory.
 
-    Zeros do not count: they are preallocated, not written.
+    The states map each file's name to its size and checksum.
     """
     changed = [name for name in before.keys() | after.keys() if before.get(name) != after.get(name)]
     if len(changed) != 1 or changed[0] not in after:
         return None
 
-    old_bytes, old_sum = before.get(changed[0], (0, 0))
-    new_bytes, _sum = after[changed[0]]
+    [name] = changed
+    old_bytes, old_checksum = before.get(name, (0, 0))
+    new_bytes, _new_checksum = after[name]
+    # Larger files have no checksum, so an append to them cannot be recognized.
     if not old_bytes < new_bytes <= _READ_WHOLE_BYTES:
         return None
 
     try:
-        content = (directory / changed[0]).read_bytes()
-    except FileNotFoundError:  # a thread of the engine has just removed it
+        content = (directory / name).read_bytes()
+    except FileNotFoundError:
+        # A thread of the engine has just removed the file.
         return None
 
-    if zlib.crc32(content[:old_bytes]) != old_sum:  # the old content changed too
+    is_old_content_unchanged = zlib.crc32(content[:old_bytes]) == old_checksum
+    is_only_preallocation = not any(content[old_bytes:])
+    if not is_old_content_unchanged or is_only_preallocation:
         return None
-    if not any(content[old_bytes:]):
-        return None
-    return Appended(Path(changed[0]), old_bytes, new_bytes)
+    return Appended(Path(name), old_bytes, new_bytes)

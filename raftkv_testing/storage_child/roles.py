@@ -153,14 +153,16 @@ def changes() -> list[list[Change]]:
 
 
 def change(txn: WriteTransaction, made: list[Change]) -> None:
-    """Apply the puts and deletes `made` to `txn` in order, alternating between single-row and batch methods."""
+    """Apply the changes `made` to `txn` in order. A row of None is a delete.
+
+    They alternate between the single-row and the batch methods, so that both are tested.
+    """
     for number, (table, key, row) in enumerate(made):
         is_batch = number % 2 == 1
-        if row is None:
-            if is_batch:
-                txn.delete_many(table, [key])
-            else:
-                txn.delete(table, key)
+        if row is None and is_batch:
+            txn.delete_many(table, [key])
+        elif row is None:
+            txn.delete(table, key)
         elif is_batch:
             txn.put_many(table, [(key, row)])
         else:
@@ -182,10 +184,11 @@ def changed_rows(number: int) -> Rows:
 
 
 def reader(spec: Spec) -> None:
-    """Execute the commands on standard input, one word per line.
+    """Read a store from this process, as the commands on standard input say, and print a response to each.
 
-    open, close: the reader. begin, pinned, end: a snapshot of it. newest: the rows that it sees now. another: the
-    rows that a second reader sees, which is opened and closed meanwhile.
+    - `open` and `close` the reader;
+    - `begin` a snapshot, print its rows with `pinned`, and `end` it;
+    - `newest` prints the rows that the reader sees now, and `another` those that a second, short-lived reader sees.
     """
     opened: StorageReader | None = None
     pinned: ReadTransaction | None = None

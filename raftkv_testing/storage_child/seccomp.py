@@ -72,7 +72,8 @@ def _refuse_writes(taken_bytes: int) -> None:
     program = [_instruction(_LOAD, _CALL_AT)]
     for position, call in enumerate(calls):
         later_comparisons = len(calls) - position - 1
-        target = 1 if call in sized else 4  # in the instructions below: the check of the size, or the refusal
+        # The jump's target is among the instructions below: the check of the size, or the refusal.
+        target = 1 if call in sized else 4
         program.append(_instruction(_IF_EQUAL, call, then=later_comparisons + target))
     program += [
         _instruction(_RETURN, _ALLOW),
@@ -103,7 +104,8 @@ def notify_at_a_sync() -> int | None:
     the returned descriptor. Return None if the kernel cannot do that."""
     version = [int(number) for number in re.findall(r"\d+", platform.release())]
     machine = platform.machine()
-    if version < [5, 5] or machine not in _SYNCS:  # before 5.5, a paused call could not continue
+    # Before Linux 5.5, a paused call could not continue.
+    if version < [5, 5] or machine not in _SYNCS:
         return None
     calls = (*_SYNCS[machine], *_WRITES[machine], _IO_SUBMIT[machine])
     listener = _filter_syncs(calls, _NOTIFY, _NEW_LISTENER)
@@ -111,17 +113,22 @@ def notify_at_a_sync() -> int | None:
 
 
 def scope_of_sync(call: int, thread: int, descriptor: int) -> Literal["nothing", "range", "file", "all", "unknown"]:
-    """Return what a paused system call makes durable. `descriptor` is its first argument; `range` is for a pwrite."""
-    machine = platform.machine()
-    if call == _OPENAT[machine]:
+    """Return what the paused system call number `call` makes durable. `descriptor` is its first argument.
+
+    "range" means the bytes that it writes, "all" every file, and "unknown" that this cannot be traced.
+    """
+    architecture = platform.machine()
+    if call == _OPENAT[architecture]:
         return "nothing"
-    if call in _WRITES[machine]:
+    if call in _WRITES[architecture]:
+        # A write is durable by itself only if the file was opened with O_SYNC or O_DSYNC.
         if not _is_synced_file(Path(f"/proc/{thread}/fdinfo/{descriptor}")):
             return "nothing"
-        pwrite = _WRITES[machine][0]
+        # Only pwrite has its offset among its arguments.
+        pwrite, *_other_writes = _WRITES[architecture]
         return "range" if call == pwrite else "unknown"
 
-    fsync, fdatasync, msync, sync, syncfs, *_ = _SYNCS[machine]
+    fsync, fdatasync, msync, sync, syncfs, *_other_syncs = _SYNCS[architecture]
     if call in (fsync, fdatasync):
         return "file"
     return "all" if call in (msync, sync, syncfs) else "unknown"
@@ -157,7 +164,8 @@ def _has_a_synced_file() -> bool:
 def _is_synced_file(fdinfo: Path) -> bool:
     try:
         flags = fdinfo.read_text().partition("flags:")[2].split()[0]
-    except OSError:  # closed meanwhile, like the descriptor that lists the folder
+    except OSError:
+        # The descriptor was closed meanwhile, like the one that lists the folder.
         return False
     return bool(int(flags, 8) & os.O_DSYNC)
 

@@ -38,34 +38,40 @@ class SyncedFiles:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._contents: dict[int, bytes] = {}
+        self._synced_content_by_inode: dict[int, bytes] = {}
         """By inode, which survives a rename."""
         self._open_files = ExitStack()
         """Keeps the recorded inodes from being reused."""
 
     def run(self, work: Callable[[Parent], None]) -> Iterator[Any]:
-        """Call `work` in a fork, and yield each message that it waits on, or its error. Raises Unobservable."""
+        """Run `work` in a forked process whose syncs this one records. Raises Unobservable if it cannot.
+
+        Each message that `work` sends is yielded while that process waits. A message with an "error" is the last.
+        """
         if Path("/proc/self").resolve().name != str(os.getpid()):
             raise Unobservable("/proc is missing or belongs to another PID namespace")
         with ExitStack() as stack:
-            ours, theirs = map(stack.enter_context, socket.socketpair())
+            parent_socket, child_socket = map(stack.enter_context, socket.socketpair())
 
-            def observed(parent: Parent) -> None:
+            def run_child(parent: Parent) -> None:
+                # The kernel reports each sync through this descriptor, which is passed to the parent.
                 listener = notify_at_a_sync()
                 if listener is not None:
-                    socket.send_fds(theirs, [b"."], [listener])
-                    os.close(listener)  # or a sync would wait forever after the parent was killed
+                    socket.send_fds(child_socket, [b"."], [listener])
+                    # If the child kept its copy, a sync would wait for ever after the parent was killed.
+                    os.close(listener)
                     work(parent)
 
-            process = Process(observed)
+            process = Process(run_child)
             stack.callback(process.end)
-            theirs.close()
-            listeners = socket.recv_fds(ours, 1, 1)[1]
-            if not listeners:
+            child_socket.close()
+            _data, descriptors, _flags, _address = socket.recv_fds(parent_socket, 1, 1)
+            if not descriptors:
                 raise Unobservable("this kernel cannot report fsync calls through seccomp")
 
-            stack.callback(os.close, listeners[0])
-            while message := self._receive(process, listeners[0]):
+            [listener] = descriptors
+            stack.callback(os.close, listener)
+            while message := self._receive(process, listener):
                 yield message
                 if "error" in message:
                     return
@@ -73,24 +79,28 @@ class SyncedFiles:
 
     def copy_to(self, target: Path) -> None:
         """Write the files that a power loss would leave now. A file that was never synced is empty."""
-        inodes = self._list_inodes()
-        while inodes != (again := self._list_inodes()):  # a thread of the engine has renamed or removed a file
-            inodes = again
+        inode_by_path = self._list_inodes()
+        # A thread of the engine may rename or remove a file meanwhile, so two listings must agree.
+        while inode_by_path != (newer_listing := self._list_inodes()):
+            inode_by_path = newer_listing
 
         target.mkdir()
-        for path, inode in inodes.items():
+        for path, inode in inode_by_path.items():
             copy = target / path.relative_to(self._directory)
             if path.is_symlink():
+                # A link within the directory must point into the copy.
                 copy.symlink_to(str(path.readlink()).replace(str(self._directory), str(target)))
             elif inode is None:
+                # Only directories are listed without an inode.
                 copy.mkdir()
             else:
-                copy.write_bytes(self._contents.get(inode, b""))
+                copy.write_bytes(self._synced_content_by_inode.get(inode, b""))
 
     def _list_inodes(self) -> dict[Path, int | None]:
         """Return each file's inode, and None for each directory, with parents first."""
         while True:
-            with suppress(FileNotFoundError):  # a thread of the engine has just removed it
+            # A thread of the engine may remove a file during the listing, which is then repeated.
+            with suppress(FileNotFoundError):
                 paths = sorted(self._directory.rglob("*"))
                 return {path: None if path.is_dir() else path.lstat().st_ino for path in paths}
 
@@ -101,12 +111,16 @@ class SyncedFiles:
         poller.register(listener, select.POLLIN)
         while process.fileno() not in (events := dict(poller.poll())):
             if events[listener] & select.POLLIN:
-                with suppress(FileNotFoundError):  # a signal has interrupted the call, and the engine repeats it
+                # If a signal has interrupted the call, the engine repeats it.
+                with suppress(FileNotFoundError):
                     self._record_sync(listener)
         return process.receive()
 
     def _record_sync(self, listener: int) -> None:
-        """Take the next paused system call from `listener`, record the data that it makes durable, and resume it."""
+        """Take the engine's next paused system call from the seccomp `listener`, and record what it makes durable.
+
+        Then let the call continue.
+        """
         notification = fcntl.ioctl(listener, _RECEIVE, bytes(_NOTIFICATION.size))
         call_id, thread, call, descriptor, address, size, offset = _NOTIFICATION.unpack(notification)
         scope = scope_of_sync(call, thread, descriptor)
@@ -118,29 +132,30 @@ class SyncedFiles:
         synced_file = Path(f"/proc/{thread}/fd/{descriptor}")
         if scope == "range":
             self._record_range(synced_file, offset, _read_memory(thread, address, size))
-        elif scope != "nothing":
+        elif scope in ("file", "all"):
             paths = [synced_file] if scope == "file" else list(self._list_inodes())
             for path in filter(Path.is_file, paths):
-                with suppress(FileNotFoundError):  # a thread of the engine has just removed it
+                # A thread of the engine may remove the file just now.
+                with suppress(FileNotFoundError):
                     self._record_content(path)
         fcntl.ioctl(listener, _SEND, _RESPONSE.pack(call_id, _CONTINUE))
 
     def _record_content(self, path: Path) -> None:
         with path.open("rb") as file:
-            self._contents[self._hold_inode(file)] = file.read()
+            self._synced_content_by_inode[self._hold_inode(file)] = file.read()
 
     def _record_range(self, path: Path, offset: int, data: bytes) -> None:
         """Record a write with O_DSYNC, which makes only its own bytes and the file's size durable."""
         with path.open("rb") as file:
             inode = self._hold_inode(file)
         size = max(path.stat().st_size, offset)
-        old = self._contents.get(inode, b"")[:size].ljust(size, b"\0")
-        self._contents[inode] = old[:offset] + data + old[offset + len(data) :]
+        old = self._synced_content_by_inode.get(inode, b"")[:size].ljust(size, b"\0")
+        self._synced_content_by_inode[inode] = old[:offset] + data + old[offset + len(data) :]
 
     def _hold_inode(self, file: BinaryIO) -> int:
         """Return the file's inode. Keep a new one open, so that no other file can get its number."""
         inode = os.fstat(file.fileno()).st_ino
-        if inode not in self._contents:
+        if inode not in self._synced_content_by_inode:
             self._open_files.callback(os.close, os.dup(file.fileno()))
         return inode
 

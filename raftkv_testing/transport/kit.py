@@ -137,7 +137,9 @@ class Served:
     def assert_proposed(self, count: int, asked: str) -> None:
         """Check the number of proposed commands, after the transport has had time to send more."""
         self.store.error = None
-        for _ in range(2):  # the first may be accepted together with earlier connections, and overtake their ends
+        # Two requests are needed, because the first may be accepted together with earlier connections, and overtake
+        # their ends.
+        for _ in range(2):
             self._served(lambda client: client.get(b"somebody-else"), "that")
         proposed = len(self.store.commands)
         assert proposed == count, f"{asked}: {proposed} commands reached the store, not {count}"
@@ -197,9 +199,10 @@ class TransportKit(ABC):
     def __init_subclass__(cls) -> None:
         """Reject unknown claims, and remove the tests of unclaimed features by setting them to None."""
         if not hasattr(cls, "plugin"):
+            # This is a part of the contract, not yet a plugin's test class.
             return
-        held = cls.capabilities()
-        unknown = held - set(cls.capabilities_known)
+        claimed = cls.capabilities()
+        unknown = claimed - set(cls.capabilities_known)
         if unknown:
             raise TypeError(
                 f"{cls.__name__} declares unknown capabilities {unknown}; known: {', '.join(cls.capabilities_known)}"
@@ -207,7 +210,7 @@ class TransportKit(ABC):
 
         for name in dir(cls):
             needed: frozenset[str] = getattr(getattr(cls, name, None), "needs_capabilities", frozenset())
-            if not needed <= held:
+            if not needed <= claimed:
                 setattr(cls, name, None)
 
     @classmethod

@@ -108,9 +108,13 @@ class SecurityContract(TransportKit):
 
     @pytest.mark.parametrize("setting", ["token_file", "access"])
     def test_tokens_are_not_logged(self, tmp_path: Path, setting: str) -> None:
-        """Neither an accepted nor a refused token appears in the transport's output, even at the level `debug`."""
+        """Neither an accepted nor a refused token appears in the transport's output, even at the level `debug`.
+
+        `setting` is the option that turns tokens on: `access` for users, or one that names a file of tokens.
+        """
         has_setting = setting in self.plugin.settings.__struct_fields__
-        if type(self).connect_with_token is TransportKit.connect_with_token:
+        can_send_token = type(self).connect_with_token is not TransportKit.connect_with_token
+        if not can_send_token:
             if has_setting or "credentials" in self.claims:
                 self.unchecked = "that no token is logged: implement `connect_with_token` in the test class"
             return
@@ -119,6 +123,7 @@ class SecurityContract(TransportKit):
         value = "names" if setting == "access" else str(tmp_path / "tokens")
         with self._serving_if_accepted(tmp_path, {setting: value}, logs_debug=True) as served:
             if not served:
+                # The transport does not support this setting.
                 return
             token = ADMIN_TOKEN
             if setting == "access":
@@ -129,7 +134,7 @@ class SecurityContract(TransportKit):
             for each in (token, UNKNOWN_TOKEN):
                 list(self._try_operations(partial(self.connect_with_token, served.address, each)))
 
-            # A transport may log a request after its response, or buffer its output.
+            # A transport may log a request after its response, or buffer its output, so it is stopped first.
             served.host.stop(1.0)
             leaks = [line for line in served.host.output().splitlines() if token in line or UNKNOWN_TOKEN in line]
             assert not leaks, f"a transport must never log a token, but its output has: {leaks[0]}"
@@ -188,7 +193,8 @@ class SecurityContract(TransportKit):
             try:
                 with closing(self.connect_with_token(served.address, token)) as client:
                     client.get(b"k")
-            except Unavailable:  # the worker has no list of users yet
+            except Unavailable:
+                # The worker has no list of users yet.
                 return ""
             except (RequestError, OSError):
                 return "refused"
@@ -229,7 +235,8 @@ def _has_foreign_changes(served: Served, revision: int) -> bool:
 def _repeat_requests(connect: Callable[[], Client], key: bytes) -> bool:
     """Get and put `key` many times, despite refusals. Return whether any get returned a value."""
     has_read = False
-    rounds = iter(range(OVERLAPPING_ROUNDS))  # shared by both loops: a new connection continues the count
+    # Both loops share this iterator, so that a new connection continues the count.
+    rounds = iter(range(OVERLAPPING_ROUNDS))
     for _connection in rounds:
         # A refusal may close the connection, and a client may then raise anything.
         with suppress(Exception), closing(connect()) as client:

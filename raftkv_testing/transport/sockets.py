@@ -50,7 +50,8 @@ def members(session: int, variable: str) -> set[int]:
         with suppress(OSError):
             fields = (folder / "stat").read_text(errors="replace").rpartition(")")[2].split()
             state, _parent, _group, its_session = fields[:4]
-            is_alive = state not in "ZX"  # neither a zombie nor dead
+            # Z is a zombie, and X is dead.
+            is_alive = state not in "ZX"
             if is_alive and (int(its_session) == session or _has(folder, variable)):
                 found.add(int(folder.name))
     return found
@@ -86,33 +87,35 @@ def listening(pids: set[int], besides: Iterable[str] = ()) -> set[Address]:
     """Return the TCP and UNIX addresses on which the processes accept connections, except for the sockets in
     `besides`, an earlier result of `open_files`."""
     own = open_files(pids).difference(besides)
-    return {address for inode, address in _accepting() if f"socket:[{inode}]" in own}
+    return {address for inode, address in _listening_sockets() if f"socket:[{inode}]" in own}
 
 
 def listening_ports() -> set[int]:
     """Return the TCP ports on which any process of this machine accepts connections."""
-    return {address.port for _inode, address in _accepting() if address.port != -1}
+    return {address.port for _inode, address in _listening_sockets() if address.port != -1}
 
 
-def _accepting() -> Iterator[tuple[str, Address]]:
-    """Yield inode and address of every listening socket in this network namespace."""
+def _listening_sockets() -> Iterator[tuple[str, Address]]:
+    """Yield the inode and address of every listening socket in this network namespace; see proc(5)."""
     for table in ("tcp", "tcp6"):
-        for line in _rows(f"/proc/net/{table}"):
-            local_address, state, inode = line[1], line[3], line[9]
+        for columns in _rows(f"/proc/net/{table}"):
+            local_address, state, inode = columns[1], columns[3], columns[9]
             if state == _TCP_LISTEN:
-                host, _, port = local_address.partition(":")
-                yield inode, Address(_host(host), int(port, 16))
+                hex_host, _, hex_port = local_address.partition(":")
+                yield inode, Address(_host(hex_host), int(hex_port, 16))
 
-    # Column 3 has the flags, 6 the inode, and 7 the path, which an unnamed socket lacks.
-    for line in _rows("/proc/net/unix"):
-        if int(line[3], 16) & _UNIX_ACCEPTS and len(line) > 7:
-            yield line[6], Address(f"unix:{line[7]}", -1)
+    for columns in _rows("/proc/net/unix"):
+        _slot, _references, _protocol, flags, _type, _state, inode, *path = columns
+        # An unnamed socket has no path.
+        if int(flags, 16) & _UNIX_ACCEPTS and path:
+            yield inode, Address(f"unix:{path[0]}", -1)
 
 
 def _rows(path: str) -> list[list[str]]:
     try:
         return [line.split() for line in Path(path).read_text(errors="replace").splitlines()[1:]]
-    except FileNotFoundError:  # no IPv6 here
+    except FileNotFoundError:
+        # This system has no IPv6.
         return []
 
 
