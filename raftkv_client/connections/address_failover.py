@@ -43,7 +43,8 @@ class Routes:
         """Return the peer address and the current pool generation for a new connection."""
         try:
             return Route(sock.getpeername(), self._generation)
-        except OSError:  # it was reset already, which its first use reports
+        except OSError:
+            # The connection was already reset. Its first use reports that.
             return NO_ROUTE
 
     def is_current(self, route: Route) -> bool:
@@ -78,7 +79,8 @@ class MoveBudget:
 
     def take(self, now: float) -> bool:
         """Return whether the client may switch to another member now, and count the switch."""
-        if now - self._asked_at > BACKOFF_MAX_S:  # the last impairment is over
+        # No switch was requested for a while, so the last impairment is over.
+        if now - self._asked_at > BACKOFF_MAX_S:
             self._left = self._burst
             self._backoff_s = BACKOFF_S
 

@@ -36,6 +36,8 @@ The interval must exceed the resolution of Windows' clock, or the timer would fi
 """
 _LOCAL_GRACE_S: Final = 0.5
 """Extra time for a `file:` store to raise its own timeout, which identifies the process that it waited for."""
+_HANDSHAKE_TIMEOUT_MIN_S: Final = 0.001
+"""asyncio rejects a TLS handshake timeout that is not positive."""
 THREADS_MAX: Final = 8
 """Limit on helper threads per event loop and node, as thousands of tasks may connect at once."""
 _THREADS: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, Node], FifoSemaphore]] = WeakValueDictionary()
@@ -51,7 +53,7 @@ class AsyncConnection(asyncio.Protocol):
     """A connection to one node, for one task at a time."""
 
     def __init__(self) -> None:
-        self.since = 0.0
+        self.idle_since = 0.0
         self.route = NO_ROUTE
         self.timer: asyncio.TimerHandle
         self._is_complete = False
@@ -79,7 +81,8 @@ class AsyncConnection(asyncio.Protocol):
         return future
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast("asyncio.Transport", transport)  # uvloop's transports do not inherit from asyncio's
+        # uvloop's transports do not inherit from asyncio's, so the type cannot be checked.
+        self.transport = cast("asyncio.Transport", transport)
         set_socket_options(transport.get_extra_info("socket"))
 
     def data_received(self, data: bytes) -> None:
@@ -93,7 +96,8 @@ class AsyncConnection(asyncio.Protocol):
                 self._response_future.set_result(self.answer)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.close()  # after a TLS error, Python 3.10 would warn of an unclosed transport
+        # After a TLS error, Python 3.10 would otherwise warn of an unclosed transport.
+        self.close()
         self.transport = None
         if exc is None:
             self.data_received(b"")
@@ -165,7 +169,10 @@ class AsyncPool:
         self._pools_by_loop[home] = defaultdict(lambda: (FifoSemaphore(self._maximum), []))
 
     async def run(self, steps: Steps[T]) -> T:
-        """Drive a request generator: perform the requests and sleeps that it yields, and return its result."""
+        """Drive a request generator: perform the requests and sleeps that it yields, and return its result.
+
+        Each response is sent back into the generator. A network error is thrown into it, so that it can retry.
+        """
         try:
             step = next(steps)
             while True:
@@ -175,20 +182,24 @@ class AsyncPool:
                     continue
 
                 try:
-                    overdue = step.rivals.overdue
-                    answer = await (self._race(step, overdue) if overdue else self._exchange(*step))
+                    earlier_slow_attempt = step.rivals.overdue
+                    if earlier_slow_attempt:
+                        response = await self._exchange_hedged(step, earlier_slow_attempt)
+                    else:
+                        response = await self._exchange(*step)
                 except OSError as error:
                     step = steps.throw(error)
                 else:
-                    step = steps.send(answer)
-        except StopIteration as end:
-            result: T = end.value
+                    step = steps.send(response)
+        except StopIteration as finished:
+            result: T = finished.value
             return result
         except BaseException:
-            steps.close()  # now, not when the traceback is freed
+            # Otherwise the generator's clean-up would not run until the traceback is freed.
+            steps.close()
             raise
 
-    async def _race(self, exchange: Exchange, overdue: Overdue) -> Response:
+    async def _exchange_hedged(self, exchange: Exchange, overdue: Overdue) -> Response:
         """Send a retry while an earlier, slow attempt is still open, and return whichever result arrives first."""
         retry = asyncio.ensure_future(self._exchange(*exchange))
         try:
@@ -199,46 +210,52 @@ class AsyncPool:
             return result
         finally:
             if not retry.cancel() and not retry.cancelled():
-                retry.exception()  # or asyncio would log the failure of a retry that is no longer needed
+                # Unless the exception is retrieved, asyncio logs the failure of a retry that is no longer needed.
+                retry.exception()
 
     async def _exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals) -> Response:
-        """Send a request and return the response. Raises OSError."""
+        """Send a request over a pooled or new connection, and return the response. Raises OSError.
+
+        `rivals` holds the failover and hedging options. With `rivals.resumed`, the request was already sent over that
+        connection, and only the wait for its response continues.
+        """
         loop_key = (os.getpid(), asyncio.get_running_loop())
         if loop_key not in self._pools_by_loop:
             self._add_loop(loop_key)
 
-        until = time.monotonic() + timeout
-        semaphore, idle = self._pools_by_loop[loop_key][node]
-        if not await semaphore.acquire(timeout):
+        deadline = time.monotonic() + timeout
+        connection_slots, idle_connections = self._pools_by_loop[loop_key][node]
+        if not await connection_slots.acquire(timeout):
             raise NotSent(f"all {self._maximum} connections to the node were in use")
 
         try:
             if rivals.resumed:
                 connection = cast("AsyncConnection", rivals.resumed)
             else:
-                idle_connection = None if node.local and node.local.is_removed() else _take(node, idle)
-                connection = idle_connection or await _connect(node, until - time.monotonic(), rivals)
+                is_embedded_store_deleted = node.local and node.local.is_removed()
+                reusable = None if is_embedded_store_deleted else _pop_usable_connection(node, idle_connections)
+                connection = reusable or await _connect(node, deadline - time.monotonic(), rivals)
 
             try:
-                answer = await self._send_request(connection, data, until - time.monotonic(), rivals)
+                response = await self._send_request(connection, data, deadline - time.monotonic(), rivals)
             except Silent:
+                # The response is only late. The caller takes over the open connection, and may keep waiting on it.
                 raise
             except OSError as error:
+                # The other pooled connections may lead to the same failed server, so they must not be reused.
                 node.routes.retire(connection.route)
-                may_want_tls = isinstance(error, ConnectionError) and node.may_want_tls(connection.answer)
-                if may_want_tls and await in_own_thread(node, speaks_tls, node, timeout):
-                    raise SpeaksTls from error
+                await _raise_if_server_expects_tls(node, connection, error, timeout)
                 raise
 
-            if answer.is_reusable:
-                connection.since = time.monotonic()
-                idle.append(connection)
+            if response.is_reusable:
+                connection.idle_since = time.monotonic()
+                idle_connections.append(connection)
             else:
                 connection.close()
         finally:
-            semaphore.release()
+            connection_slots.release()
 
-        return answer
+        return response
 
     async def _send_request(
         self, connection: AsyncConnection, data: bytes, timeout: float, rivals: Rivals
@@ -250,7 +267,8 @@ class AsyncPool:
             return await response
         except Silent:
             raise
-        except BaseException:  # closing the connection withdraws a claim that still waits
+        except BaseException:
+            # Closing the connection also withdraws a lock request that is still waiting on the server.
             connection.close()
             raise
         finally:
@@ -306,10 +324,20 @@ def _close_unused_socket(done: Future[Any]) -> None:
         result.close()
 
 
-def _take(node: Node, idle: list[AsyncConnection]) -> AsyncConnection | None:
+async def _raise_if_server_expects_tls(
+    node: Node, connection: AsyncConnection, error: OSError, timeout: float
+) -> None:
+    """Raise SpeaksTls if a plain HTTP connection broke with `error` because the server expects TLS."""
+    may_want_tls = isinstance(error, ConnectionError) and node.may_want_tls(connection.answer)
+    if may_want_tls and await in_own_thread(node, speaks_tls, node, timeout):
+        raise SpeaksTls from error
+
+
+def _pop_usable_connection(node: Node, idle: list[AsyncConnection]) -> AsyncConnection | None:
+    """Return the most recently used idle connection that is still usable, or None. Closes stale ones."""
     while idle:
         connection = idle.pop()
-        is_fresh = time.monotonic() - connection.since < IDLE_S and node.routes.is_current(connection.route)
+        is_fresh = time.monotonic() - connection.idle_since < IDLE_S and node.routes.is_current(connection.route)
         if is_fresh and connection.transport is not None:
             return connection
         connection.close()
@@ -317,23 +345,29 @@ def _take(node: Node, idle: list[AsyncConnection]) -> AsyncConnection | None:
 
 
 async def _connect(node: Node, timeout: float, rivals: Rivals) -> AsyncConnection:
-    """Connect to a node. Raises NotSent. Avoids `wait_for`, which can swallow a cancellation before Python 3.12."""
+    """Connect to a node within `timeout` seconds. Every network error is raised as NotSent."""
     connection = AsyncConnection()
-    task = asyncio.ensure_future(_open(node, connection, timeout, rivals))
+    connecting = asyncio.ensure_future(_open(node, connection, timeout, rivals))
     try:
+        # An embedded store gets extra time to raise its own timeout error, which is more informative.
         wait_s = timeout + _LOCAL_GRACE_S if node.local else timeout
-        done, _pending = await asyncio.wait({task}, timeout=wait_s)
+        # Unlike `wait`, `wait_for` can swallow a cancellation before Python 3.12.
+        done, _pending = await asyncio.wait({connecting}, timeout=wait_s)
         if not done:
             raise NotSent("timed out") from TimeoutError()
-        task.result()
+        connecting.result()
     except BaseException as error:
-        task.cancel()
+        connecting.cancel()
         connection.close()
         if isinstance(error, OSError):
-            node.routes.retire(connection.route)  # a hung node accepts connections, but completes no TLS handshake
+            # A hung server accepts connections but completes no TLS handshake, so try its address last from now on.
+            node.routes.retire(connection.route)
         else:
+            # This is usually a cancellation. The caller needs to know that there is no request to undo.
             rivals.on_unsent()
-        if isinstance(error, (OSError, UnicodeError)) and not isinstance(error, NotSent):
+
+        is_invalid_host_name = isinstance(error, UnicodeError)
+        if (isinstance(error, OSError) or is_invalid_host_name) and not isinstance(error, NotSent):
             raise NotSent(str(error) or type(error).__name__) from error
         raise
 
@@ -341,36 +375,58 @@ async def _connect(node: Node, timeout: float, rivals: Rivals) -> AsyncConnectio
 
 
 async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals: Rivals) -> None:
-    """Connect to the first of the node's addresses that accepts. Raises OSError."""
+    """Open a socket to the node, with TLS if the node uses it, and attach `connection` to it. Raises OSError."""
     loop = asyncio.get_running_loop()
-    if node.local:
-        local = await in_own_thread(node, node.local.connect, timeout)
-        await loop.create_connection(lambda: connection, sock=local)
+    embedded_store = node.local
+    if embedded_store:
+        sock = await in_own_thread(node, embedded_store.connect, timeout)
+        await loop.create_connection(lambda: connection, sock=sock)
         return
 
-    timeout = min(timeout, rivals.silence_s)  # a slow look-up has the whole time, as a retry would be no faster
-    with Race(node, await _look_up(node), timeout, rivals) as race:
-        while (sock := race.winner()) is None:
-            for rival in race.due_rivals():
-                with suppress(OSError, UnicodeError):  # reported when that node is tried first
-                    race.join(rival, await _look_up(rival))
-            wait = race.advance()
-            await _writable(list(race.pending), wait)
-
+    # After `silence_s` without progress, the caller wants to retry on a new connection.
+    timeout = min(timeout, rivals.silence_s)
+    sock = await _connect_socket(node, timeout, rivals)
     connection.route = node.routes.identify(sock)
-    context, name = (node.tls.context(), node.host) if node.tls else (None, None)
-    handshake_s = max(timeout, 0.001) if node.tls else None
+
+    ssl_context = server_name = handshake_timeout_s = None
+    if node.tls:
+        ssl_context = node.tls.context()
+        server_name = node.host
+        handshake_timeout_s = max(timeout, _HANDSHAKE_TIMEOUT_MIN_S)
     try:
         await loop.create_connection(
-            lambda: connection, sock=sock, ssl=context, server_hostname=name, ssl_handshake_timeout=handshake_s
+            lambda: connection,
+            sock=sock,
+            ssl=ssl_context,
+            server_hostname=server_name,
+            ssl_handshake_timeout=handshake_timeout_s,
         )
-    except ConnectionAbortedError as error:  # that is how asyncio reports the handshake's timeout
+    except ConnectionAbortedError as error:
+        # asyncio reports a timeout of the TLS handshake as an aborted connection.
         raise TimeoutError(str(error)) from error
+
+
+async def _connect_socket(node: Node, timeout: float, rivals: Rivals) -> socket.socket:
+    """Connect to the first of the node's addresses that accepts (Happy Eyeballs). Raises OSError.
+
+    If the node is slow, the other nodes in `rivals` are tried too; Overtaken is raised if one of them accepts first.
+    `timeout` starts after the DNS look-up, as a retry would not make a slow look-up faster.
+    """
+    with Race(node, await _look_up(node), timeout, rivals) as race:
+        while (sock := race.winner()) is None:
+            for other_node in race.due_rivals():
+                # That node's DNS error is reported when a request is meant for that node.
+                with suppress(OSError, UnicodeError):
+                    race.join(other_node, await _look_up(other_node))
+            wait_s = race.advance()
+            await _writable(list(race.pending), wait_s)
+    return sock
 
 
 async def _look_up(node: Node) -> Addresses:
     """Resolve the node's host on a thread. Tasks that ask within the same second share one look-up."""
-    try:  # an IP address needs no look-up in a thread
+    # An IP address is parsed at once, and needs no thread.
+    try:
         return socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
         key = os.getpid(), node, int(time.monotonic())
@@ -389,7 +445,8 @@ async def _writable(numbers: list[int], wait: float) -> None:
             for number in numbers:
                 loop.add_writer(number, woken.set)
                 undo.callback(loop.remove_writer, number)
-        except NotImplementedError:  # the usual loop on Windows
+        except NotImplementedError:
+            # The default event loop on Windows cannot watch sockets, so the caller has to poll.
             wait = min(wait, _POLL_INTERVAL_S)
         undo.callback(loop.call_later(wait, woken.set).cancel)
         await woken.wait()

@@ -36,12 +36,12 @@ class Race:
     def __init__(self, node: Node, addresses: Addresses, timeout: float, rivals: Rivals) -> None:
         self.pending: dict[int, tuple[Node, socket.socket]] = {}
         self._node = node
-        self._untried = sorted(addresses, key=lambda each: node.routes.rank(each[4]))
-        self._next = self._joined_at = 0.0
-        self._until = time.monotonic() + timeout
+        self._untried_addresses = sorted(addresses, key=lambda each: node.routes.rank(each[4]))
+        self._next_address_at = self._joined_at = 0.0
+        self._deadline = time.monotonic() + timeout
         self._rivals = rivals.without(node).nodes
-        self._rivals_at = time.monotonic() + rivals.after_s if self._rivals else math.inf
-        self._error = OSError("the host has no address")
+        self._other_nodes_at = time.monotonic() + rivals.after_s if self._rivals else math.inf
+        self._last_error = OSError("the host has no address")
 
     def __enter__(self) -> Race:
         return self
@@ -51,25 +51,29 @@ class Race:
             sock.close()
 
     def advance(self) -> float:
-        """Start the connection attempts that are due, and return the seconds to wait.
+        """Start connecting to the addresses that are due, and return the seconds until there is more to do.
 
-        Raises OSError if all have failed or on timeout.
+        The next address is due after `NEXT_S`, or at once if no attempt is pending. Raises OSError if all attempts
+        have failed, or at the deadline.
         """
         now = time.monotonic()
-        while self._untried and (now >= self._next or not self.pending):
-            self._next = now + NEXT_S
-            self.join(self._node, [self._untried.pop(0)])
+        while self._untried_addresses and (now >= self._next_address_at or not self.pending):
+            self._next_address_at = now + NEXT_S
+            self.join(self._node, [self._untried_addresses.pop(0)])
         if not self.pending:
-            raise self._error
-        if now >= self._until:
+            raise self._last_error
+        if now >= self._deadline:
             raise TimeoutError("timed out")
-        return max(0.0, min(self._until, self._rivals_at, self._next if self._untried else math.inf) - now)
+
+        next_address_at = self._next_address_at if self._untried_addresses else math.inf
+        next_event_at = min(self._deadline, self._other_nodes_at, next_address_at)
+        return max(0.0, next_event_at - now)
 
     def due_rivals(self) -> Sequence[Node]:
         """Return the other nodes to try once the first node has not connected in time. Later calls return none."""
-        if time.monotonic() < self._rivals_at:
+        if time.monotonic() < self._other_nodes_at:
             return ()
-        self._rivals_at = math.inf
+        self._other_nodes_at = math.inf
         return self._rivals
 
     def join(self, node: Node, addresses: Addresses) -> None:
@@ -78,7 +82,8 @@ class Race:
         for family, kind, protocol, _name, address in addresses:
             try:
                 sock = socket.socket(family, kind, protocol)
-            except OSError as error:  # for example, this machine has no IPv6
+            except OSError as error:
+                # For example, this machine may not support IPv6.
                 self._record_error(node, error)
                 continue
             self.pending[sock.fileno()] = node, sock
@@ -113,5 +118,5 @@ class Race:
 
     def _record_error(self, node: Node, error: OSError) -> None:
         if node is self._node:
-            self._error = error
-            self._next = 0.0
+            self._last_error = error
+            self._next_address_at = 0.0

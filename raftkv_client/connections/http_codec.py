@@ -21,6 +21,8 @@ __all__ = ["BrokenAnswer", "NoHttp", "NotSent", "Request", "Response", "SpeaksTl
 
 HEAD_BYTES_MAX: Final = 64 << 10
 _UNTIL_CLOSE: Final = -1
+"""The length of a body that ends when the server closes the connection."""
+_CRLF_BYTES: Final = 2
 _NONE: Final[Mapping[str, str]] = MappingProxyType({})
 
 
@@ -74,96 +76,109 @@ class Response:
         self.body = bytearray()
         self.is_reusable = True
         """Whether the connection can be reused for another request."""
-        self._rest = bytearray()
-        self._left = 0
+        self._buffer = bytearray()
+        self._remaining_bytes = 0
         self._is_chunked = False
 
     def feed(self, data: bytes) -> bool:
-        """Parse more data, empty if the server has closed the connection.
+        """Parse newly received bytes, and return whether the HTTP response is complete. Raises BrokenAnswer.
 
-        Returns whether the response is complete.
-
-        Raises BrokenAnswer.
+        Empty `data` means that the server has closed the connection. `status` is 0 until the headers are parsed.
         """
         if not data:
-            if self.status and self._left == _UNTIL_CLOSE:
+            if self.status and self._remaining_bytes == _UNTIL_CLOSE:
                 return True
             raise BrokenAnswer("the connection was closed before the response was complete")
 
-        self._rest += data
+        self._buffer += data
+        # This repeats only after an interim 1xx response, which leaves `status` at 0.
         while not self.status:
             if not self._read_head():
                 return False
 
         if self._is_chunked:
             return self._read_chunks()
-        if self._left != _UNTIL_CLOSE:
-            if len(self._rest) > self._left:
+        if self._remaining_bytes != _UNTIL_CLOSE:
+            if len(self._buffer) > self._remaining_bytes:
                 raise BrokenAnswer("more data arrived than the response announced")
-            self._left -= len(self._rest)
+            self._remaining_bytes -= len(self._buffer)
 
-        self.body += self._rest
-        self._rest.clear()
-        return self._left == 0
+        self.body += self._buffer
+        self._buffer.clear()
+        return self._remaining_bytes == 0
 
     def _read_head(self) -> bool:
-        """Parse the headers. Returns False as long as they are incomplete."""
-        end = self._rest.find(b"\r\n\r\n")
-        if end < 0:
-            if len(self._rest) > HEAD_BYTES_MAX or not b"HTTP/1.".startswith(self._rest[:7]):
+        """Parse the buffered status line and headers, and determine how the body is delimited.
+
+        Returns False if they are incomplete. Raises NoHttp if the data cannot be an HTTP/1 response.
+        """
+        head_end = self._buffer.find(b"\r\n\r\n")
+        if head_end < 0:
+            # The first bytes already reveal another protocol, whose server may never send a blank line.
+            if len(self._buffer) > HEAD_BYTES_MAX or not b"HTTP/1.".startswith(self._buffer[:7]):
                 raise NoHttp("the server does not speak HTTP")
             return False
 
-        first, *lines = self._rest[:end].decode("latin-1").split("\r\n")
-        del self._rest[: end + 4]
-        version = first[:9]
-        status = first[9:12]
+        status_line, *header_lines = self._buffer[:head_end].decode("latin-1").split("\r\n")
+        del self._buffer[: head_end + 4]
+        # A status line has fixed columns, as in "HTTP/1.1 200 OK".
+        version = status_line[:9]
+        status = status_line[9:12]
         if version not in ("HTTP/1.1 ", "HTTP/1.0 ") or not status.isdigit():
             raise NoHttp("the server does not speak HTTP")
-        if status[0] == "1":  # a 1xx response; the final response follows
+        if status[0] == "1":
+            # Skip an interim 1xx response. `self.status` stays 0, so the caller parses the final response next.
             return True
 
         headers = self.headers
-        for line in lines:  # no comprehension: until Python 3.12, each costs a function call
+        # A comprehension would cost a function call before Python 3.12.
+        for line in header_lines:
             name, _, text = line.partition(":")
             headers[name.lower()] = text.strip(" \t")
 
         self.status = int(status)
         self.is_reusable = version == "HTTP/1.1 " and headers.get("connection", "").lower() != "close"
         if self.status in (204, 304):
-            self._left = 0
+            # "No Content" and "Not Modified" never have a body.
+            self._remaining_bytes = 0
         elif "transfer-encoding" in headers:
             self._is_chunked = True
         elif "content-length" in headers:
-            self._left = _number(headers["content-length"], 10)
+            self._remaining_bytes = _number(headers["content-length"], 10)
         else:
-            self._left = _UNTIL_CLOSE
+            self._remaining_bytes = _UNTIL_CLOSE
             self.is_reusable = False
 
         return True
 
     def _read_chunks(self) -> bool:
-        """Parse chunks. `_left` counts the missing bytes of the current chunk, including its line end."""
-        rest = self._rest
+        """Decode buffered data in chunked transfer encoding into `body`. Returns whether the last chunk has arrived.
+
+        `_remaining_bytes` is the unread part of the current chunk, including its final CRLF; 0 between chunks.
+        """
+        buffer = self._buffer
         while True:
-            if self._left:
-                part = min(self._left, len(rest))
-                self.body += rest[: max(0, min(part, self._left - 2))]
-                del rest[:part]
-                self._left -= part
-                if self._left:
+            if self._remaining_bytes:
+                available_bytes = min(self._remaining_bytes, len(buffer))
+                remaining_payload_bytes = max(0, self._remaining_bytes - _CRLF_BYTES)
+                self.body += buffer[:remaining_payload_bytes]
+                del buffer[:available_bytes]
+                self._remaining_bytes -= available_bytes
+                if self._remaining_bytes:
                     return False
 
-            end = rest.find(b"\r\n")
-            if end < 0:
+            size_line_end = buffer.find(b"\r\n")
+            if size_line_end < 0:
                 return False
 
-            size = _number(rest[:end].partition(b";")[0].decode("latin-1").strip(), 16)
-            if size == 0:
-                return rest.find(b"\r\n\r\n", end) >= 0  # trailers may come first; they are ignored
+            hex_size, _, _extensions = buffer[:size_line_end].partition(b";")
+            chunk_size = _number(hex_size.decode("latin-1").strip(), 16)
+            if chunk_size == 0:
+                # The last chunk is empty. Optional trailers, which are ignored, and a blank line follow it.
+                return buffer.find(b"\r\n\r\n", size_line_end) >= 0
 
-            del rest[: end + 2]
-            self._left = size + 2
+            del buffer[: size_line_end + _CRLF_BYTES]
+            self._remaining_bytes = chunk_size + _CRLF_BYTES
 
 
 def document(answer: Response) -> Any:

@@ -53,7 +53,8 @@ class SequenceNumbers:
     def acquire(self) -> SequenceNumber:
         if self._process != os.getpid():
             self._free = []
-            self._process = os.getpid()  # last, so that no other thread takes an id of the parent meanwhile
+            # This comes last, so that no other thread takes an id of the parent meanwhile.
+            self._process = os.getpid()
         try:
             return self._free.pop()
         except IndexError:

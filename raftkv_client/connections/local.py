@@ -101,7 +101,7 @@ class _Shared:
         """This process's reentrant lock: a finalizer may close one client while its thread connects another."""
         return self._locks.setdefault(os.getpid(), threading.RLock())
 
-    def leave_to_parent(self) -> None:
+    def reset_if_forked(self) -> None:
         """Reset the inherited state if this process was forked.
 
         Servers written in C fork without calling Python's hooks.
@@ -124,7 +124,8 @@ class _Shared:
         This is for the garbage collector, which may run on the store's own thread, or while any lock is held.
         """
         if user in self.users:
-            with suppress(RuntimeError):  # the program is ending
+            # No thread can start while the interpreter exits.
+            with suppress(RuntimeError):
                 _thread.start_new_thread(self.release, (user,))
 
 
@@ -143,7 +144,8 @@ def background_work(is_background: bool = True) -> Iterator[None]:
     try:
         yield
     finally:
-        with suppress(ValueError):  # the garbage collector closes a coroutine outside its context
+        # The reset fails if the garbage collector closes a coroutine outside its context.
+        with suppress(ValueError):
             _IS_BACKGROUND.reset(token)
 
 
@@ -153,22 +155,30 @@ def may_open(folder: str) -> bool:
 
 
 def lacks_store(folder: str) -> bool:
-    """Return whether opening a folder would create a store. False for one that cannot be opened at all."""
+    """Return whether opening `folder` as an embedded store would create a new, empty store.
+
+    A store keeps its data in `node1/data`, unless its configuration names another directory. The result is also
+    False for a folder that cannot be opened at all, so that opening it reports the real error.
+    """
     from pathlib import Path  # noqa: PLC0415 - slow to import
 
-    node = Path(folder, "node1")
-    data = node / "data"
-    config = node / "raftkv.toml"
+    node_dir = Path(folder, "node1")
+    data_dir = node_dir / "data"
+    config_file = node_dir / "raftkv.toml"
     try:
-        if data.is_dir() and any(data.iterdir()):
+        has_data = data_dir.is_dir() and any(data_dir.iterdir())
+        if has_data:
             return False
         with suppress(FileNotFoundError):
-            if b'data_dir = "data"' not in config.read_bytes().splitlines():  # its data is elsewhere
+            keeps_data_elsewhere = b'data_dir = "data"' not in config_file.read_bytes().splitlines()
+            if keeps_data_elsewhere:
                 return False
-        is_dead_link = any(path.is_symlink() and not path.exists() for path in (node, data))
-        is_data_directory = Path(folder, "identity.json").exists()
-        return not (is_dead_link or is_data_directory)
-    except FileNotFoundError:  # it is being removed
+        has_dangling_link = any(path.is_symlink() and not path.exists() for path in (node_dir, data_dir))
+        is_server_data_directory = Path(folder, "identity.json").exists()
+        cannot_be_opened = has_dangling_link or is_server_data_directory
+        return not cannot_be_opened
+    except FileNotFoundError:
+        # The store is being deleted at this moment.
         return True
     except OSError:
         return False
@@ -194,24 +204,30 @@ class LocalStore:
         weakref.finalize(self, self._shared.release_soon, self._user).atexit = False
 
     def connect(self, timeout_s: float) -> socket.socket:
-        """Return a new connection. Blocks while the store opens. Raises CannotOpen."""
+        """Register this client as a user of the embedded store, and return a new connection to it.
+
+        Blocks while the store opens. Raises CannotOpen.
+        """
         shared = self._shared
-        until = system.clock() + timeout_s
+        deadline = system.clock() + timeout_s
         lock = shared.lock
-        try:  # Ctrl-C can strike after any call, so none comes between `acquire`, this block and `release`
+        # Ctrl-C can strike after any call, so the lock is acquired inside `try`, and released without another call.
+        try:
             if not lock.acquire(timeout=max(0.0, timeout_s)):
                 raise shared.store.timeout_error()
-            shared.leave_to_parent()
+            shared.reset_if_forked()
             shared.users.add(self._user)
-            return shared.store.connect(until - system.clock())
+            return shared.store.connect(deadline - system.clock())
         except OSError as error:
+            # After a timeout the store may still finish opening, so this client stays registered to release it.
             if not isinstance(error, TimeoutError):
                 shared.users.discard(self._user)
             raise CannotOpen(f"{self.address} cannot be opened: {error}") from error
         finally:
             try:  # noqa: SIM105 - `suppress` would be a call
                 lock.release()
-            except RuntimeError:  # this thread did not get it
+            except RuntimeError:
+                # This thread never acquired the lock.
                 pass
 
     def is_removed(self) -> bool:
@@ -258,7 +274,8 @@ def folder_of(url: str) -> str:
 
     # Before Python 3.13, `Path.resolve` raises RuntimeError for a loop of links. Opening the store reports that.
     folder = Path(os.path.realpath(Path(path).expanduser()))
-    if is_like_sqlite and not (folder / "node1").exists():  # release 0.1.5 made such folders
+    # Release 0.1.5 created folders with such names, and those stores must still open.
+    if is_like_sqlite and not (folder / "node1").exists():
         raise ValueError(
             f"{url!r} is a SQLite URL; write file:FOLDER without options, or memory: for a store in memory"
         )
@@ -302,7 +319,7 @@ def _import_thread_pools() -> None:
 
 def _leave_to_parent() -> None:
     for shared in _STORES.values():
-        shared.leave_to_parent()
+        shared.reset_if_forked()
 
 
 def _at_exit() -> None:
@@ -312,4 +329,5 @@ def _at_exit() -> None:
 
 
 system.at_fork(_leave_to_parent)
-atexit.register(_at_exit)  # now, so that it runs after the program's own handlers, which may use a store
+# Registering at import makes this run after the program's own exit handlers, which may use a store.
+atexit.register(_at_exit)

@@ -33,6 +33,7 @@ __all__ = [
 ]
 
 DEFAULT_URL: Final = "http://127.0.0.1:8080"
+_INVALID_PORT: Final = 0
 _REFUSED_EPOCHS_MAX: Final = 8
 _RECONNECTS: Final = 4
 """How often to reconnect to leave an impaired member behind one address, where a load balancer may choose it
@@ -115,28 +116,21 @@ class Nodes:
     def __init__(
         self, urls: str | Sequence[str] | None, token: str | None, token_file: str | None, ca_file: str | None
     ) -> None:
-        """Parameters that are None come from the environment. Raises ValueError for an invalid URL or token, and
-        OSError for an unreadable file."""
-        if urls is None:
-            urls = os.environ.get("RAFTKV_URL") or DEFAULT_URL
-        given = split_urls(mask_passwords(urls)) if isinstance(urls, str) else urls
-        if isinstance(given, os.PathLike):
-            raise TypeError(f"expected URLs, not a path; for a store in that folder, write {f'file:{given}'!r}")
+        """Parse the nodes' URLs and load the credentials. Parameters that are None come from the environment.
 
+        Raises ValueError for an invalid URL or token, and OSError for an unreadable file.
+        """
+        url_list = _list_urls(urls)
         self._token = None if token is None else _to_header_value(token)
         self._token_file = None if token else token_file or os.environ.get("RAFTKV_TOKEN_FILE")
         self._ca_file = ca_file or os.environ.get("RAFTKV_CA_FILE") or None
         self._tls: TlsFiles | None = None
-        self.all = [self._node(mask_passwords(url).strip().rstrip("/")) for url in given if url.strip()]
-        if not self.all:
-            raise ValueError(f"no node URL given; expected one like {DEFAULT_URL}")
-        if len(self.all) > 1 and any(node.local for node in self.all):
-            raise ValueError(
-                f"a file: or memory: URL cannot be combined with others; give only one address, not {self}"
-            )
+        self.all = [self._parse_node(mask_passwords(url).strip().rstrip("/")) for url in url_list if url.strip()]
+        self._check_node_list()
 
         self.current = self.all[0]
         self.local = self.current.local
+        """The embedded store, if the URL is `file:` or `memory:`."""
         self.rivals = Rivals(self.all)
         self.outage_log = OutageLog(OUTAGE_MIN_S)
         self.release_log = OutageLog()
@@ -152,7 +146,17 @@ class Nodes:
         self.is_patient = False
         """Whether time spent rate-limited is excluded from the timeout of every call."""
         self.refused_epochs: tuple[str, ...] = ()
+        """The ids of the clusters that disaster recovery has replaced."""
         self._read_token()
+
+    def _check_node_list(self) -> None:
+        """Raise ValueError if there is no node, or if an embedded store is combined with other nodes."""
+        if not self.all:
+            raise ValueError(f"no node URL given; expected one like {DEFAULT_URL}")
+        if len(self.all) > 1 and any(node.local for node in self.all):
+            raise ValueError(
+                f"a file: or memory: URL cannot be combined with others; give only one address, not {self}"
+            )
 
     def __str__(self) -> str:
         return ",".join(node.url for node in self.all)
@@ -193,27 +197,15 @@ class Nodes:
 
         Another call may have loaded the new token while that request was in flight.
         """
-        with suppress(OSError, ValueError):  # the file is being replaced, or gone: the last token stays
+        # If the file is being replaced or is gone, the last token stays in use.
+        with suppress(OSError, ValueError):
             self._read_token()
         return node.head != refused_head
 
     def _read_token(self) -> None:
         """Read the token file, if there is one, and use the token for further requests."""
         if self._token_file:
-            from pathlib import Path  # noqa: PLC0415 - slow to import, and few clients have a token file
-
-            try:
-                text = Path(self._token_file).read_text("utf-8-sig")
-            except (OSError, UnicodeDecodeError) as error:
-                why = (error.strerror if isinstance(error, OSError) else "") or "it is not UTF-8 text"
-                raise OSError(f"token file {self._token_file} cannot be read: {why}") from error
-
-            lines = (line.strip() for line in text.splitlines())
-            tokens = [line for line in lines if line and not line.startswith("#")]
-            if not tokens:
-                raise ValueError(f"token file {self._token_file} contains no token")
-            self._token = _to_header_value(tokens[0])
-
+            self._token = _to_header_value(_read_token_file(self._token_file))
         self.send_token(self._token or "")
 
     def send_token(self, token: str) -> None:
@@ -236,38 +228,73 @@ class Nodes:
             host = "localhost" if node.local else node.url.partition("://")[2].rpartition("@")[2]
             node.head = f"host: {host}\r\n{self._authorization}{refused}"
 
-    def _node(self, given: str) -> Node:
-        """Parse one address: a URL, `host:port`, or a local store. Raises ValueError."""
-        if is_local(given):
-            local = LocalStore(given)
-            return Node(given, local.address, 0, None, local)
+    def _parse_node(self, address: str) -> Node:
+        """Parse one address: a URL, `host:port`, or `file:` or `memory:` for an embedded store. Raises ValueError."""
+        if is_local(address):
+            embedded_store = LocalStore(address)
+            return Node(address, host=embedded_store.address, port=0, tls=None, local=embedded_store)
 
-        url = given
-        if "://" not in given and given.rpartition(":")[2].isdigit():
+        url = address
+        has_scheme = "://" in address
+        ends_with_port = address.rpartition(":")[2].isdigit()
+        if not has_scheme and ends_with_port:
             # A client that is set up for TLS must not send its token in the clear.
             scheme = "https" if self._ca_file or os.environ.get(CERTIFICATE_FILE) else "http"
-            url = f"{scheme}://{given}"
+            url = f"{scheme}://{address}"
 
         parts = urlsplit(url)
         try:
             port = parts.port
         except ValueError:
-            port = 0  # refused below
+            port = _INVALID_PORT
 
-        has_unsupported_part = port == 0 or parts.path or parts.query or parts.username
+        has_unsupported_part = port == _INVALID_PORT or parts.path or parts.query or parts.username
         if parts.scheme not in ("http", "https") or not parts.hostname or has_unsupported_part:
-            local_hint = "" if "://" in given else "; for a store without a server, write file:FOLDER or memory:"
-            masked = re.sub(r"\?.+", "?***", given)
-            raise ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {masked!r}{local_hint}")
+            raise _invalid_address_error(address)
 
         if parts.scheme == "https":
-            return Node(url, parts.hostname, port or 443, self._tls_files())
-        return Node(url, parts.hostname, port or 80, None)
+            return Node(url, parts.hostname, port or 443, tls=self._tls_files())
+        return Node(url, parts.hostname, port or 80, tls=None)
 
     def _tls_files(self) -> TlsFiles:
         if self._tls is None:
             self._tls = TlsFiles(self._ca_file, os.environ.get(CERTIFICATE_FILE))
         return self._tls
+
+
+def _list_urls(urls: str | Sequence[str] | None) -> Sequence[str]:
+    """Return the client's `urls` argument as a sequence. None selects RAFTKV_URL, or else the default URL."""
+    if urls is None:
+        urls = os.environ.get("RAFTKV_URL") or DEFAULT_URL
+    given = split_urls(mask_passwords(urls)) if isinstance(urls, str) else urls
+    if isinstance(given, os.PathLike):
+        raise TypeError(f"expected URLs, not a path; for a store in that folder, write {f'file:{given}'!r}")
+    return given
+
+
+def _invalid_address_error(address: str) -> ValueError:
+    """Return the error for an invalid node address. Its query string is masked, as it may hold a secret."""
+    local_hint = "" if "://" in address else "; for a store without a server, write file:FOLDER or memory:"
+    masked = re.sub(r"\?.+", "?***", address)
+    return ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {masked!r}{local_hint}")
+
+
+def _read_token_file(path: str) -> str:
+    """Return the file's first line that is neither blank nor a comment. Raises OSError or ValueError."""
+    from pathlib import Path  # noqa: PLC0415 - slow to import, and few clients have a token file
+
+    try:
+        text = Path(path).read_text("utf-8-sig")
+    except (OSError, UnicodeDecodeError) as error:
+        system_reason = error.strerror if isinstance(error, OSError) else ""
+        reason = system_reason or "it is not UTF-8 text"
+        raise OSError(f"token file {path} cannot be read: {reason}") from error
+
+    lines = (line.strip() for line in text.splitlines())
+    tokens = [line for line in lines if line and not line.startswith("#")]
+    if not tokens:
+        raise ValueError(f"token file {path} contains no token")
+    return tokens[0]
 
 
 def split_urls(urls: str) -> list[str]:
@@ -292,4 +319,5 @@ def _to_header_value(token: str) -> str:
     """The token as it goes into a header. Raises ValueError if it is not one line of text."""
     if not token.isprintable():
         raise ValueError("the token must be one line without a line end; to read it from a file, use token_file")
-    return token.encode().decode("latin-1")  # requests are encoded as latin-1
+    # Requests are encoded as Latin-1, so this puts the token's UTF-8 bytes on the wire.
+    return token.encode().decode("latin-1")

@@ -77,6 +77,8 @@ _NO_NODE_HINT: Final = (
     "no node has ever responded to this client, so it gave up before its timeout. To wait for a store that is "
     "starting, give the first call its own timeout, as in `db.get(key, timeout=120)`"
 )
+_FIRST_UNSERVED_STATUS: Final = 429
+"""HTTP statuses from this one on report overload or a failure. With a lower one, the node has served the request."""
 _NODE_FAILURES: Final = (502, 503, 504)
 _OVERLOAD_CODES: Final = ("overloaded", "dedupe_full", "too_many_leases", "too_many_watches")
 
@@ -161,9 +163,10 @@ class Call(Generic[T]):
 
 
 def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], float] = clock) -> Steps[T]:  # noqa: PLR0912 - one branch for each outcome of an attempt
-    """Send a request with retries and failover.
+    """Send a request with retries and failover, and return its parsed result. Raises RequestError.
 
-    `timeout` applies unless the call has its own. Raises RequestError.
+    This generator does no I/O: it yields exchanges and pauses, and gets each response or OSError from its driver.
+    `timeout` applies unless the call has its own. `call.absent` maps the error codes that count as results.
     """
     if nodes.local:
         _check_embedded_store_can_respond(nodes)
@@ -171,51 +174,57 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
     began = clock()
     until = began + (timeout if call.timeout is None else seconds(call.timeout))
 
-    # Releasing a lock lets others write, so it counts as a write here.
+    # An abandoned write could still arrive and undo this write, so it is fenced off first. Releasing a lock (DELETE)
+    # lets others write, so it counts as a write here.
     if nodes.sequence_numbers.abandoned and (call.is_sequenced or call.request.method == "DELETE"):
         yield from settle(nodes, until - began, clock)
     if nodes.avoided:
+        # Probe in the background whether the nodes that were left as unhealthy have recovered.
         nodes.check_avoided(nodes)
 
-    progress = _RetryState(nodes, call, clock, began, until)
+    retry_state = _RetryState(nodes, call, clock, began, until)
     try:
         while True:
             node = nodes.current
-            exchange = progress.begin_attempt(node)
+            exchange = retry_state.begin_attempt(node)
             try:
                 if call.probe or is_logging_requests() or is_tracing():
-                    answer = yield from _observe_exchange(exchange, call, progress)
+                    answer = yield from _observe_exchange(exchange, call, retry_state)
                 else:
                     answer = yield exchange
-                if progress.overdue or nodes.refused_epochs:
-                    progress.check_origin(answer)
+                # The response may belong to an earlier, slow attempt, or come from a cluster that was replaced.
+                if retry_state.overdue or nodes.refused_epochs:
+                    retry_state.check_response_origin(answer)
             except Overtaken as raised:
-                progress.follow_rival(raised.winner)
+                # Another node accepted a connection sooner. Nothing was sent, so no backoff is needed.
+                retry_state.switch_to_faster_node(raised.winner)
                 continue
             except OSError as raised:
-                progress.note_no_answer(raised)
-                refusal = None
-                progress.error = no_answer_error(node, raised, call)
+                retry_state.note_network_error(raised)
+                error_response = None
+                retry_state.error = no_answer_error(node, raised, call)
             else:
-                progress.note_answer(answer)
+                retry_state.note_answer(answer)
                 if answer.status < 300:
                     try:
                         return call.read(answer)
-                    except (KeyError, TypeError, ValueError) as foreign:
-                        raise _foreign_answer_error(node) from foreign
+                    except (KeyError, TypeError, ValueError) as parse_error:
+                        raise _not_a_raftkv_node_error(node) from parse_error
 
-                refusal = answer
-                progress.error = error_of(answer.status, bytes(answer.body))
-                if progress.error.code in call.absent:
-                    return call.absent[progress.error.code]
+                error_response = answer
+                retry_state.error = error_of(answer.status, bytes(answer.body))
+                if retry_state.error.code in call.absent:
+                    return call.absent[retry_state.error.code]
 
-            yield from progress.prepare_retry(refusal)
-    except GeneratorExit:  # it was cancelled
-        progress.abandon()
+            # This raises the error if no further attempt is allowed.
+            yield from retry_state.prepare_retry(error_response)
+    except GeneratorExit:
+        # The caller was cancelled, but its write may still be applied.
+        retry_state.abandon()
         raise
     finally:
-        if progress.overdue:
-            progress.overdue.close()
+        if retry_state.overdue:
+            retry_state.overdue.close()
 
 
 def _check_embedded_store_can_respond(nodes: Nodes) -> None:
@@ -231,7 +240,13 @@ def _check_embedded_store_can_respond(nodes: Nodes) -> None:
 
 
 class _RetryState:
-    """The retry state of one request: its deadline, idempotency key, and the outcome of earlier attempts."""
+    """The retry state of one request: its deadline, idempotency key, and the outcome of earlier attempts.
+
+    An attempt is *in flight* from `begin_attempt` until its failure is recorded. Without a timely response, it may
+    become `overdue`: its connection stays open beside the next attempt, and the first final response wins. After any
+    failure, `prepare_retry` either allows the next attempt or raises `error`. While an earlier attempt *may be
+    applied*, giving up raises OutcomeUnknown, whatever the last attempt's error was.
+    """
 
     error: RequestError
     """The error of the last attempt, until `prepare_retry` has judged it."""
@@ -242,8 +257,8 @@ class _RetryState:
     _has_unknown_attempt = False
     """Whether an attempt other than `overdue` may have been applied."""
     _is_in_flight = False
-    _timeouts = 0
-    _response_s = 0.0
+    _timeout_count = 0
+    _retry_needs_s = 0.0
     """The least time for a further attempt, once a node has refused the write."""
 
     def __init__(self, nodes: Nodes, call: Call[Any], clock: Callable[[], float], began: float, until: float) -> None:
@@ -251,7 +266,7 @@ class _RetryState:
         self._call = call
         self._clock = clock
         self._began = began
-        self._until = until
+        self._deadline = until
         self._rivals = nodes.rivals
         self.sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
         self.overdue: Overdue | None = None
@@ -267,10 +282,10 @@ class _RetryState:
         call = self._call
         call.tried += 1
         call.sent = self._clock()
-        left_s = max(self._until - call.sent, _WAIT_MIN_S)
+        left_s = max(self._deadline - call.sent, _WAIT_MIN_S)
         timeout_s, rivals = self._allot_time(min(ATTEMPT_MAX_S, left_s))
 
-        self._refused_epochs = self._nodes.refused_epochs
+        self._refused_epochs_at_send = self._nodes.refused_epochs
         self._is_in_flight = True
         self._node = node
         self._head = node.head
@@ -282,61 +297,76 @@ class _RetryState:
         return Exchange(node, self.request.encode(head), timeout_s, rivals)
 
     def _allot_time(self, left_s: float) -> tuple[float, Rivals]:
-        """Return the timeout and the fallback options for the next attempt, leaving time to try another node."""
+        """Return the next attempt's timeout and its failover and hedging options, given the call's remaining time.
+
+        With several URLs, an attempt ends after its share of the time, so that another node can be tried. With one
+        URL, it stays open after its share, while a repeat on a new connection races it (hedging).
+        """
         call = self._call
         nodes = self._nodes
         if nodes.local:
+            # An embedded store has no other node to try.
             return left_s, self._rivals
 
-        # This attempt's share of the time. With one address, it grows after each timeout: the node may just be slow.
-        has_one_address = len(nodes.all) == 1
-        share_s = ATTEMPT_S * (1 + self._timeouts) if has_one_address else ATTEMPT_S
-        patience = PATIENCE if call.needs_outcome else 1.0
+        has_one_url = len(nodes.all) == 1
+        # The only node may just be slow, so its share grows after each timeout.
+        share_s = ATTEMPT_S * (1 + self._timeout_count) if has_one_url else ATTEMPT_S
+        # A write waits a little longer than the node does, so that it learns for certain that it was not applied.
+        margin_factor = PATIENCE if call.needs_outcome else 1.0
         if left_s <= _SHORT_TIMEOUT_S:
             share_s = left_s
         else:
-            usual_s = min(share_s, left_s / 2) * patience
-            needed_s = call.waits + max(self._response_s, usual_s)
+            # About half of the time is kept for another attempt. `call.waits` is the duration of a long poll.
+            response_s = min(share_s, left_s / 2) * margin_factor
+            needed_s = call.waits + max(self._retry_needs_s, response_s)
             share_s = min(left_s, needed_s)
 
-        if not has_one_address:
+        if not has_one_url:
             return share_s, self._rivals
 
-        # With one address, the attempt stays open after its share, while a repeat uses another connection.
-        if call.repeat == "replace":  # it is cut off only when even a slow node would have responded
+        if call.repeat == "replace":
+            # A repeat closes this lock request, so wait until even a slow node would have responded.
             share_s = min(left_s, max(share_s, call.waits + REFUSAL_S))
-            if call.waits > PROBE_INTERVAL_S:  # its probes use the silence timer
+            if call.waits > PROBE_INTERVAL_S:
+                # A long wait for a lock detects a hung node with probes instead of hedging.
                 return share_s, self._rivals
 
         if self.overdue and self.overdue.is_open:
+            # This attempt is itself the repeat, and races the earlier one.
             return share_s, Rivals((), overdue=self.overdue)
         return left_s, nodes.limit_silence(share_s if share_s < left_s else math.inf, call.repeat)
 
-    def check_origin(self, answer: Response) -> None:
-        """Check that a response is from the current cluster, and note if it belongs to an earlier, slow attempt.
+    def check_response_origin(self, answer: Response) -> None:
+        """Record which of two racing attempts got the response, and check that the current cluster sent it.
 
-        Raises ConnectionError if a recovered cluster has replaced its sender.
+        `overdue` is an earlier, slow attempt that stayed open during its repeat. An epoch is the id of a cluster.
+        Raises ConnectionError if the response may be from a cluster that disaster recovery has replaced.
         """
-        if self.overdue and answer is self.overdue.result:
-            self._call.sent = self.overdue.sent
-            self._refused_epochs = self.overdue.refused_epochs
-            if self._call.only_reads:  # the later attempts had no effect, so a view need not list its keys again
-                self._call.tried = self.overdue.number
-        elif self.overdue and answer.status < 429:  # the repeat was served instead
+        earlier_attempt = self.overdue
+        was_served = answer.status < _FIRST_UNSERVED_STATUS
+        if earlier_attempt and answer is earlier_attempt.result:
+            self._call.sent = earlier_attempt.sent
+            self._refused_epochs_at_send = earlier_attempt.refused_epochs
+            if self._call.only_reads:
+                # The later attempts had no effect. Counting them as retries would make a cache reload its keys.
+                self._call.tried = earlier_attempt.number
+        elif earlier_attempt and was_served:
+            # The repeat was useful, which refills the budget for further repeats.
             latency_s = self._clock() - self._call.sent - self._call.waits
-            self._nodes.repeats.note_win(latency_s, has_overtaken=self.overdue.is_open)
+            self._nodes.repeats.note_win(latency_s, has_overtaken=earlier_attempt.is_open)
 
-        if self._nodes.refused_epochs is not self._refused_epochs:
-            _drop_superseded(self._nodes, answer, self._refused_epochs)
+        has_learned_of_recovery_since_send = self._nodes.refused_epochs is not self._refused_epochs_at_send
+        if has_learned_of_recovery_since_send:
+            _reject_response_of_replaced_cluster(self._nodes, answer, self._refused_epochs_at_send)
 
-    def note_no_answer(self, raised: OSError) -> None:
+    def note_network_error(self, raised: OSError) -> None:
         """Record an attempt that failed without a response. A silent one becomes `overdue`: it may yet succeed."""
         if isinstance(raised.__cause__ or raised, TimeoutError):
-            self._timeouts += 1
+            self._timeout_count += 1
         if isinstance(raised, Silent):
             self._node.routes.retire(raised.connection.route)
             self._has_unknown_attempt = self._may_be_applied
-            self.overdue = Overdue(raised.connection, self._call.tried, self._call.sent, self._refused_epochs)
+            self.overdue = Overdue(raised.connection, self._call.tried, self._call.sent, self._refused_epochs_at_send)
             if self._call.repeat == "replace":
                 self.overdue.close()
             self._is_in_flight = False
@@ -344,7 +374,7 @@ class _RetryState:
     def note_unsent(self) -> None:
         self._is_in_flight = False
 
-    def follow_rival(self, winner: Node) -> None:
+    def switch_to_faster_node(self, winner: Node) -> None:
         """Switch to the node that connected first, and double the delay before racing other nodes again, because a
         distant node may be the only one that can serve.
         """
@@ -352,24 +382,29 @@ class _RetryState:
         self._rivals = Rivals(self._rivals.nodes, self._rivals.after_s * 2)
 
     def note_answer(self, answer: Response) -> None:
-        """Update the client's state from a response: the node's health, the repeat budget and the sequence number."""
+        """Update the client's state from a response: node health, the hedging budget and the idempotency key."""
         self._node.has_answered = True
         nodes = self._nodes
         call = self._call
-        if answer.status < 429:  # the request was served; 429 and above mean overload or a failure
+        if answer.status < _FIRST_UNSERVED_STATUS:
+            # The latency excludes the time for which a long poll asked the node to wait.
             nodes.repeats.note_response(call.sent, self._clock() - call.sent - call.waits, call.is_sequenced)
             if nodes.outage_log.is_failing:
                 nodes.outage_log.note_success("%s serves requests again", self._node.url)
         else:
             nodes.repeats.note_refusal()
             if answer.status in _NODE_FAILURES:
+                # The pooled connections may lead to the same failed node, so they must not be reused.
                 self._node.routes.retire(answer.route)
 
         if "raftkv-impaired" in answer.headers:
+            # The node reports that it is slow or partly unreachable, so prefer another one.
             nodes.leave_impaired(self._node, answer.route, self._clock())
         if "raftkv-succeeds" in answer.headers:
+            # This cluster has replaced another in a disaster recovery. The old one must not serve later requests.
             nodes.refuse_epoch(answer.headers["raftkv-succeeds"])
         if self.sequence and answer.status < 300:
+            # The write has succeeded, so the next write can reuse the client id of its idempotency key.
             nodes.sequence_numbers.release(self.sequence)
 
     def abandon(self) -> None:
@@ -381,29 +416,38 @@ class _RetryState:
         if self.sequence and not self._call.is_withdrawn:
             self._nodes.sequence_numbers.abandoned.add(self.sequence)
 
-    def prepare_retry(self, answer: Response | None) -> Steps[None]:
-        """Return when the request may be sent again after `error`, or raise the call's last error."""
-        try:
-            verdict = decide_retry(self._gather_facts(answer))
-            if verdict is Verdict.HELD:
-                raise self.error
+    def prepare_retry(self, error_response: Response | None) -> Steps[None]:
+        """Handle the last attempt's `self.error`: return once the request may be sent again, or raise the error.
 
+        `error_response` is None if the attempt got no response.
+        """
+        try:
+            verdict = decide_retry(self._describe_failure(error_response))
+            if verdict is Verdict.HELD:
+                # Another client holds the requested lock. That is the call's result, and no failure of the node.
+                raise self.error
+            if verdict is Verdict.NEW_TOKEN:
+                # The access token was reloaded, so the retry can start at once.
+                return
             if verdict is Verdict.NEW_CLIENT_ID:
+                # The store has forgotten the idempotency key, and applies no earlier attempt. Use a new key.
                 if self.overdue:
                     self.overdue.close()
                 self.sequence = SequenceNumber()
                 self.overdue = None
                 self._has_unknown_attempt = False
-            elif verdict is not Verdict.NEW_TOKEN:
-                self._note_failure(is_answered=answer is not None)
-                if verdict is Verdict.GIVE_UP:
-                    self._give_up()
-                backoff_s = self._rate_limit_backoff_s() if verdict is Verdict.SAME_NODE else self._leave_node()
-                yield from self._wait(backoff_s)
-        finally:
-            del self.error  # it would form a reference cycle with its traceback
+                return
 
-    def _gather_facts(self, answer: Response | None) -> Failure:
+            self._note_failure(has_response=error_response is not None)
+            if verdict is Verdict.GIVE_UP:
+                self._give_up()
+            backoff_s = self._rate_limit_backoff_s() if verdict is Verdict.SAME_NODE else self._switch_to_next_node()
+            yield from self._back_off_or_give_up(backoff_s)
+        finally:
+            # The error would form a reference cycle with its traceback.
+            del self.error
+
+    def _describe_failure(self, answer: Response | None) -> Failure:
         """Describe the failed attempt for `decide_retry`."""
         code = self.error.code
         return Failure(
@@ -415,19 +459,25 @@ class _RetryState:
             has_new_token=code == "unauthorized" and self._nodes.has_new_token(self._node, self._head),
         )
 
-    def _note_failure(self, *, is_answered: bool) -> None:
-        """Record what the failed attempt means for the later attempts, and for the outcome of the call."""
+    def _note_failure(self, *, has_response: bool) -> None:
+        """Record what a failed attempt means for later attempts, and whether it may have changed the store."""
         call = self._call
         error = self.error
-        if not is_answered:
-            self._rivals = self._rivals.without(self._node)  # a hung node still accepts connections
+        if not has_response:
+            # A hung node still accepts connections, so it would win later races for the first connection.
+            self._rivals = self._rivals.without(self._node)
         elif call.needs_outcome:
-            self._response_s = max(self._response_s, retry_needs_s(self.request, self._clock() - call.sent))
+            # A retry needs enough time to be refused too. A timeout would leave the write's outcome unknown.
+            refused_after_s = self._clock() - call.sent
+            self._retry_needs_s = max(self._retry_needs_s, retry_needs_s(self.request, refused_after_s))
 
-        if error.outcome == "unknown" and call.only_reads:  # a proxy's page; a read changes nothing
-            kind = InvalidRequest if error.code == "foreign_answer" and not error.retryable else Unavailable
-            self.error = kind(str(error), code=error.code, retryable=error.retryable)
-        elif error.outcome == "unknown" and self._is_in_flight:  # otherwise it has become `overdue`
+        if error.outcome == "unknown" and call.only_reads:
+            # A proxy's error page has an unknown outcome, but a read certainly changed nothing.
+            is_permanent_proxy_error = error.code == "foreign_answer" and not error.retryable
+            error_class = InvalidRequest if is_permanent_proxy_error else Unavailable
+            self.error = error_class(str(error), code=error.code, retryable=error.retryable)
+        elif error.outcome == "unknown" and self._is_in_flight:
+            # A slow attempt that was left open no longer counts as in flight, as `overdue` tracks its outcome.
             self._has_unknown_attempt = True
 
         self._is_in_flight = False
@@ -435,15 +485,16 @@ class _RetryState:
     def _rate_limit_backoff_s(self) -> float:
         """Return the backoff after a rate limit error. The retry goes to the same node."""
         call = self._call
-        call.tried -= 1  # nothing has failed
+        # A rate-limited attempt does not count as a failure of the node.
+        call.tried -= 1
         self.refusals += 1
         asked_s: float = min(self.error.details.get("retry_after_s", 1), RATE_PAUSE_MAX_S)
         pause_s = asked_s + _backoff_s(self.refusals - 2, 0, self.error)
         if call.is_patient or self._nodes.is_patient:
-            self._until += self._clock() - call.sent + pause_s
+            self._deadline += self._clock() - call.sent + pause_s
         return pause_s
 
-    def _leave_node(self) -> float:
+    def _switch_to_next_node(self) -> float:
         """Switch to the next node, and return the backoff before the next attempt."""
         if self._call.tried >= len(self._nodes.all):
             self._nodes.outage_log.note_failure("requests to %s fail: %s", str(self._nodes), self.error.code)
@@ -451,31 +502,37 @@ class _RetryState:
         rounds, tried_in_round = divmod(self._call.tried, len(self._nodes.all))
         return _backoff_s(rounds, tried_in_round, self.error)
 
-    def _wait(self, pause_s: float) -> Steps[None]:
-        """Sleep before the next attempt, or raise the last error if too little time would remain."""
+    def _back_off_or_give_up(self, pause_s: float) -> Steps[None]:
+        """Sleep before the next attempt, or raise the last error if too little time would remain.
+
+        A call without its own timeout gives up early if no node has ever responded, as the URL is probably wrong.
+        """
         call = self._call
         nodes = self._nodes
-        has_tried_all = self.error.code == "unreachable" and call.tried >= len(nodes.all)
-        if self._timeouts and len(nodes.all) == 1:  # the address may lead to other members than the hung one
-            has_tried_all = False
+        has_tried_all_nodes = self.error.code == "unreachable" and call.tried >= len(nodes.all)
+        if self._timeout_count and len(nodes.all) == 1:
+            # The only URL may be a load balancer, with healthy members beside the one that timed out.
+            has_tried_all_nodes = False
 
-        finds_no_node = has_tried_all and call.timeout is None and not nodes.have_answered
-        timeout_s = self._until - self._began
+        is_url_probably_wrong = has_tried_all_nodes and call.timeout is None and not nodes.have_answered
+        timeout_s = self._deadline - self._began
         window_s = retry_window_s(
             timeout_s,
-            answer_s=self._response_s,
+            answer_s=self._retry_needs_s,
             may_be_applied=self._may_be_applied,
             is_first_write=self.sequence is not None and self.sequence.number == 1,
-            finds_no_node=finds_no_node,
+            finds_no_node=is_url_probably_wrong,
         )
-        if self._clock() + pause_s >= self._began + window_s:
-            if finds_no_node and window_s < timeout_s:
+        last_retry_at = self._began + window_s
+        if self._clock() + pause_s >= last_retry_at:
+            if is_url_probably_wrong and window_s < timeout_s:
                 self.error.args = (f"{self.error}; {_NO_NODE_HINT}",)
             self._give_up()
 
         if pause_s:
             yield Pause(pause_s)
         if call.with_wait is not None:
+            # The retry of a long poll asks the node to wait only for the rest of the time.
             waited_s = self._clock() - call.sent
             call.waits = max(_WAIT_MIN_S, call.waits - waited_s)
             call.request = call.with_wait(call.waits)
@@ -484,20 +541,22 @@ class _RetryState:
         self.error = _final_error(self.error, is_unknown=self._may_be_applied)
         if self.sequence:
             self._nodes.sequence_numbers.release(self.sequence, self.error)
-        raise self.error from None  # its message includes that of the connection's error
+        # The error's message already includes that of the connection's error.
+        raise self.error from None
 
 
-def _foreign_answer_error(node: Node) -> InvalidRequest:
+def _not_a_raftkv_node_error(node: Node) -> InvalidRequest:
     return InvalidRequest(f"{node.url} does not answer like a RaftKV node", code="foreign_answer")
 
 
-def _observe_exchange(exchange: Exchange, call: Call[Any], progress: _RetryState) -> Steps[Response]:
+def _observe_exchange(exchange: Exchange, call: Call[Any], retry_state: _RetryState) -> Steps[Response]:
     """Run an exchange with probes, the request log or tracing, whichever are in use."""
     node, encoded, timeout_s, rivals = exchange
-    request = progress.request
-    attempt = call.tried + progress.refusals
-    if call.probe:  # a lock request that was not sent needs no clean-up
-        rivals = rivals._replace(on_unsent=progress.note_unsent)
+    request = retry_state.request
+    attempt = call.tried + retry_state.refusals
+    # Only lock requests have a probe. If one is cancelled before it is sent, it needs no release.
+    if call.probe:
+        rivals = rivals._replace(on_unsent=retry_state.note_unsent)
 
     def send(data: bytes) -> Steps[Response]:
         steps = _exchange_and_probe(Exchange(node, data, timeout_s, rivals), call)
@@ -507,36 +566,46 @@ def _observe_exchange(exchange: Exchange, call: Call[Any], progress: _RetryState
 
 
 def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
-    """Wait for a long-polling response, running `call.probe` periodically to detect a hung node. Raises OSError."""
-    node, data, timeout_s, rivals = exchange
-    if call.probe is None or call.waits <= PROBE_INTERVAL_S:
-        answer: Response = yield exchange
-        return answer
+    """Wait for the response to a long poll, and check periodically that its node has not hung. Raises OSError.
 
-    until = clock() + timeout_s
+    The driver raises Silent, with the connection still open, after `silence_s` without a response. `call.probe`
+    then checks over another connection whether the request is still queued. If it is, the wait resumes.
+    """
+    node, data, timeout_s, options = exchange
+    if call.probe is None or call.waits <= PROBE_INTERVAL_S:
+        response: Response = yield exchange
+        return response
+
+    deadline = clock() + timeout_s
     connection = None
     while True:
-        silence_s = PROBE_INTERVAL_S * (1 + _jitter())  # waiters that began together probe apart
+        # The jitter keeps clients that began to wait together from probing together.
+        silence_s = PROBE_INTERVAL_S * (1 + _jitter())
         try:
-            answer = yield Exchange(node, data, timeout_s, rivals._replace(silence_s=silence_s, resumed=connection))
+            response = yield Exchange(
+                node, data, timeout_s, options._replace(silence_s=silence_s, resumed=connection)
+            )
         except Silent as silent:
             connection = silent.connection
         else:
-            return answer
+            return response
 
-        is_waiting = False
+        is_still_queued = False
         try:
-            is_waiting = yield from call.probe()
+            is_still_queued = yield from call.probe()
         finally:
-            if not is_waiting:
+            # This also closes the connection if the probe is cancelled.
+            if not is_still_queued:
                 connection.close()
 
-        if not is_waiting:
+        if not is_still_queued:
+            # The pooled connections may lead to the same hung node, so they must not be reused.
             node.routes.retire(connection.route)
             raise TimeoutError("timed out")
 
-        data = b""  # the request is not sent again
-        timeout_s = max(until - clock(), _WAIT_MIN_S)
+        # The next exchange sends nothing, and only keeps waiting on `connection`.
+        data = b""
+        timeout_s = max(deadline - clock(), _WAIT_MIN_S)
 
 
 def _log_exchange(steps: Steps[Response], node: Node, request: Request, attempt: int) -> Steps[Response]:
@@ -555,24 +624,23 @@ def _log_exchange(steps: Steps[Response], node: Node, request: Request, attempt:
 def settle(nodes: Nodes, timeout: float, clock: Callable[[], float] = clock) -> Steps[None]:
     """Fence off earlier writes that timed out or were cancelled, so that none can be applied after the next write.
 
-    If this raises RequestError, the next write was not sent.
-
-    An empty transaction consumes the sequence number of each abandoned write. Then the store either refuses the
-    abandoned write, or reports that it has already applied it. Concurrent callers share the work, and each waits for
-    all of it.
+    Settling such a write uses up its sequence number, so that the store refuses it if it still arrives. Concurrent
+    callers share the work, and each waits for all of it. If this raises RequestError, the next write was not sent.
     """
-    until = clock() + timeout
-    abandoned = nodes.sequence_numbers.abandoned
-    earlier = tuple(abandoned)
+    deadline = clock() + timeout
+    unsettled = nodes.sequence_numbers.abandoned
+    earlier_writes = tuple(unsettled)
     # The first pass skips the writes that other callers are settling, and the second waits for them.
     for waits_for_others in (False, True):
-        for sequence in earlier:
-            while sequence in abandoned:
-                if time.monotonic() - sequence.settling_since >= SETTLE_ALONE_S:
-                    yield from _settle_write(nodes, sequence, until - clock(), clock)
+        for write in earlier_writes:
+            while write in unsettled:
+                # Another caller may be blocked, so a write is left to it only for a limited time.
+                is_left_to_another_caller = time.monotonic() - write.settling_since < SETTLE_ALONE_S
+                if not is_left_to_another_caller:
+                    yield from _settle_write(nodes, write, deadline - clock(), clock)
                 elif not waits_for_others:
                     break
-                elif clock() >= until:
+                elif clock() >= deadline:
                     raise _unsettled_error("timed out")
                 else:
                     yield Pause(_SETTLE_POLL_S)
@@ -603,7 +671,7 @@ def _unsettled_error(cause: str) -> Unavailable:
     return Unavailable(message, code="unsettled", retryable=True)
 
 
-def _drop_superseded(nodes: Nodes, answer: Response, sent: tuple[str, ...]) -> None:
+def _reject_response_of_replaced_cluster(nodes: Nodes, answer: Response, sent: tuple[str, ...]) -> None:
     """Raise ConnectionError if the response may be from a cluster that disaster recovery has replaced.
 
     Each incarnation of a cluster has an id, its *epoch*. `sent` holds the epochs that the client knew to be replaced
@@ -626,17 +694,16 @@ def no_answer_error(node: Node, raised: OSError, call: Call[Any]) -> RequestErro
     """Convert a network error to the `RequestError` that states whether the request may have been applied."""
     if isinstance(raised, CannotOpen):
         return Unavailable(str(raised), code="cannot_open", retryable=raised.is_timeout)
-    why = diagnose(node, raised)
-    if why:
-        return Unavailable(why, code="wrong_address")
+    protocol_or_tls_problem = diagnose(node, raised)
+    if protocol_or_tls_problem:
+        return Unavailable(protocol_or_tls_problem, code="wrong_address")
 
     reason = str(raised) or type(raised).__name__
     if isinstance(raised, NotSent):
-        # An untrusted certificate is a ValueError too, and retrying does not make it trusted.
+        # An invalid host name and an untrusted certificate both raise a ValueError, and no retry fixes either.
+        is_permanent = isinstance(raised.__cause__, ValueError)
         return Unavailable(
-            f"nothing answers at {node.url} ({reason})",
-            code="unreachable",
-            retryable=not isinstance(raised.__cause__, ValueError),
+            f"nothing answers at {node.url} ({reason})", code="unreachable", retryable=not is_permanent
         )
     if call.only_reads:
         return Unavailable(f"{node.url} did not answer ({reason})", code="no_answer", retryable=True)

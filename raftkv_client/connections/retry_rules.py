@@ -51,15 +51,19 @@ class Verdict(Enum):
 
 
 def decide_retry(failure: Failure) -> Verdict:
-    """Decide whether and where to retry. SAME_NODE and NEXT_NODE apply only within `retry_window_s`."""
+    """Decide whether and where to retry a failed request. The caller checks that enough time is left."""
     if failure.code == "held":
+        # Another client holds the requested lock, and the node has already waited for as long as it was asked to.
         return Verdict.HELD
     if failure.code == "unauthorized" and failure.has_new_token:
         return Verdict.NEW_TOKEN
 
-    if failure.code == "turn_passed":  # the store has forgotten the client's id
-        would_remember_an_attempt = failure.age_s < failure.remembered_s
-        if would_remember_an_attempt or not failure.may_be_applied:
+    has_store_forgotten_client_id = failure.code == "turn_passed"
+    if has_store_forgotten_client_id:
+        # The client id deduplicates a write, so a new id is safe only if no earlier attempt was applied. The store
+        # remembers an applied write for `remembered_s`, so within that time it would still know the id.
+        is_within_dedupe_window = failure.age_s < failure.remembered_s
+        if is_within_dedupe_window or not failure.may_be_applied:
             return Verdict.NEW_CLIENT_ID
 
     if not failure.is_retryable:
@@ -80,4 +84,5 @@ def retry_window_s(
         return min(timeout_s, REFUSED_S)
     if may_be_applied:
         return timeout_s
-    return timeout_s - answer_s  # an attempt without a response would turn "not applied" into "unknown"
+    # A later attempt could time out, which would turn the outcome "not applied" into "unknown".
+    return timeout_s - answer_s

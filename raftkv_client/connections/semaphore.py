@@ -32,7 +32,8 @@ class FifoSemaphore:
         try:
             return await waiter
         except asyncio.CancelledError:
-            if not waiter.cancelled() and waiter.result():  # it got the semaphore just when it was cancelled
+            # The task may have been given the semaphore just as it was cancelled.
+            if not waiter.cancelled() and waiter.result():
                 self.release()
             raise
         finally:

@@ -48,29 +48,32 @@ class Transfer(BlockingPool):
         return Request("GET", target, headers) if self._parts is None else Streamed("POST", target, headers)
 
     def exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals = NO_RIVALS) -> Response:
-        """Send the request and return the response.
+        """Run a streaming upload or download, and return the response.
 
-        Raises OSError before the first chunk, and RequestError after it.
+        The caller retries after an OSError or an error response, but a stream cannot restart once its first chunk has
+        been transferred (`has_begun`). From then on, failures are raised as RequestError, which is not retried.
         """
         try:
-            answer = super().exchange(node, data, timeout, rivals)
+            response = super().exchange(node, data, timeout, rivals)
         except OSError as error:
+            # The caller reports a wrong protocol or TLS set-up, which `diagnose` detects, without a retry.
             if not self.has_begun or diagnose(node, error):
                 raise
-            what = f"the connection to {node.url} broke ({error or type(error).__name__})"
-            if self._parts is None:
-                raise Unavailable(what, code="no_answer", retryable=True) from error
+            message = f"the connection to {node.url} broke ({error or type(error).__name__})"
+            is_download = self._parts is None
+            if is_download:
+                raise Unavailable(message, code="no_answer", retryable=True) from error
 
             raise OutcomeUnknown(
-                f"{what}; the data may have been written in part or in full",
+                f"{message}; the data may have been written in part or in full",
                 code="no_answer",
                 outcome="unknown",
                 retryable=True,
             ) from error
 
-        if self.has_begun and answer.status >= 300:
-            raise error_of(answer.status, bytes(answer.body))
-        return answer
+        if self.has_begun and response.status >= 300:
+            raise error_of(response.status, bytes(response.body))
+        return response
 
     def round_trip(
         self,

@@ -50,7 +50,8 @@ class TlsFiles:
         for file in filter(None, self._files):
             with suppress(OSError):
                 found = file.stat()
-                if not S_ISREG(found.st_mode):  # a pipe can be read only once
+                # A pipe can be read only once, so the files must never count as changed.
+                if not S_ISREG(found.st_mode):
                     return []
                 stamps.append((found.st_ino, found.st_size, found.st_ctime_ns))
         return stamps
@@ -65,12 +66,15 @@ def _load(ca_file: str | Path | None, certificate_file: str | Path | None) -> ss
     except OSError as error:
         raise OSError(f"{ca_file}: {error}; expected PEM certificates") from error
 
-    if ca_file:  # it must work alike on every Python; see `raftkv_core.authorities`, which the client cannot import
+    if ca_file:
+        # These defaults differ between Python versions. Always use lenient X.509 checks, and accept an intermediate
+        # CA as a trust anchor, as the server does in `raftkv_core.authorities`.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
 
     if certificate_file:
         try:
+            # With an empty password, an encrypted key fails instead of prompting on the terminal.
             context.load_cert_chain(certificate_file, password="")
         except OSError as error:
             raise OSError(

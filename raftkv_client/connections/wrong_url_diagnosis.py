@@ -12,7 +12,7 @@ __all__ = ["diagnose", "speaks_tls"]
 
 LISTENERS: Final = "Clients connect to the node's [transport.http] bind; node.raft_bind is for other nodes"
 _PROBE_S: Final = 2.0
-_BY_DATE: Final = {
+_DATE_ERRORS_BY_VERIFY_CODE: Final = {
     9: "or of its CA is not valid yet; check the clocks of this machine and of the one that issued it",
     10: "or of its CA has expired; renew it on the node, where `raftkv config check` says which one",
 }
@@ -25,19 +25,22 @@ def speaks_tls(node: Node, timeout: float) -> bool:
 
     context = ssl.create_default_context()
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # safe, as no data is sent
+    # Skipping verification is safe, as no data is sent.
+    context.verify_mode = ssl.CERT_NONE
     try:
         at = (node.host, node.port)
         with socket.create_connection(at, min(_PROBE_S, timeout)) as plain, context.wrap_socket(plain):
             return True
     except ssl.SSLError as error:
-        return "_ALERT_" in (error.reason or "")  # only a TLS server sends an alert
+        # Only a TLS server sends an alert.
+        return "_ALERT_" in (error.reason or "")
     except OSError:
         return False
 
 
 def diagnose(node: Node, raised: BaseException) -> str:
     """Return an explanation and remedy if the error indicates a wrong protocol or TLS set-up; otherwise ""."""
+    # NotSent only wraps the error that prevented the connection.
     error = raised.__cause__ if isinstance(raised, NotSent) else raised
     if isinstance(error, SpeaksTls):
         return (
@@ -54,14 +57,17 @@ def _explain_tls_error(node: Node, error: BaseException | None) -> str:
 
     reason = getattr(error, "reason", None) or ""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"the certificate of {node.url} " + _BY_DATE.get(
-            error.verify_code,
+        not_trusted = (
             f"is not trusted ({error.verify_message}); pass the certificate of its CA "
-            "with --ca-file (ca_file), as PEM, or connect with a host name that the certificate contains",
+            "with --ca-file (ca_file), as PEM, or connect with a host name that the certificate contains"
         )
-    if not isinstance(error, ssl.SSLError) or isinstance(error, ssl.SSLEOFError) or "EOF" in reason:
+        return f"the certificate of {node.url} " + _DATE_ERRORS_BY_VERIFY_CODE.get(error.verify_code, not_trusted)
+
+    was_connection_closed = isinstance(error, ssl.SSLEOFError) or "EOF" in reason
+    if not isinstance(error, ssl.SSLError) or was_connection_closed:
         return ""
 
+    # An alert comes from a server that speaks TLS, but rejects this client.
     if reason.endswith("_ALERT_CERTIFICATE_EXPIRED"):
         return f"{node.url} refused the client certificate in {CERTIFICATE_FILE}, because it has expired; renew it"
     if reason.endswith("_ALERT_UNKNOWN_CA"):
