@@ -73,7 +73,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         self._prefix = prefix
         self._client = client or Client()
         self._runs = Runs(self._client, prefix, ttl, self._load_due, self._wake)
-        self._recorded: Job | None = None
+        self._starting_job: Job | None = None
         """The job that the scheduler is starting."""
         self._thread: threading.Thread | None = None
         """The thread that records due runs if the scheduler runs on an event loop, which must not block."""
@@ -83,11 +83,13 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
 
         The thread that pops the job must either start it or undo that record.
         """
-        self._declared: Counter[str] = Counter()
-        self._warned: set[str] = set()
+        self._decorated_job_counts: Counter[str] = Counter()
+        self._warned_functions: set[str] = set()
         self._is_next_run_given = False
-        self._looked_up: tuple[Job, datetime | None] | None = None
-        self._conflicting: Job | None = None
+        self._last_lookup: tuple[Job, datetime | None] | None = None
+        """The job that `lookup_job` last returned, and its next run time at that moment."""
+        self._job_to_replace: Job | None = None
+        """The job whose id `add_job` found taken. With `replace_existing`, APScheduler calls `update_job` next."""
 
     def __repr__(self) -> str:
         return f"JobStore({self._prefix!r}, {self._client!r})"
@@ -95,7 +97,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
     def start(self, scheduler: Any, alias: str) -> None:
         if scheduler is not self._scheduler:
             scheduler._real_add_job = partial(self._on_add, scheduler._real_add_job)
-        self._declared.clear()
+        self._decorated_job_counts.clear()
         super().start(scheduler, alias)
         scheduler.add_listener(self._step_down, EVENT_SCHEDULER_PAUSED)
         _STARTED.add(self)
@@ -109,31 +111,39 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         if self._thread is not None:
             self._woken.set()
             return
-        with self._scheduler._jobstores_lock:  # a pause comes from any thread
+        # The scheduler may be paused from any thread, so its lock is needed.
+        with self._scheduler._jobstores_lock:
             self._runs.step_down()
 
     # ---------------------------------------------------------------- called by the scheduler's loop
 
     def get_due_jobs(self, now: datetime) -> Iterator[Job]:
-        """Yield the due jobs that this process is to start."""
+        """Yield the due jobs that this process is to start. Each run is recorded in the store before it is yielded.
+
+        A process that cannot start jobs steps down as the elected leader, so that another one takes over.
+        """
         if not self._is_running():
             self._step_down()
             return
 
-        until = monotonic() + _TIME_SLICE_S
-        is_on_loop = isinstance(self._scheduler, AsyncIOScheduler)
+        # The scheduler holds its lock while it iterates, so other threads must get a turn after this time.
+        time_slice_end = monotonic() + _TIME_SLICE_S
+        must_not_block = isinstance(self._scheduler, AsyncIOScheduler)
         try:
-            for job in self._take_from_thread() if is_on_loop else self._runs.take_due(now):
-                self._recorded = job
+            due_jobs = self._take_due_from_helper_thread() if must_not_block else self._runs.take_due(now)
+            for job in due_jobs:
+                # `update_job` and `remove_job` ignore this job, as its run is already recorded.
+                self._starting_job = job
                 yield job
-                if monotonic() > until or not self._is_running():
+                if monotonic() > time_slice_end or not self._is_running():
                     break
-        except BaseException as error:  # GeneratorExit too: the scheduler leaves its loop early only by an exception
+        except BaseException as error:
+            # This includes GeneratorExit, since the scheduler leaves its loop early only because of an exception.
             log.warning("the scheduler of %r was interrupted by %r, so another may take over", self._prefix, error)
             self._step_down()
             raise
         finally:
-            self._recorded = None
+            self._starting_job = None
 
     def get_next_run_time(self) -> datetime:
         """Return the time at which the scheduler must poll this job store again."""
@@ -161,7 +171,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
 
     # ---------------------------------------------------------------- beside an event loop, which must not wait
 
-    def _take_from_thread(self) -> list[DueJob]:
+    def _take_due_from_helper_thread(self) -> list[DueJob]:
         if self._thread is None or not self._thread.is_alive():
             self._thread = threading.Thread(target=self._work, name=f"jobs of {self._prefix!r}", daemon=False)
             self._thread.start()
@@ -191,7 +201,8 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
     def _hand_over(self, job: DueJob) -> None:
         """Wait until the scheduler takes a recorded job. If it stops first, undo the record of the run."""
         self._ready.append(job)
-        with suppress(AttributeError, RuntimeError):  # the scheduler or its loop has ended
+        # The wake-up fails if the scheduler or its event loop has ended.
+        with suppress(AttributeError, RuntimeError):
             self._scheduler.wakeup()
         while self._ready and self._is_running():
             self._wait(POLL_INTERVAL_S)
@@ -209,38 +220,54 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         if self._scheduler._jobstores.get(alias) is self:
             self._is_next_run_given = hasattr(job, "next_run_time")
             if job.func_ref and _RANDOM_ID.fullmatch(job.id):
-                self._identify(job, replaces=replaces)
+                self._handle_random_id(job, replaces=replaces)
         add(job, alias, replaces)
 
-    def _identify(self, job: Job, *, replaces: bool) -> None:
-        """Give a `@scheduled_job` a stable id from its function's name. For other jobs with random ids, only warn."""
-        function = job.func_ref
-        is_at_start = self._scheduler.state == STATE_STOPPED
-        looks_decorated = is_at_start and replaces and not (job.args or job.kwargs or ismethod(job.func))
-        if looks_decorated:
-            is_dated = isinstance(job.trigger, DateTrigger)  # another date is another run, not a new schedule
-            name = f"{function}@{job.trigger.run_date.timestamp()}" if is_dated else function
-            self._declared[name] += 1
-            job.id = f"{name}#{self._declared[name]}".removesuffix("#1")  # only further jobs of a name get a number
+    def _handle_random_id(self, job: Job, *, replaces: bool) -> None:
+        """Deal with a job that has a random id, of which each process and each restart would store another copy.
 
+        A job from the `@scheduled_job` decorator gets a stable id. For other jobs, this warns once per function.
+        """
+        is_before_start = self._scheduler.state == STATE_STOPPED
+        # The decorator adds its job before the start, with `replace_existing`.
+        looks_decorated = is_before_start and replaces and not (job.args or job.kwargs or ismethod(job.func))
+        if looks_decorated:
+            job.id = self._make_stable_id(job)
             if self._client.get(self._prefix + job.id) is None:
-                ids = [each.id for each in self.get_all_jobs() if each.func_ref == function]
-                copies = [self._prefix + each for each in ids if _RANDOM_ID.fullmatch(each)]
-                if copies:
-                    log.warning("%s has duplicate jobs %s; delete any left by earlier starts", function, copies)
-        elif (is_at_start or not isinstance(job.trigger, DateTrigger)) and function not in self._warned:
-            self._warned.add(function)
+                self._warn_of_stored_copies(job.func_ref)
+            return
+
+        # A one-off job that is added while the scheduler runs is usually meant to be a new job each time.
+        is_ad_hoc_job = not is_before_start and isinstance(job.trigger, DateTrigger)
+        if not is_ad_hoc_job and job.func_ref not in self._warned_functions:
+            self._warned_functions.add(job.func_ref)
             log.warning(
                 "a job of %s has a random id, so each worker and each start that adds it stores one more copy. To "
                 "run it once, give it a fixed `id` and `replace_existing=True`; `raftkv jobs %s` lists the copies",
-                function,
+                job.func_ref,
                 self._prefix,
             )
+
+    def _make_stable_id(self, job: Job) -> str:
+        """Return an id from the name of the job's function. Further jobs of that name get `#2`, `#3` and so on."""
+        name = job.func_ref
+        if isinstance(job.trigger, DateTrigger):
+            # Another date means another run, not a new schedule for the same job.
+            name = f"{name}@{job.trigger.run_date.timestamp()}"
+        self._decorated_job_counts[name] += 1
+        return f"{name}#{self._decorated_job_counts[name]}".removesuffix("#1")
+
+    def _warn_of_stored_copies(self, function: str) -> None:
+        """Warn if the store has jobs of this function with random ids, which earlier starts may have left."""
+        job_ids = [job.id for job in self.get_all_jobs() if job.func_ref == function]
+        copies = [self._prefix + job_id for job_id in job_ids if _RANDOM_ID.fullmatch(job_id)]
+        if copies:
+            log.warning("%s has duplicate jobs %s; delete any left by earlier starts", function, copies)
 
     def lookup_job(self, job_id: str) -> Job | None:
         entry = self._client.get(self._prefix + job_id)
         job = None if entry is None else self._load(entry.key, entry.value)
-        self._looked_up = None if job is None else (job, job.next_run_time)
+        self._last_lookup = None if job is None else (job, job.next_run_time)
         return job
 
     def get_all_jobs(self) -> list[Job]:
@@ -251,52 +278,57 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         try:
             self._client.put(self._prefix + job.id, encode(job), if_revision=0)
         except PreconditionFailed:
-            self._conflicting = job
+            self._job_to_replace = job
             raise ConflictingIdError(job.id) from None
 
     def update_job(self, job: Job) -> None:
         """Store a changed job, keeping its last run. Retries if another process writes the job meanwhile."""
-        if job is self._recorded:  # the scheduler reports a run that this store has already recorded
+        if job is self._starting_job:
+            # The scheduler is reporting a run that this store recorded before the job started.
             return
 
         while True:
             entry = self._client.get(self._prefix + job.id)
-            if entry is None and job is not self._conflicting:
-                raise JobLookupError(job.id)
             if entry is not None:
                 self._keep_next_run(job, entry)
+            elif job is not self._job_to_replace:
+                # Only `add_job` with `replace_existing` may recreate a job that was deleted meanwhile.
+                raise JobLookupError(job.id)
 
             summary = read_summary(entry.value) if entry else None
             value = encode(job, summary.last_run if summary else None)
             try:
+                # A revision of 0 requires that the key does not exist.
                 self._client.put(self._prefix + job.id, value, if_revision=entry.revision if entry else 0)
             except PreconditionFailed:
                 continue
 
-            self._conflicting = self._looked_up = None
+            self._job_to_replace = self._last_lookup = None
             return
 
     def _keep_next_run(self, job: Job, entry: Entry) -> None:
-        """Keep the stored next run time in an updated job, unless the caller has changed the schedule.
-
-        Otherwise an update that races with a run would repeat it, and each process that starts with
-        `replace_existing` would postpone or drop a run.
-        """
-        stored = self._load(entry.key, entry.value)
-        if stored is None:
+        """Copy the stored next run time into an updated job, unless the caller has changed when it runs."""
+        stored_job = self._load(entry.key, entry.value)
+        if stored_job is None:
             return
-        is_replacing = job is self._conflicting
-        if is_replacing:
-            if not self._is_next_run_given and _schedule_of(job.trigger) == _schedule_of(stored.trigger):
-                job.next_run_time = stored.next_run_time
-        elif self._looked_up and self._looked_up[0] is job and self._looked_up[1] == job.next_run_time:
-            # The caller has modified the result of `lookup_job`, but not its next run time.
-            job.next_run_time = stored.next_run_time
-            self._looked_up = job, job.next_run_time
+
+        is_replacing_existing = job is self._job_to_replace
+        if is_replacing_existing:
+            # Otherwise each process that adds the job at its start, with `replace_existing`, would move the next run.
+            if not self._is_next_run_given and _schedule_of(job.trigger) == _schedule_of(stored_job.trigger):
+                job.next_run_time = stored_job.next_run_time
+            return
+
+        looked_up_job, next_run_at_lookup = self._last_lookup or (None, None)
+        is_result_of_lookup = looked_up_job is job
+        if is_result_of_lookup and next_run_at_lookup == job.next_run_time:
+            # The caller changed only other fields. The job may have run since, and the old time would repeat that.
+            job.next_run_time = stored_job.next_run_time
+            self._last_lookup = job, job.next_run_time
 
     def remove_job(self, job_id: str) -> None:
-        if self._recorded is not None and self._recorded.id == job_id:
-            self._recorded = None
+        if self._starting_job is not None and self._starting_job.id == job_id:
+            self._starting_job = None
         elif not self._client.delete(self._prefix + job_id):
             raise JobLookupError(job_id)
 

@@ -29,7 +29,7 @@ __all__ = ["DueJob", "Runs", "encode", "next_run_s"]
 _SKIP_S: Final = 10.0
 """How long a process skips a job that it cannot run."""
 _OFFERS_MAX: Final = 1_000
-_NEVER: Final = b"inf\n"
+_OFFERS_HEADER: Final = b"inf\n"
 """The first line of the list of offered jobs, so that a leader of any release treats that key as a paused job."""
 
 
@@ -62,11 +62,11 @@ class Runs:
         self._outage_log = OutageLog()
         self._future_runs = FutureRuns("add the job again; or, to keep the job, call `scheduler.resume_job` instead")
         self._timetable: Timetable | None = None
-        self._unrunnable: dict[str, float] = {}
+        self._skipped_until: dict[str, float] = {}
         """The due jobs that this process cannot run, each with the time of the next try."""
-        self._offered: list[str] | None = None
+        self._published_offers: list[str] | None = None
         """None if the list in the store must be read again."""
-        self._has_more = False
+        self._may_have_more_due = False
 
     def take_due(self, now: datetime) -> Iterator[DueJob]:
         """Yield due jobs, recording each run just before it is yielded, so that an interruption loses at most one
@@ -74,21 +74,28 @@ class Runs:
         """
         jobs = self._take_due(now)
         while True:
-            with background_work(self._leadership.has_reached_store):  # not around `yield`: jobs would inherit it
+            # This block must not include the `yield`, or the jobs would inherit the context.
+            with background_work(self._leadership.has_reached_store):
                 job = next(jobs, None)
             if job is None:
                 return
             yield job
 
     def _take_due(self, now: datetime) -> Iterator[DueJob]:
-        """Yield the jobs that this process shall run now: as the leader, or from those that the leader offers."""
-        self._has_more = True
+        """Yield the jobs that this process must run now. After any error, it steps down as the leader.
+
+        The elected leader takes all due jobs that it can run. The other processes take those that it offers to them.
+        """
+        # This stays true if the caller stops iterating early, which makes the scheduler poll again at once.
+        self._may_have_more_due = True
         try:
             previous_term = self._leadership.term
-            if self._leadership.poll() is not previous_term:
-                self._forget()
+            has_leadership_changed = self._leadership.poll() is not previous_term
+            if has_leadership_changed:
+                self._drop_term_state()
 
-            if self._leadership.term:
+            is_leader = self._leadership.term is not None
+            if is_leader:
                 yield from self._lead(now)
             else:
                 yield from self._take_offers(now)
@@ -100,11 +107,11 @@ class Runs:
             log.exception("unexpected error in the scheduler of %r; no jobs start for now", self._prefix)
             self.step_down()
 
-        self._has_more = False
+        self._may_have_more_due = False
 
     def next_turn_s(self) -> float:
         """Return when to poll again: at the next run, and often enough to take over from a failed leader."""
-        if self._has_more:
+        if self._may_have_more_due:
             return time()
         return min(time() + POLL_INTERVAL_S, self._timetable.first()[0] if self._timetable else math.inf)
 
@@ -118,39 +125,43 @@ class Runs:
 
     def step_down(self) -> None:
         self._leadership.resign()
-        self._forget()
-        self._has_more = False
+        self._drop_term_state()
+        self._may_have_more_due = False
 
-    def _forget(self) -> None:
+    def _drop_term_state(self) -> None:
         timetable = self._timetable
         self._timetable = None
-        self._unrunnable = {}
+        self._skipped_until = {}
         if timetable is not None:
             timetable.view.close()
 
     def _lead(self, now: datetime) -> Iterator[DueJob]:
-        """Claim and yield each job that is due, and offer to other processes those that cannot run here."""
+        """As the leader, claim and yield each due job, and offer to other processes those that cannot run here."""
         if self._timetable is None:
+            # A new term has begun. None makes `_publish_offers` compare with the list in the store.
             self._timetable = Timetable(self._client.view(self._prefix, decode=self._read_next_run_s), self._wake)
-            self._offered = None
+            self._published_offers = None
 
         timetable = self._timetable
         now_s = now.timestamp()
         self._future_runs.warn(time(), self._read_last_runs())
-        self._offer(timetable, now_s)  # here too, as a busy leader may never finish the loop
+        # The offers are also published before the loop, which a busy leader may never finish.
+        self._publish_offers(timetable, now_s)
         while True:
             due_s, name = timetable.first()
             if due_s > now_s:
                 break
 
-            if name in self._unrunnable:  # no worker took the job; a revert or a delete may have removed the offer
-                self._offered = None
-            job = self._record(name, now)
-            timetable.move(name, self._unrunnable.get(name, now_s + POLL_INTERVAL_S))
+            if name in self._skipped_until:
+                # No process has taken this offered job. Check the stored list again, as it may have been deleted.
+                self._published_offers = None
+            job = self._claim_due_runs(name, now)
+            # Postpone the job in memory, or this loop would repeat it until its new run time arrives from the store.
+            timetable.move(name, self._skipped_until.get(name, now_s + POLL_INTERVAL_S))
             if job is not None:
                 yield job
 
-        self._offer(timetable, now_s)
+        self._publish_offers(timetable, now_s)
 
     def _read_next_run_s(self, value: bytes) -> float:
         summary = read_summary(value)
@@ -164,48 +175,59 @@ class Runs:
             if summary and summary.last_run:
                 yield entry.key, summary.last_run
 
-    def _offer(self, timetable: Timetable, now_s: float) -> None:
-        """Publish the due jobs that this leader cannot run, so that other processes can claim them.
+    def _publish_offers(self, timetable: Timetable, now_s: float) -> None:
+        """Publish the due jobs that this leader cannot run, so that other processes can claim them."""
+        next_runs = {name: timetable.view.get(name, math.inf) for name in self._skipped_until}
+        still_due = {name: due_s for name, due_s in next_runs.items() if due_s <= now_s}
+        # The other jobs were run elsewhere, paused or removed.
+        self._skipped_until = {name: self._skipped_until[name] for name in still_due}
 
-        The list is stored under the bare prefix, as no job has an empty id.
-        """
-        next_runs = {name: timetable.view.get(name, math.inf) for name in self._unrunnable}
-        due = {name: due_s for name, due_s in next_runs.items() if due_s <= now_s}
-        self._unrunnable = {name: self._unrunnable[name] for name in due}
-        names = sorted(due, key=lambda name: (due[name], name))[-_OFFERS_MAX:]
-        if names != self._offered:
-            listing = _NEVER + json.dumps(names).encode() if names else None
-            try:
-                stored = self._client.get(self._prefix)
-                if listing != (stored.value if stored else None):
-                    self._leadership.write([put(self._prefix, listing) if listing else delete(self._prefix)])
-                self._offered = names
-            except ClientError as error:
-                log.error("jobs of %r cannot be handed over to other processes: %s", self._prefix, error)
+        oldest_first = sorted(still_due, key=lambda name: (still_due[name], name))
+        offers = oldest_first[-_OFFERS_MAX:]
+        if offers == self._published_offers:
+            return
+        try:
+            self._store_offers(offers)
+            self._published_offers = offers
+        except ClientError as error:
+            log.error("jobs of %r cannot be handed over to other processes: %s", self._prefix, error)
+
+    def _store_offers(self, names: list[str]) -> None:
+        """Write the list of offered jobs if it has changed. Its key is the bare prefix, as no job has an empty id."""
+        listing = _OFFERS_HEADER + json.dumps(names).encode() if names else None
+        stored = self._client.get(self._prefix)
+        if listing != (stored.value if stored else None):
+            self._leadership.write([put(self._prefix, listing) if listing else delete(self._prefix)])
 
     def _take_offers(self, now: datetime) -> Iterator[DueJob]:
         """Claim and yield the due jobs that the leader cannot run, and has listed for other processes."""
-        listing = self._client.get(self._prefix)
-        try:
-            names = [*map(str, json.loads(listing.value.removeprefix(_NEVER)))] if listing else []
-        except (TypeError, ValueError):
-            raise ClientError(f"the key {self._prefix!r} is not a list of jobs; delete it") from None
-
-        self._unrunnable = {name: until_s for name, until_s in self._unrunnable.items() if now.timestamp() < until_s}
-        for name in names:
-            if name in self._unrunnable:
+        offered_names = self._read_offers()
+        # A job that this process failed to run is skipped for a while, and then tried again.
+        self._skipped_until = {
+            name: until_s for name, until_s in self._skipped_until.items() if now.timestamp() < until_s
+        }
+        for name in offered_names:
+            if name in self._skipped_until:
                 continue
-            job = self._record(name, now)
+            job = self._claim_due_runs(name, now)
             if job:
                 yield job
 
-    def _record(self, name: str, now: datetime) -> DueJob | None:
+    def _read_offers(self) -> list[str]:
+        """Return the names of the jobs that the leader offers. Raises ClientError if the stored list is invalid."""
+        listing = self._client.get(self._prefix)
+        try:
+            return [*map(str, json.loads(listing.value.removeprefix(_OFFERS_HEADER)))] if listing else []
+        except (TypeError, ValueError):
+            raise ClientError(f"the key {self._prefix!r} is not a list of jobs; delete it") from None
+
+    def _claim_due_runs(self, name: str, now: datetime) -> DueJob | None:
         """Record a job's due runs in the store and return the job, or None if it must not start.
 
-        Raises RequestError.
+        A failure that affects only this job makes this process skip it for a while. Others raise ClientError.
         """
         key = self._prefix + name
-        self._unrunnable.pop(name, None)
+        self._skipped_until.pop(name, None)
         entry = self._client.get(key)
         if entry is None:
             return None
@@ -213,42 +235,51 @@ class Runs:
         try:
             job = self._load(entry)
             if job:
-                return self._advance(job, entry, now)
+                return self._record_due_runs(job, entry, now)
         except InvalidRequest as error:
             log.error("the store refuses to record the run of the job %r, so it does not start: %s", key, error)
         except OutcomeUnknown as error:
             log.error(
                 "a run of the job %r may be lost: it did not start, but may be recorded as started: %s", key, error
             )
-            if error.retryable or error.code != "foreign_answer":  # otherwise a proxy may fail only this job's record
+            # A proxy may keep failing for this job's record alone, which must not stop the other jobs.
+            is_permanent_proxy_error = error.code == "foreign_answer" and not error.retryable
+            if not is_permanent_proxy_error:
                 raise
         except ClientError:
             raise
         except Exception:  # noqa: BLE001 - a trigger may raise anything, and the other jobs must start
             log.exception("the next run of the job %r is unknown, so it does not start", key)
 
-        self._unrunnable[name] = now.timestamp() + _SKIP_S
+        self._skipped_until[name] = now.timestamp() + _SKIP_S
         return None
 
-    def _advance(self, job: DueJob, entry: Entry, now: datetime) -> DueJob | None:
-        """Store the job's next run time. Returns the job with its due run times, unless another process was first."""
-        following = copy(job)
+    def _record_due_runs(self, job: DueJob, entry: Entry, now: datetime) -> DueJob | None:
+        """Move a stored job's next run time past `now`, and return the job with the `run_times` that were due.
+
+        Returns None if no run is due, if another process has changed the job first, or if leadership was lost.
+        """
+        advanced_job = copy(job)
         job.run_times = []
-        while next_run_s(following) <= now.timestamp():
-            job.run_times.append(following.next_run_time)
-            following.next_run_time = _following_run_time(following, now)
+        while next_run_s(advanced_job) <= now.timestamp():
+            job.run_times.append(advanced_job.next_run_time)
+            advanced_job.next_run_time = _following_run_time(advanced_job, now)
 
         if not job.run_times:
             return None
 
-        change = put(entry.key, encode(following, now)) if following.next_run_time else delete(entry.key)
+        has_further_runs = bool(advanced_job.next_run_time)
+        change = put(entry.key, encode(advanced_job, last_run=now)) if has_further_runs else delete(entry.key)
+        # A process that takes an offered job is not the leader, and relies on the revision check alone.
         term = self._leadership.term
-        fences = [term.fence] if term else []
-        done = self._client.txn([*fences, compare(entry.key, "mod_revision", "=", entry.revision)], [change])
+        still_leader = [term.fence] if term else []
+        job_is_unchanged = compare(entry.key, "mod_revision", "=", entry.revision)
+        result = self._client.txn([*still_leader, job_is_unchanged], [change])
 
+        # `give_back` needs these to undo the write if the job never starts. A deleted key has revision 0.
         job.replaced = entry
-        job.revision = done.revision if following.next_run_time else 0
-        return job if done.succeeded else None
+        job.revision = result.revision if has_further_runs else 0
+        return job if result.succeeded else None
 
 
 def _following_run_time(job: Job, now: datetime) -> Any:

@@ -20,20 +20,26 @@ class Timetable:
         self._times: dict[str, float] = {}
         self._heap: list[tuple[float, str]] = []
         """(next run time, job name) pairs. Outdated pairs are dropped when they reach the top or become too many."""
-        self._changed: deque[Iterable[str]] = deque()
-        view.on_change(self._changed.append)
+        self._changed_name_batches: deque[Iterable[str]] = deque()
+        view.on_change(self._changed_name_batches.append)
         view.on_change(lambda _names: wake())
-        self._changed.append(list(view))
+        self._changed_name_batches.append(list(view))
         view._follower.changes_in_place = True
 
     def first(self) -> tuple[float, str]:
-        """Return the earliest time and its job's name. The time is infinite if no job waits."""
-        while self._changed:
-            for name in self._changed.popleft():
+        """Return the earliest next run time and its job's name. The time is infinite if no job is scheduled."""
+        # The view's thread only queues the names of changed jobs, because the heap is not thread-safe.
+        while self._changed_name_batches:
+            for name in self._changed_name_batches.popleft():
                 self.move(name, self.view.get(name, math.inf))
-        while self._heap and self._times.get(self._heap[0][1]) != self._heap[0][0]:
+
+        # Moving or removing a job leaves its old heap entry behind, so outdated entries are dropped here.
+        while self._heap:
+            time_s, name = self._heap[0]
+            if self._times.get(name) == time_s:
+                return time_s, name
             heappop(self._heap)
-        return self._heap[0] if self._heap else (math.inf, "")
+        return math.inf, ""
 
     def move(self, name: str, time_s: float) -> None:
         """Reschedule a job in memory only. The next change of its key overrides this time."""

@@ -42,7 +42,8 @@ class _Entry(beat.ScheduleEntry):  # type: ignore[misc]  # Celery has no types
     entry counts as due, and `Scheduler.reserve` skips the run.
     """
 
-    __slots__ = ("has_failed",)  # Celery passes all other attributes to the constructor
+    # This must be a slot, because Celery passes all attributes in `__dict__` to the constructor.
+    __slots__ = ("has_failed",)
 
     def is_due(self) -> Any:
         self.has_failed = False
@@ -84,8 +85,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         """Whether the run that `reserve` has just seen may be sent."""
         self._broker_trusted_until = 0.0
         self._started_s: float = app.now().timestamp()
-        self._shares_prefix = app.main in (None, "", "__main__") and not app.conf.get("raftkv_prefix")
-        if self._shares_prefix and not options.get("lazy"):
+        self._may_share_prefix_with_other_apps = app.main in (None, "", "__main__") and not app.conf.get(
+            "raftkv_prefix"
+        )
+        if self._may_share_prefix_with_other_apps and not options.get("lazy"):
             log.warning(
                 "this Celery app has no name, so it shares %r with every other such app, and only one of them sends "
                 "tasks. Name it, as in Celery('shop'), or set `raftkv_prefix`; stop all its beats for that deploy",
@@ -122,7 +125,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             with background_work(self._leadership.has_reached_store):
                 term = self._leadership.poll(self._check_broker)
                 if term is not None and term is not self._loaded_in:
-                    self._load()
+                    self._load_last_runs()
                     self._loaded_in = term
 
                 last_runs = ((self._prefix + name, entry.last_run_at) for name, entry in self.schedule.items())
@@ -145,9 +148,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             self._is_recorded = False
             return entry
         self._check_broker()
-        _ = self.producer  # connects to the broker first, so that no run is recorded while it was never reached
+        # This connects to the broker first, so that no run is recorded for a broker that was never reached.
+        _ = self.producer
         following = next(entry)
-        self._is_recorded = self._record(following)
+        self._is_recorded = self._record_last_run(following)
         self.schedule[entry.name] = following
         return following
 
@@ -165,7 +169,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
     def close(self) -> None:
         """Resign from the election, so that another host takes over at once."""
-        if not self._is_ticking:  # a signal handler may call this during a request; beat calls it again at its end
+        # A signal handler may call this in the middle of a request. Beat calls it again when it ends.
+        if not self._is_ticking:
             self._leadership.resign()
         super().close()
 
@@ -174,68 +179,83 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         if monotonic() < self._broker_trusted_until:
             return
         with self.app.connection_for_write() as connection:
-            if connection.transport.driver_type == "redis":  # it would wait for ever by default
+            # The Redis transport has no timeouts by default.
+            if connection.transport.driver_type == "redis":
                 limits = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), connection.connect_timeout)
                 connection.transport_options = {**limits, **connection.transport_options}
             try:
                 connection.ensure_connection(max_retries=2 * len(connection.alt), interval_start=0, interval_step=0)
-            except Exception as error:  # each transport has errors of its own
+            except Exception as error:
+                # Each of Celery's transports raises its own kinds of errors.
                 raise _CannotLead(f"the broker is unreachable, so another host may take over: {error}") from error
 
         self._broker_trusted_until = monotonic() + _BROKER_TRUSTED_S
 
-    def _load(self) -> None:
-        """Load the entries' last run times.
-
-        A new entry is stored at once, or each failover would restart its interval.
-        """
-        stored = {each.key.removeprefix(self._prefix): each for each in self._client.range(self._prefix)}
+    def _load_last_runs(self) -> None:
+        """Load the scheduled tasks' last run times from the store, after this scheduler has become the leader."""
+        records = {each.key.removeprefix(self._prefix): each for each in self._client.range(self._prefix)}
         for name, entry in self.schedule.items():
-            if name not in stored or not self._restore(entry, stored[name]):
-                self._record(entry)
+            is_record_current = name in records and self._restore_last_run(entry, records[name])
+            if not is_record_current:
+                # Even a task that has never run is stored, or each failover would restart its interval.
+                self._record_last_run(entry)
 
         # Mark the records of tasks that have left the schedule, so that their missed runs are not made up later.
-        for name, each in stored.items():
-            if name not in self.schedule and not self._shares_prefix and _is_record_of(name, each):
-                self._write(name, {**each.json(), "removed_s": self.app.now().timestamp()})
-        self._heap = None  # Celery sorts the entries again
+        for name, record in records.items():
+            if (
+                name not in self.schedule
+                and not self._may_share_prefix_with_other_apps
+                and _is_record_of(name, record)
+            ):
+                self._write_record(name, {**record.json(), "removed_s": self.app.now().timestamp()})
 
-    def _restore(self, entry: Any, stored: values.Entry) -> bool:
-        """Set an entry's last run time from its stored record. Returns False if the record must be rewritten."""
-        now = entry.default_now()  # a crontab reads the hour in its zone; `nowfun` may choose another than the app's
+        # This makes Celery sort the entries by their new times.
+        self._heap = None
+
+    def _restore_last_run(self, entry: Any, stored: values.Entry) -> bool:
+        """Set a schedule entry's last run from its stored record, or to now if the record is unusable.
+
+        Returns False if the record must be rewritten. A record has `removed_s` if its task once left the schedule.
+        """
+        # A crontab is evaluated in the zone of the entry's own clock, which may differ from the app's.
+        now = entry.default_now()
         entry.last_run_at = now
         entry.total_run_count = 0
         try:
             record = stored.json()
-            last = datetime.fromisoformat(record["last_run_at"])
-            count = int(record["total_run_count"])
+            stored_last_run = datetime.fromisoformat(record["last_run_at"])
+            run_count = int(record["total_run_count"])
             was_added_back = "removed_s" in record and record["removed_s"] < self._started_s
         except (KeyError, TypeError, ValueError) as error:
             log.error("key %s holds no valid last run time (%r); resetting it", stored.key, error)
             return False
 
-        local = last.astimezone(now.tzinfo) if now.tzinfo else last
-        # A record of 0.1.4 shows its zone only by the offset.
-        is_same_zone = record["zone"] == self._zone() if "zone" in record else local.utcoffset() == last.utcoffset()
+        last_run = stored_last_run.astimezone(now.tzinfo) if now.tzinfo else stored_last_run
+        if "zone" in record:
+            is_same_zone = record["zone"] == self._zone()
+        else:
+            # Release 0.1.4 stored no zone, so only the UTC offsets can be compared.
+            is_same_zone = last_run.utcoffset() == stored_last_run.utcoffset()
         if not is_same_zone:
             log.warning("the time zone has changed, so the last run time stored in %s is reset", stored.key)
             return False
 
-        if was_added_back:  # the runs before this process started are not made up for
-            local = datetime.fromtimestamp(max(last.timestamp(), self._started_s), now.tzinfo)
-            count = 0
+        if was_added_back:
+            # The runs that the task missed before this process started must not be made up.
+            last_run = datetime.fromtimestamp(max(stored_last_run.timestamp(), self._started_s), now.tzinfo)
+            run_count = 0
 
-        entry.last_run_at = local
-        entry.total_run_count = count
-        self._future_runs.note(local)
+        entry.last_run_at = last_run
+        entry.total_run_count = run_count
+        self._future_runs.note(last_run)
         return "removed_s" not in record and record.get("schedule") == repr(entry.schedule)
 
     def _zone(self) -> list[object]:
         return [str(self.app.conf.timezone or "UTC"), bool(self.app.conf.enable_utc)]
 
-    def _record(self, entry: Any) -> bool:
+    def _record_last_run(self, entry: Any) -> bool:
         self._future_runs.note(entry.last_run_at)
-        return self._write(entry.name, self._describe(entry))
+        return self._write_record(entry.name, self._describe(entry))
 
     def _describe(self, entry: Any) -> dict[str, Any]:
         return {
@@ -247,7 +267,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             "zone": self._zone(),
         }
 
-    def _write(self, name: str, record: dict[str, Any]) -> bool:
+    def _write_record(self, name: str, record: dict[str, Any]) -> bool:
         """Store the schedule record of the task `name`, provided that this scheduler is still the elected leader.
 
         Returns True if the record was stored, and False if the store or a proxy rejects only this record.
@@ -257,14 +277,17 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             if not self._leadership.write([put(self._prefix + name, json=record)]):
                 raise _CannotLead("this scheduler may have lost leadership to another host")
         except (Forbidden, Unauthorized):
+            # These subclasses of InvalidRequest affect all tasks.
             raise
         except (InvalidRequest, QuotaExceeded) as error:
             if isinstance(error, QuotaExceeded) and self._client.get(self._prefix + name) is not None:
-                raise  # a known task's run waits for free quota
+                # A task that already has a record keeps its run, which is retried once the quota has room.
+                raise
             log.error("the store refuses to record the run of the task %.200r, so it is not sent: %s", name, error)
             return False
         except OutcomeUnknown as error:
-            if error.retryable or error.code != "foreign_answer":  # otherwise a proxy may fail only this record
+            is_permanent_proxy_error = error.code == "foreign_answer" and not error.retryable
+            if not is_permanent_proxy_error:
                 raise
             log.error("a proxy error prevents recording the task %.200r, so it is not sent: %s", name, error)
             return False

@@ -23,18 +23,23 @@ class FutureRuns:
     def __init__(self, next_step: str) -> None:
         """`next_step` completes the remedy, after the job's key was deleted."""
         self._next_step = next_step
-        self._newest_s = 0.0
+        self._newest_run_s = 0.0
 
     def note(self, last_run: datetime) -> None:
-        self._newest_s = max(self._newest_s, last_run.timestamp())
+        self._newest_run_s = max(self._newest_run_s, last_run.timestamp())
 
     def warn(self, now_s: float, last_runs: Iterable[tuple[str, datetime]]) -> None:
-        """Warn once of each future run. `last_runs` yields each job's key and last run, and should be lazy."""
-        if self._newest_s <= now_s + SKEW_S:
+        """Warn of each job whose last run is dated in the future, by more than the tolerated clock skew.
+
+        `last_runs` yields each job's key and last run. It is read only if `note` has seen such a date.
+        """
+        latest_plausible_s = now_s + SKEW_S
+        if self._newest_run_s <= latest_plausible_s:
             return
-        self._newest_s = 0.0
+        # This keeps the warnings from repeating until `note` sees a future date again.
+        self._newest_run_s = 0.0
         for key, last_run in last_runs:
-            if last_run.timestamp() > now_s + SKEW_S:
+            if last_run.timestamp() > latest_plausible_s:
                 log.warning(
                     "the last run of %r is dated %s, in the future, so the job may not run until then. Check the "
                     "clocks of all hosts. If this host's is right, run `raftkv delete %s` and %s",

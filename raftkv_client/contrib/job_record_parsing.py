@@ -36,26 +36,37 @@ def read_next_run_s(value: bytes) -> float:
 
 
 def read_summary(value: bytes) -> Summary | None:
-    """Parse a scheduler's job record. Returns None for other values, and for removed tasks."""
+    """Parse a scheduler's job record. Returns None for other or malformed values, and for removed tasks."""
     try:
         if _PICKLED_JOB.match(value):
-            record = json.loads(value.rpartition(b"\n")[2]) if value.endswith(b"}") else {}
-            next_s = read_next_run_s(value)
-            due = None if next_s == math.inf else datetime.fromtimestamp(next_s, timezone.utc)
-            return Summary(
-                "apscheduler", record.get("schedule"), _time(record.get("last_run_at")), due, paused=not due
-            )
-
+            return _read_apscheduler_summary(value)
         if value.startswith(b'{"last_run_at"'):
-            record = json.loads(value)
-            if "removed_s" in record:
-                return None
-            last = _time(record["last_run_at"]) if record["total_run_count"] else None
-            return Summary("celery", record.get("schedule"), last, _time(record.get("next_run_at")))
+            return _read_celery_summary(value)
     except (KeyError, TypeError, ValueError, OverflowError, OSError):
         return None
-
     return None
+
+
+def _read_apscheduler_summary(value: bytes) -> Summary:
+    """Parse APScheduler's record: the next run time, the pickled job and, after release 0.1.4, a line of JSON."""
+    has_json_line = value.endswith(b"}")
+    record = json.loads(value.rpartition(b"\n")[2]) if has_json_line else {}
+    next_run_s = read_next_run_s(value)
+    is_paused = next_run_s == math.inf
+    next_run = None if is_paused else datetime.fromtimestamp(next_run_s, timezone.utc)
+    return Summary(
+        "apscheduler", record.get("schedule"), _time(record.get("last_run_at")), next_run, paused=is_paused
+    )
+
+
+def _read_celery_summary(value: bytes) -> Summary | None:
+    """Parse Celery beat's JSON record. Returns None if the task was removed from the schedule."""
+    record = json.loads(value)
+    if "removed_s" in record:
+        return None
+    # Before a task's first run, `last_run_at` is only the time from which its schedule counts.
+    last_run = _time(record["last_run_at"]) if record["total_run_count"] else None
+    return Summary("celery", record.get("schedule"), last_run, _time(record.get("next_run_at")))
 
 
 def read_election(key: str, value: bytes) -> str:
@@ -64,7 +75,8 @@ def read_election(key: str, value: bytes) -> str:
     head = _PICKLED_JOB.match(value)
     if head:
         texts = (text for _op, text, _at in pickletools.genops(value[head.end(1) + 1 :]) if isinstance(text, str))
-        with suppress(ValueError):  # a damaged job is listed too
+        # A job with a corrupt pickle must be listed too.
+        with suppress(ValueError):
             # `in` consumes the pickle's strings up to "id", so the next one is the job's id.
             name = next(texts, None) if "id" in texts else None
     else:

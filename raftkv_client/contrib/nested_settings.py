@@ -41,49 +41,55 @@ class TypedDocument:
     def __init__(self, prefix: str, texts: Mapping[str, str], config: SettingsConfigDict) -> None:
         self._prefix = prefix
         self._config = config
-        self._fold = str if config.get("case_sensitive") else str.lower
+        self._fold_case = str if config.get("case_sensitive") else str.lower
         self._texts: dict[str, str] = {}
-        for path, text in sorted(texts.items(), key=lambda item: self._fold(item[0])):
+        for path, text in sorted(texts.items(), key=lambda item: self._fold_case(item[0])):
             if text.strip() != '""' or not config.get("env_ignore_empty"):
                 self._texts[path] = text
 
     def unused(self, fields: Mapping[str, Any]) -> Iterator[str]:
         """Yield the keys that match no settings field. `fields` maps paths to types. Values need not be JSON."""
         for key in self._texts:
-            if not any(self._takes(_below(path, key), fields[path]) for path in fields if self._is_in(path, key)):
+            if not any(
+                self._accepts_path(_segments_below(path, key), fields[path])
+                for path in fields
+                if self._is_at_or_below(path, key)
+            ):
                 yield key
 
-    def _is_in(self, path: str, key: str) -> bool:
-        return f"{self._fold(key)}/".startswith(f"{path}/")
+    def _is_at_or_below(self, path: str, key: str) -> bool:
+        return f"{self._fold_case(key)}/".startswith(f"{path}/")
 
-    def _takes(self, names: list[str], annotation: Any) -> bool:
+    def _accepts_path(self, names: list[str], annotation: Any) -> bool:
         """Return whether a value of this type may have a member at the path `names`."""
         if not names:
             return True
         kinds = list(_alternatives(annotation))
         name, inner = self._find_member(names[0], kinds)
-        return any(_may_have(kind, name) for kind in kinds) and self._takes(names[1:], inner)
+        return any(_may_have(kind, name) for kind in kinds) and self._accepts_path(names[1:], inner)
 
     def paths(self) -> Iterator[str]:
         """Yield the path of each key and each folder; in lower case, unless the settings are case-sensitive."""
         for path in self._texts:
-            yield from accumulate(self._fold(path).split("/"), "{}/{}".format)
+            yield from accumulate(self._fold_case(path).split("/"), "{}/{}".format)
 
     def read(self, path: str, annotation: Any) -> Any:
-        """Return the value at `path`, one of `paths`, including the keys below it, for a field of type `annotation`.
+        """Assemble the value for a settings field of type `annotation` from the keys at and below `path`.
 
-        Raises SettingsError if a key that the field uses does not hold JSON.
+        Each key holds JSON, and its further path segments become nested dicts. Raises SettingsError for invalid JSON.
         """
-        found: Any = {}
+        value: Any = {}
         for key, text in self._texts.items():
-            if not self._is_in(path, key):
+            if not self._is_at_or_below(path, key):
                 continue
+            segments = _segments_below(path, key)
             try:
-                found = self._insert(found, _below(path, key), text, annotation)
+                value = self._insert(value, segments, text, annotation)
             except json.JSONDecodeError as error:
-                if self._takes(_below(path, key), annotation):
+                # A key for which the field's type has no member may hold anything.
+                if self._accepts_path(segments, annotation):
                     raise SettingsError(f"{self._prefix}{key} is not JSON ({error}); text needs quotes") from None
-        return found
+        return value
 
     def _insert(self, into: Any, names: list[str], text: str, annotation: Any) -> Any:
         """Return `into` with the parsed `text` set at the path `names`, creating nested dicts as needed."""
@@ -96,34 +102,47 @@ class TypedDocument:
         return table
 
     def _parse(self, text: str, kinds: list[Any]) -> Any:
-        """Parse a stored JSON value for a field that accepts the types `kinds`.
-
-        A string may be decoded further, to a container or an enum member. A field that takes only text gets other
-        values as they are stored.
-        """
+        """Parse the stored JSON `text` for a settings field that accepts the types `kinds`."""
         value = json.loads(text)
         if isinstance(value, str):
-            if all(map(_is_container, kinds)) and self._config.get("enable_decoding", True):
-                with suppress(ValueError):  # JSON inside text, as a `.env` file has it
-                    inner = json.loads(value)
-                    if isinstance(inner, list | dict):
-                        return inner
-            enums = [kind for kind in kinds if isinstance(kind, EnumMeta) and value in kind.__members__]
-            return enums[0][value] if enums and self._config.get("env_parse_enums") else value
+            return self._decode_string(value, kinds)
 
-        takes_only_text = all(map(_is_text, kinds)) or (_Undecoded in kinds and not isinstance(value, list | dict))
-        return text if takes_only_text and value is not None else value
+        # A text field would reject or round a parsed number, so it gets the stored text. So does a `NoDecode` field.
+        wants_text = all(map(_is_text_type, kinds)) or (_Undecoded in kinds and not isinstance(value, list | dict))
+        return text if wants_text and value is not None else value
+
+    def _decode_string(self, value: str, kinds: list[Any]) -> Any:
+        """Convert a string to a container or enum member, if the field's types `kinds` and the settings allow it."""
+        if all(map(_is_container_type, kinds)) and self._config.get("enable_decoding", True):
+            # A value imported from a `.env` file has its list or dict as JSON inside the string.
+            with suppress(ValueError):
+                container = json.loads(value)
+                if isinstance(container, list | dict):
+                    return container
+
+        matching_enums = [kind for kind in kinds if isinstance(kind, EnumMeta) and value in kind.__members__]
+        if matching_enums and self._config.get("env_parse_enums"):
+            return matching_enums[0][value]
+        return value
 
     def _find_member(self, name: str, kinds: list[Any]) -> tuple[str, Any]:
-        """Resolve a path segment to a model field or a dict key. Returns its canonical name and its value type."""
-        fields = {field: inner for kind in kinds for field, inner in _fields(kind)}
-        for field in (name, *fields):
-            if field in fields and self._fold(field) == self._fold(name):
-                return field, fields[field]
+        """Resolve the path segment `name` within a value that has one of the types `kinds`.
+
+        Returns a model field's own spelling and type, or else `name` and a mapping's value type, or else `Any`.
+        """
+        field_types = {field: field_type for kind in kinds for field, field_type in _fields(kind)}
+        if name in field_types:
+            return name, field_types[name]
+        for field, field_type in field_types.items():
+            if self._fold_case(field) == self._fold_case(name):
+                return field, field_type
+
         for kind in kinds:
             origin = get_origin(kind)
-            if isinstance(origin, type) and issubclass(origin, Mapping) and get_args(kind)[1:]:
-                return name, get_args(kind)[1]
+            is_mapping = isinstance(origin, type) and issubclass(origin, Mapping)
+            if is_mapping and len(get_args(kind)) > 1:
+                value_type = get_args(kind)[1]
+                return name, value_type
         return name, Any
 
 
@@ -135,12 +154,12 @@ def input_type(field: FieldInfo) -> Any:
     markers = [*field.metadata, *map(type, field.metadata)]
     if Json in markers or field.annotation is Json:
         return str
-    if NoDecode in markers and not all(map(_is_text, _alternatives(field.annotation))):
+    if NoDecode in markers and not all(map(_is_text_type, _alternatives(field.annotation))):
         return _Undecoded
     return field.annotation
 
 
-def _is_text(kind: Any) -> bool:
+def _is_text_type(kind: Any) -> bool:
     if isinstance(kind, EnumMeta):
         return all(isinstance(value, str) for value in kind._value2member_map_)
     if get_origin(kind) is Literal:
@@ -148,14 +167,14 @@ def _is_text(kind: Any) -> bool:
     return (get_origin(kind) or kind) in _TEXTS
 
 
-def _is_container(kind: Any) -> bool:
+def _is_container_type(kind: Any) -> bool:
     kind = get_origin(kind) or kind
     if not isinstance(kind, type) or issubclass(kind, str | bytes):
         return False
     return issubclass(kind, Collection | BaseModel) or is_dataclass(kind)
 
 
-def _below(path: str, key: str) -> list[str]:
+def _segments_below(path: str, key: str) -> list[str]:
     return key.split("/")[path.count("/") + 1 :]
 
 
@@ -182,12 +201,25 @@ def _alternatives(annotation: Any) -> Iterator[Any]:
 
 
 def _fields(kind: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the aliases and names of the fields of a model, dataclass or typed dictionary, with their types."""
-    fields = getattr(kind, "model_fields", None) or getattr(kind, "__pydantic_fields__", {})
-    for name, field in fields.items():
-        alias = field.validation_alias or name
-        for choice in (*(alias.choices if isinstance(alias, AliasChoices) else [alias]), name):
-            yield (str(choice.path[0]), Any) if isinstance(choice, AliasPath) else (choice, input_type(field))
-    if not fields:
-        for base in reversed(getattr(kind, "__mro__", ())):
-            yield from getattr(base, "__annotations__", {}).items()
+    """Yield each name under which a model, dataclass or typed dictionary accepts a field, with the field's type."""
+    pydantic_fields = getattr(kind, "model_fields", None) or getattr(kind, "__pydantic_fields__", {})
+    if pydantic_fields:
+        for name, field in pydantic_fields.items():
+            yield from _input_names(name, field)
+        return
+
+    # Base classes come first, so that a subclass's annotation overrides theirs in the caller's dict.
+    for base in reversed(getattr(kind, "__mro__", ())):
+        yield from getattr(base, "__annotations__", {}).items()
+
+
+def _input_names(name: str, field: FieldInfo) -> Iterator[tuple[str, Any]]:
+    """Yield the validation aliases and the name of a pydantic field, each with the type of the value under it."""
+    alias = field.validation_alias or name
+    aliases = alias.choices if isinstance(alias, AliasChoices) else [alias]
+    for choice in (*aliases, name):
+        if isinstance(choice, AliasPath):
+            # The path's first segment holds a container around the field, whose type is unknown.
+            yield str(choice.path[0]), Any
+        else:
+            yield choice, input_type(field)

@@ -76,21 +76,25 @@ class SettingsSource(EnvSettingsSource):
 
     def __call__(self) -> dict[str, Any]:
         """Return the values for the settings' fields, and warn once of stored keys that match no field."""
-        fields = {
-            path: Any if isinstance(field.validation_alias, AliasPath) else field.annotation
-            for name, field in self.settings_cls.model_fields.items()
-            for _key, path, _is_complex in self._extract_field_info(field, name)
-        }
-        unused = tuple(self._document.unused(fields))
-        if unused:
-            _warn_once(self.settings_cls.__name__, self._prefix, unused)
+        unused_keys = tuple(self._document.unused(self._field_types_by_path()))
+        if unused_keys:
+            _warn_once(self.settings_cls.__name__, self._prefix, unused_keys)
 
         try:
             return super().__call__()
         except SettingsError as error:
-            if isinstance(error.__cause__, SettingsError):  # ours, which names the key
+            # pydantic-settings wraps this source's own error, which is more useful because it identifies the key.
+            if isinstance(error.__cause__, SettingsError):
                 raise error.__cause__ from None
             raise
+
+    def _field_types_by_path(self) -> dict[str, Any]:
+        """Map each name or alias of a settings field to its type; `Any` if the field is only a part of that value."""
+        return {
+            path: Any if isinstance(field.validation_alias, AliasPath) else field.annotation
+            for name, field in self.settings_cls.model_fields.items()
+            for _key, path, _is_complex in self._extract_field_info(field, name)
+        }
 
     def _load_env_vars(self) -> Mapping[str, str | None]:
         """Read the keys, which stand in for the environment variables of the base class."""
@@ -116,11 +120,13 @@ class SettingsSource(EnvSettingsSource):
 
 def _hide_values_in_errors(model: type[BaseSettings]) -> None:
     """Enable `hide_input_in_errors` on the model, since validation errors would otherwise reveal other settings."""
-    with _REBUILDING:  # meanwhile the model has no validator
+    # During a rebuild the model has no validator, so other threads must wait.
+    with _REBUILDING:
         if "hide_input_in_errors" not in model.model_config:
             model.model_config["hide_input_in_errors"] = True
             previous_parts = {name: part for name, part in vars(model).items() if name.startswith("__pydantic_")}
-            if not model.model_rebuild(force=True, raise_errors=False):  # it names types that only its author sees
+            # The rebuild fails if the model refers to types that are visible only where it was defined.
+            if not model.model_rebuild(force=True, raise_errors=False):
                 for name, part in previous_parts.items():
                     setattr(model, name, part)
                 log.warning("validation errors of %s may leak data; set `hide_input_in_errors=True`", model.__name__)
@@ -182,7 +188,8 @@ class LiveSettings(Generic[S]):
     @property
     def current(self) -> S:
         """The last valid settings. Reading this sends no request; keep the result for fields that belong together."""
-        self.view.snapshot()  # restarts the view after a fork
+        # This restarts the view's updates after a fork.
+        self.view.snapshot()
         assert self._built is not None
         settings: S = self._built.settings
         return settings
@@ -226,8 +233,9 @@ class LiveSettings(Generic[S]):
         return settings
 
     def _read(self, client: Client | None, prefix: str) -> Mapping[str, bytes]:
-        """Return the keys for the build that is in progress. The first call starts the view."""
-        operations = getattr(client, "_operations", None)  # a mock may have none
+        """Return the keys of `prefix` for the settings that are being built. The first call starts watching them."""
+        # A mocked client may lack this attribute.
+        operations = getattr(client, "_operations", None)
         full_prefix = operations.namespace.prefix + prefix if operations else prefix
         if self._view is None:
             self._view = (client or Client()).view(prefix, decode=bytes)
@@ -236,6 +244,7 @@ class LiveSettings(Generic[S]):
 
         if full_prefix != self._prefix:
             raise TypeError(f"live settings follow one prefix, not both {self._prefix!r} and {full_prefix!r}")
+        # Each build starts without a snapshot, and all its reads then share one, so that they see the same revision.
         if self._snapshot is None:
             self._snapshot = self._view.snapshot()
         return self._snapshot
