@@ -26,23 +26,38 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
     `more` holds additional findings from the caller. With `needs_all`, a check that could not run is a warning.
     """
     findings = [*more]
-    if survey.is_outsider and not survey.leader:  # its view of the cluster is unreliable, so report only on itself
-        own_findings = [each for each in survey.own["findings"] if not each.get("member")]
-        findings[:0] = node_findings.findings(
-            survey._replace(statuses={survey.asked: {"findings": own_findings}}), ()
-        )
+    if survey.is_outsider and not survey.leader:
+        # The queried node was removed or has a wrong address, so what it knows of other members is unreliable.
+        findings = [*_findings_about_queried_node(survey), *findings]
     elif survey.statuses:
         survey = cluster_checks.without_settled_alarms(add_findings(survey))
-        check_findings = [
-            each for part in (cluster_checks, node_checks, config_drift) for each in part.findings(survey)
-        ]
-        findings[:0] = [*check_findings, *node_findings.findings(survey, check_findings)]
+        findings = [*_run_checks(survey), *findings]
 
     if needs_all:
         findings = [each._replace(severity="warning") if each.check == "not_checked" else each for each in findings]
-    check_order = list(dict.fromkeys(finding.check for finding in findings))
-    findings.sort(key=lambda finding: (SEVERITIES.index(finding.severity), check_order.index(finding.check)))
+    return _build_report(survey, _sort_by_severity(findings))
 
+
+def _findings_about_queried_node(survey: Survey) -> Iterable[Finding]:
+    """Return the findings in the queried node's own status that are not about a specific member."""
+    own_findings = [each for each in survey.own["findings"] if not each.get("member")]
+    return node_findings.findings(survey._replace(statuses={survey.asked: {"findings": own_findings}}), ())
+
+
+def _run_checks(survey: Survey) -> list[Finding]:
+    """Return the findings of all checks, followed by those that the nodes report themselves."""
+    check_findings = [each for part in (cluster_checks, node_checks, config_drift) for each in part.findings(survey)]
+    return [*check_findings, *node_findings.findings(survey, check_findings)]
+
+
+def _sort_by_severity(findings: list[Finding]) -> list[Finding]:
+    """Return the findings with the most severe first. Within a severity, those of one check stay together."""
+    check_order = list(dict.fromkeys(finding.check for finding in findings))
+    return sorted(findings, key=lambda each: (SEVERITIES.index(each.severity), check_order.index(each.check)))
+
+
+def _build_report(survey: Survey, findings: list[Finding]) -> dict[str, Any]:
+    """Return the response body of `/v1/cluster`. `findings` must have the most severe first."""
     own = survey.own
     newest = max(survey.statuses.values(), key=lambda each: each.get("revision", 0), default={})
     return {
@@ -70,7 +85,8 @@ def _member(member: Member, survey: Survey) -> dict[str, Any]:
         "address": member["address"],
         "role": member["role"] or status.get("role"),
         "reachable": member["reachable"],
-        "lag": 0 if member["role"] == "leader" else member["lag"],  # its own disk may trail its log
+        # The leader's disk may trail its own log, which does not count as lag.
+        "lag": 0 if member["role"] == "leader" else member["lag"],
         "copy": copy_to(survey, member["node_id"]),
         "answered": bool(status),
         "ready": status.get("ready"),

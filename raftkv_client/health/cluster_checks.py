@@ -17,6 +17,7 @@ BEHIND_S_MAX: Final = 60.0
 """Both thresholds match the alert `RaftkvMemberLags`."""
 CLOCK_SKEW_S_MAX: Final = 5.0
 NEWEST_FORMAT: Final = 10
+_FIRST_FORMAT_WITH_TIMES: Final = 5
 
 
 def findings(survey: Survey) -> Iterator[Finding]:
@@ -28,42 +29,43 @@ def findings(survey: Survey) -> Iterator[Finding]:
 
 
 def _quorum(survey: Survey) -> Iterator[Finding]:
-    """Report that the queried member reaches no majority, or knows no leader."""
-    voters = survey.voters
-    away = survey.away
-    up = len(voters) - len(away)
-    needed = len(voters) // 2 + 1
-    if voters and up < needed:
-        reported = (each for status in survey.answers.values() for each in status["findings"])
-        if any((each["check"], each["severity"]) == ("rolled_back", "critical") for each in reported):
-            remedy = "Start the members that are not refused. A refused member has lost acknowledged writes"
-        elif any(each in _other_nodes(survey) or _has_other_directory(survey, each) for each in away):
-            remedy = "Follow the warnings below: a node with other data, which may be newer, answered for a member"
-        else:
-            remedy = f"Start {listed(away)}, or repair the network. Nothing acknowledged is lost"
-
-        noun = "members"
-        last_resort = "stop a surviving node and run `raftkv recover` there"
-        if survey.observers:
-            noun = "voters"
-            last_resort = f"run `raftkv deploy FOLDER --take-over ZONE`; or without a folder, {last_resort}"
-
-        yield Finding(
-            "quorum",
-            "critical",
-            None,
-            f"{survey.asked} reaches {up} of {len(voters)} {noun}, and a majority is {needed}: writes and default "
-            "reads fail",
-            f"{remedy}. Only if a majority never returns, {last_resort}",
+    """Report that the queried member reaches no majority of the voters, or knows no leader."""
+    voter_count = len(survey.voters)
+    reachable_count = voter_count - len(survey.away)
+    majority = voter_count // 2 + 1
+    if voter_count and reachable_count < majority:
+        noun = "voters" if survey.observers else "members"
+        summary = (
+            f"{survey.asked} reaches {reachable_count} of {voter_count} {noun}, and a majority is {majority}: "
+            "writes and default reads fail"
         )
+        yield Finding("quorum", "critical", None, summary, _lost_quorum_remedy(survey))
     elif not survey.leader:
-        yield Finding(
-            "quorum",
-            "critical",
-            None,
-            f"{survey.asked} knows no leader: writes and default reads fail",
-            "An election takes a few seconds. If this persists, the nodes' logs say why",
-        )
+        summary = f"{survey.asked} knows no leader: writes and default reads fail"
+        remedy = "An election takes a few seconds. If this persists, the nodes' logs say why"
+        yield Finding("quorum", "critical", None, summary, remedy)
+
+
+def _lost_quorum_remedy(survey: Survey) -> str:
+    """Return the advice for a cluster without a majority. It promises that no data is lost only if that is safe."""
+    unreachable_voters = survey.away
+    reported = (each for status in survey.answers.values() for each in status["findings"])
+    has_rolled_back_member = any(
+        (each["check"], each["severity"]) == ("rolled_back", "critical") for each in reported
+    )
+    if has_rolled_back_member:
+        remedy = "Start the members that are not refused. A refused member has lost acknowledged writes"
+    elif any(
+        each in _other_node_findings(survey) or _has_other_directory(survey, each) for each in unreachable_voters
+    ):
+        remedy = "Follow the warnings below: a node with other data, which may be newer, answered for a member"
+    else:
+        remedy = f"Start {listed(unreachable_voters)}, or repair the network. Nothing acknowledged is lost"
+
+    last_resort = "stop a surviving node and run `raftkv recover` there"
+    if survey.observers:
+        last_resort = f"run `raftkv deploy FOLDER --take-over ZONE`; or without a folder, {last_resort}"
+    return f"{remedy}. Only if a majority never returns, {last_resort}"
 
 
 def _zones(survey: Survey) -> Iterator[Finding]:
@@ -93,28 +95,30 @@ def _clocks(survey: Survey) -> Iterator[Finding]:
 
 def _spare_members(survey: Survey) -> Iterator[Finding]:
     """Report a cluster that survives no further failure, or has a useless even number of voters."""
-    count = len(survey.voters)
-    away = survey.away
-    spare = (count - 1) // 2 - len(away)
-    add = "raftkv members add NEW_ID HOST:PORT"
-    if away and spare == 0:
-        summary = f"{count - len(away)} of {count} members are up: one more failure stops the cluster"
-        yield Finding("spare_members", "warning", None, summary, f"Restart no other node until {away[0]} is back")
-    elif count == 1 and survey.observers:
+    voter_count = len(survey.voters)
+    unreachable_voters = survey.away
+    tolerated_failures = (voter_count - 1) // 2
+    if unreachable_voters and len(unreachable_voters) == tolerated_failures:
+        up_count = voter_count - len(unreachable_voters)
+        summary = f"{up_count} of {voter_count} members are up: one more failure stops the cluster"
+        remedy = f"Restart no other node until {unreachable_voters[0]} is back"
+        yield Finding("spare_members", "warning", None, summary, remedy)
+    elif voter_count == 1 and survey.observers:
         summary = "there is only one voter: if it fails, writes stop; if its disk is lost, so are the latest"
         yield Finding("spare_members", "note", None, summary, "Run three voters; an observer can be promoted")
-    elif count == 1:
+    elif voter_count == 1:
         summary = "there is only one member: if it fails, the store is down; if its disk is lost, so is the data"
         yield Finding("spare_members", "note", None, summary, "Make backups, or run three members")
-    elif count == 2:
+    elif voter_count == 2:
         summary = "there are two members: a failure of either stops the cluster"
-        yield Finding("spare_members", "warning", None, summary, "Add a third member", add)
-    elif count and count % 2 == 0:
-        summary = f"{count} members survive no more failures than {count - 1}"
+        command = "raftkv members add NEW_ID HOST:PORT"
+        yield Finding("spare_members", "warning", None, summary, "Add a third member", command)
+    elif voter_count and voter_count % 2 == 0:
+        summary = f"{voter_count} members survive no more failures than {voter_count - 1}"
         yield Finding("spare_members", "note", None, summary, "Add or remove one member")
 
 
-def _other_nodes(survey: Survey) -> dict[str, Mapping[str, str]]:
+def _other_node_findings(survey: Survey) -> dict[str, Mapping[str, str]]:
     """Return, by member id, the findings that a different node is using that member's address or id."""
     told = (each for status in survey.answers.values() for each in status["findings"])
     return {each["member"]: each for each in told if each["check"] == "other_node"}
@@ -127,18 +131,20 @@ def _has_other_directory(survey: Survey, node_id: str) -> bool:
 
 
 def _absent_voter(survey: Survey, node_id: str, address: str) -> Finding:
-    """Return the warning about a voter that cannot be reached."""
-    other = _other_nodes(survey).get(node_id)
-    if survey.statuses.get(node_id):
+    """Return the warning about a voter that cannot be reached, with the most specific known cause."""
+    # Such a finding reports that a different node is using this member's address or id.
+    conflict = _other_node_findings(survey).get(node_id)
+    has_sent_status = bool(survey.statuses.get(node_id))
+    if has_sent_status:
         summary = f"{node_id} runs, but {survey.leader or survey.asked} cannot reach it at {address}"
         remedy = "Check the network between the members, and their secrets and certificates; its log says more"
-        if other is not None:
+        if conflict is not None:
             remedy = "Another finding names the cause"
         return Finding("member_away", "warning", node_id, summary, remedy)
 
-    if other:
-        summary = f"{node_id} is unavailable: {other['summary']}"
-        return Finding("member_away", "warning", node_id, summary, other["remedy"], other["command"])
+    if conflict:
+        summary = f"{node_id} is unavailable: {conflict['summary']}"
+        return Finding("member_away", "warning", node_id, summary, conflict["remedy"], conflict["command"])
 
     if _has_other_directory(survey, node_id):
         summary = f"{node_id} is unavailable: it last answered {survey.asked} with another data directory"
@@ -152,13 +158,14 @@ def _absent_voter(survey: Survey, node_id: str, address: str) -> Finding:
     remedy = "Start it, or check its machine, the network and cluster.members"
     command = ""
     if survey.leader:
+        # A member can be replaced only while the cluster has a leader.
         remedy += ". If its disk is lost, start a new node and replace it (node.auto_join does that itself)"
         command = f"raftkv members replace {node_id} NEW_ID"
     return Finding("member_away", "warning", node_id, summary, remedy, command)
 
 
 def _absent_observer(survey: Survey, node_id: str, address: str) -> Finding:
-    other = _other_nodes(survey).get(node_id)
+    other = _other_node_findings(survey).get(node_id)
     if other:
         summary = f"the observer {node_id} is unavailable: {other['summary']}"
         return Finding("observer_away", "warning", node_id, summary, other["remedy"], other["command"])
@@ -184,11 +191,16 @@ def _is_reported_impaired(survey: Survey, node_id: str) -> bool:
 
 
 def _absences(survey: Survey) -> Iterator[Finding]:
-    """Report each member that is joining, unreachable or silent, with the most specific known cause."""
+    """Report each member that is still joining, is unreachable, or is connected but sent no status.
+
+    `survey.asked` is the node that collected the statuses, and `survey.away` lists the unreachable voters.
+    """
     for member in survey.members:
         node_id = member["node_id"]
         address = member["address"]
+        lacks_status = node_id not in survey.statuses
         if member["role"] == "learner":
+            # `reachable` is None if the consensus engine cannot tell.
             state = "does not answer" if member["reachable"] is False else "is not a member yet"
             remedy = (
                 "Wait until it has caught up, and check that it runs. Unless it is removed, it then gets its role"
@@ -198,10 +210,10 @@ def _absences(survey: Survey) -> Iterator[Finding]:
             yield _absent_observer(survey, node_id, address)
         elif node_id in survey.away:
             yield _absent_voter(survey, node_id, address)
-        elif node_id not in survey.statuses and _is_reported_impaired(survey, node_id):
+        elif lacks_status and _is_reported_impaired(survey, node_id):
             summary = f"{node_id} is connected, but {survey.asked} has only its health report, and no status"
             yield Finding("member_away", "warning", node_id, summary, "Another finding names the cause")
-        elif survey.has_asked_all and node_id not in survey.statuses:
+        elif lacks_status and survey.has_asked_all:
             summary = f"{node_id} is connected, but its node did not answer {survey.asked} in time"
             remedy = (
                 "Its process may hang or its machine be overloaded; read its log, and restart it if this persists. "
@@ -211,54 +223,38 @@ def _absences(survey: Survey) -> Iterator[Finding]:
 
 
 def _lag(survey: Survey) -> Iterator[Finding]:
-    """Warn about reachable members that lag far behind. Skipped without a leader, when lag is expected."""
+    """Warn about members that lag far behind the leader, in log entries or in time."""
+    if not survey.leader:
+        # Without a leader, no member can catch up.
+        return
+
     remedy = "That is normal for a while after a pause. If it persists, its disk or network is too slow"
-    for member in survey.members if survey.leader else ():
+    for member in survey.members:
         node_id = member["node_id"]
         if node_id in survey.unreachable or member["role"] == "learner":
+            # Another check reports unreachable and joining members.
             continue
         status = survey.statuses.get(node_id, {})
-        entries = max(member["lag"] or 0, status.get("lag", 0))
+        lag_seen_by_leader = member["lag"] or 0
+        lag_seen_by_member = status.get("lag", 0)
+        entries_behind = max(lag_seen_by_leader, lag_seen_by_member)
         behind_s = status.get("behind_s") or 0
-        if entries > LAG_ENTRIES_MAX:
-            yield Finding("lag", "warning", node_id, f"{node_id} is {entries:,} log entries behind", remedy)
+        if entries_behind > LAG_ENTRIES_MAX:
+            yield Finding("lag", "warning", node_id, f"{node_id} is {entries_behind:,} log entries behind", remedy)
         elif behind_s > BEHIND_S_MAX:
             yield Finding("lag", "warning", node_id, f"{node_id} is {behind_s:,.0f} s behind", remedy)
 
 
 def _digests(survey: Survey) -> Iterator[Finding]:
-    """Report members whose state digest differs from the majority's at the same applied index.
+    """Report the first mismatch between the digests (checksums) of the members' data.
 
-    Releases up to 0.1.5 compare digests only at every 1,024th entry, which an idle cluster never reaches. Its members
-    are at the same index, though, so their current digests can be compared here.
+    A mismatch is a summary and the member at fault, which is "" if no single member can be blamed.
     """
     reported = (each for status in survey.answers.values() for each in status["findings"])
-    mismatches = [(each["summary"], each["member"]) for each in reported if each["check"] == "digests"]
-    observers = survey.observers
-    at_index: dict[tuple[str, int], dict[str, str]] = defaultdict(dict)
-    for node_id, status in survey.answers.items():
-        if status.get("digest") and not status.get("scrub", {}).get("damage"):
-            at_index[status["history_id"], status["applied_index"]][node_id] = status["digest"]
-
-    for (_history, index), digests in at_index.items():
-        voter_counts = Counter(digest for node_id, digest in digests.items() if node_id not in observers)
-        for commonest, count in voter_counts.most_common(1):
-            if count > len(survey.voters) // 2:
-                differing = [node_id for node_id, digest in digests.items() if digest != commonest]
-            else:  # no digest has a majority, so all voters are suspect if they disagree
-                differing = [node_id for node_id in digests if node_id not in observers and len(voter_counts) > 1]
-            if not differing:
-                continue
-            mismatches.append(
-                (
-                    f"the data of {' and '.join(differing)} differs at index {index}",
-                    differing[0] if len(differing) == 1 else "",
-                )
-            )
-
-    # Report only the first mismatch, skipping those about a node that is no longer a member.
-    for summary, member in mismatches:
-        if member in (*survey.voters, *observers):
+    reported_mismatches = [(each["summary"], each["member"]) for each in reported if each["check"] == "digests"]
+    for summary, member in [*reported_mismatches, *_compare_current_digests(survey)]:
+        # A node keeps reporting a mismatch after the member at fault was replaced, so former members are skipped.
+        if member in (*survey.voters, *survey.observers):
             remedy = (
                 "Stop that node, keep its data directory for inspection, start a new node and replace it "
                 "(node.auto_join does that itself)"
@@ -273,6 +269,39 @@ def _digests(survey: Survey) -> Iterator[Finding]:
             )
             yield Finding("digests", "critical", None, summary, remedy)
             return
+
+
+def _compare_current_digests(survey: Survey) -> Iterator[tuple[str, str]]:
+    """Compare the data digests of members at the same log index. Yields a summary and the one faulty member, or "".
+
+    Releases up to 0.1.5 compare digests themselves only at every 1,024th entry, which an idle cluster never reaches.
+    """
+    digests_by_position: dict[tuple[str, int], dict[str, str]] = defaultdict(dict)
+    for node_id, status in survey.answers.items():
+        # A member that has found corruption in its own data reports that itself.
+        if status.get("digest") and not status.get("scrub", {}).get("damage"):
+            digests_by_position[status["history_id"], status["applied_index"]][node_id] = status["digest"]
+
+    for (_history_id, index), digests in digests_by_position.items():
+        suspects = _find_diverged_members(survey, digests)
+        if suspects:
+            only_suspect = suspects[0] if len(suspects) == 1 else ""
+            yield f"the data of {' and '.join(suspects)} differs at index {index}", only_suspect
+
+
+def _find_diverged_members(survey: Survey, digests: Mapping[str, str]) -> list[str]:
+    """Return the members whose digest differs from that of a majority of voters. `digests` is keyed by node id."""
+    observers = survey.observers
+    voter_digests = {node_id: digest for node_id, digest in digests.items() if node_id not in observers}
+    votes = Counter(voter_digests.values())
+    if not votes:
+        return []
+
+    [(commonest_digest, count)] = votes.most_common(1)
+    if count > len(survey.voters) // 2:
+        return [node_id for node_id, digest in digests.items() if digest != commonest_digest]
+    # No digest has a majority, so all these voters are suspect if they disagree.
+    return list(voter_digests) if len(votes) > 1 else []
 
 
 def without_settled_alarms(survey: Survey) -> Survey:
@@ -295,32 +324,37 @@ def without_settled_alarms(survey: Survey) -> Survey:
 
 
 def _releases(survey: Survey) -> Iterator[Finding]:
-    """Report members that run different releases, or an upgrade that was not finished."""
+    """Report members that run different releases, or else an upgrade that was not finished."""
     nodes_by_release: dict[str, list[str]] = defaultdict(list)
-    older = survey.own.get("older_members", ())
+    too_old_to_send_status = survey.own.get("older_members", ())
     for member in survey.members:
         node_id = member["node_id"]
         status = survey.statuses.get(node_id)
         if status:
             nodes_by_release[status["version"]].append(node_id)
-        elif node_id in older:
+        elif node_id in too_old_to_send_status:
             nodes_by_release["0.1.2 or older"].append(node_id)
 
     if len(nodes_by_release) > 1:
-        releases = sorted(nodes_by_release, key=lambda release: [*map(int, re.findall(r"\d+", release))])
-        summary = "; ".join(f"{release} on {listed(nodes_by_release[release])}" for release in releases)
+        oldest_first = sorted(nodes_by_release, key=lambda release: [*map(int, re.findall(r"\d+", release))])
+        summary = "; ".join(f"{release} on {listed(nodes_by_release[release])}" for release in oldest_first)
         remedy = "Upgrade the older nodes, one at a time; new features are refused until then"
         yield Finding("releases", "warning", None, f"members run different releases: {summary}", remedy)
-    elif survey.own.get("history_id") == "":
-        return  # a node without a store does not know the format
-    elif (
-        survey.leader
-        and not (older or survey.unreachable)
-        and survey.own.get("format", NEWEST_FORMAT) < NEWEST_FORMAT
-    ):
-        form = survey.own["format"]
-        summary = f"the store still has format {form} of an older release"
-        if form < 5:
+    else:
+        yield from _unfinished_upgrade(survey)
+
+
+def _unfinished_upgrade(survey: Survey) -> Iterator[Finding]:
+    """Report a store that still has an old data format, although the upgrade could be finished now."""
+    has_no_store_yet = survey.own.get("history_id") == ""
+    if has_no_store_yet:
+        return
+
+    can_finish_upgrade = survey.leader and not (survey.own.get("older_members") or survey.unreachable)
+    data_format = survey.own.get("format", NEWEST_FORMAT)
+    if can_finish_upgrade and data_format < NEWEST_FORMAT:
+        summary = f"the store still has format {data_format} of an older release"
+        if data_format < _FIRST_FORMAT_WITH_TIMES:
             summary += ", so changes get no time"
         remedy = "Once you are sure that you will not go back, finish the upgrade"
         yield Finding("releases", "note", None, summary, remedy, "raftkv finish-upgrade")

@@ -45,30 +45,37 @@ def add_findings(survey: Survey) -> Survey:
 
 
 def _alarms(status: Status, voters: Sequence[str]) -> Iterator[dict[str, str]]:
-    """Convert an old node's alarms to findings, choosing the check by the alarm's text."""
+    """Convert an old node's plain-text alarms to findings, choosing the check by the alarm's text."""
     for text in status.get("alarms", ()):
-        differs = re.match(r"the data of (.+) differs at ", text)
-        if differs:
-            nodes = differs[1].split(" and ")
-            if any(node_id in voters for node_id in nodes):  # the alarm outlives a member that was replaced
-                yield _finding("digests", "critical", text, "alarms", nodes[0] if len(nodes) == 1 else "")
+        data_mismatch = re.match(r"the data of (.+) differs at ", text)
+        if data_mismatch:
+            suspects = data_mismatch[1].split(" and ")
+            # The alarm remains after the faulty member was replaced, and is then obsolete.
+            if any(node_id in voters for node_id in suspects):
+                only_suspect = suspects[0] if len(suspects) == 1 else ""
+                yield _finding("digests", "critical", text, listed_in="alarms", member=only_suspect)
         elif text.startswith("only deletes and locks are accepted"):
-            yield _finding("disk_space", "critical", text, "alarms")
+            yield _finding("disk_space", "critical", text, listed_in="alarms")
         elif text.startswith("TLS: "):
-            yield _finding("certificates", "critical" if " expired on " in text else "warning", text, "alarms")
+            severity = "critical" if " expired on " in text else "warning"
+            yield _finding("certificates", severity, text, listed_in="alarms")
         else:
-            yield _finding("alarm", "warning", text, "alarms")
+            yield _finding("alarm", "warning", text, listed_in="alarms")
 
 
 def _warnings(status: Status) -> Iterator[dict[str, str]]:
-    """Convert an old node's warnings to findings, except those that the listener check already reports."""
-    reported = list(status.get("insecure_listeners", ()))
-    if any(each["name"] == "raft" for each in status.get("exposed_listeners", ())):
-        reported.append("TLS: clients use it, but members")
+    """Convert an old node's plain-text warnings to findings.
+
+    Warnings about insecure listeners are skipped, since a separate check reports those from the status's own fields.
+    """
+    skipped_phrases = list(status.get("insecure_listeners", ()))
+    if any(listener["name"] == "raft" for listener in status.get("exposed_listeners", ())):
+        # This is how the warning about unencrypted Raft traffic begins.
+        skipped_phrases.append("TLS: clients use it, but members")
     for text in status.get("warnings", ()):
-        if not any(words in text for words in reported):
+        if not any(phrase in text for phrase in skipped_phrases):
             check = "admin_token" if text.startswith("the last admin's token") else "configuration"
-            yield _finding(check, "warning", text, "warnings")
+            yield _finding(check, "warning", text, listed_in="warnings")
 
 
 def _finding(check: str, severity: str, summary: str, listed_in: str, member: str = "") -> dict[str, str]:

@@ -19,6 +19,8 @@ WAITING_S_MAX: Final = 1.0
 """Both thresholds match the alert `RaftkvDiskSlow`."""
 SYNCS_MIN: Final = 20
 """The minimum number of fsyncs needed to judge a disk's latency."""
+_FORMAT_WITH_STATUS_EXCHANGE: Final = 5
+"""From this data format on, all members run a release that can send its status to another member."""
 
 
 def findings(survey: Survey) -> Iterator[Finding]:
@@ -58,7 +60,8 @@ def _sync_times(node_id: str, status: Status) -> Iterator[Finding]:
     syncs = figure(status, "recent", "syncs")
     seconds = figure(status, "recent", "sync_s")
     when = "in the last five minutes"
-    if syncs is None:  # release 0.1.2
+    # Release 0.1.2 reports only the totals since the node's start.
+    if syncs is None:
         syncs, seconds = log_syncs(status)
         when = "since its start"
 
@@ -73,22 +76,25 @@ def _sync_times(node_id: str, status: Status) -> Iterator[Finding]:
 
 
 def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
-    """Report non-loopback listeners without authentication or TLS. Release 0.1.2 lists only those lacking both."""
+    """Report a node's non-loopback listeners that lack authentication or TLS."""
     exposed = {f"{each['name']} ({each['bind']})": each for each in status.get("exposed_listeners", ())}
-    no_credential = [name for name, each in exposed.items() if not each["asks_for_credential"]]
-    for name in dict.fromkeys([*no_credential, *status.get("insecure_listeners", ())]):
-        summary = f"{node_id} allows unauthenticated network access at {name}"
-        yield Finding("open_listener", "critical", node_id, summary, *_listener_remedy(name))
+    unauthenticated = [label for label, listener in exposed.items() if not listener["asks_for_credential"]]
+    # Release 0.1.2 reports only `insecure_listeners`, which lack both protections. Newer ones may list them twice.
+    for label in dict.fromkeys([*unauthenticated, *status.get("insecure_listeners", ())]):
+        summary = f"{node_id} allows unauthenticated network access at {label}"
+        remedy, command = _listener_remedy(label)
+        yield Finding("open_listener", "critical", node_id, summary, remedy, command)
 
-    for name, each in exposed.items():
-        if each["is_encrypted"] is False:
+    for label, listener in exposed.items():
+        # None means that the node does not know.
+        if listener["is_encrypted"] is False:
             remedy = "Set tls_cert_file and tls_key_file for the transport, restart the node, and use https:// URLs"
-            if each["name"] == "raft":
+            if listener["name"] == "raft":
                 remedy = (
                     "Set the engine's tls_* files and tls_accept_clear_text = true, and restart the nodes one at a "
                     "time. Then remove tls_accept_clear_text in the same way; see docs/run/encryption.md"
                 )
-            summary = f"{node_id} sends data in clear text at {name}"
+            summary = f"{node_id} sends data in clear text at {label}"
             yield Finding("clear_text", "warning", node_id, summary, remedy)
 
 
@@ -110,13 +116,14 @@ def _listener_remedy(listener: str) -> tuple[str, str]:
 
 def _skipped_checks(survey: Survey) -> Iterator[Finding]:
     """Report the checks that could not run, so that missing data is not mistaken for health."""
-    if survey.own.get("digest") == "":  # the node blanks it for callers other than admins
+    is_digest_hidden_from_non_admin = survey.own.get("digest") == ""
+    if is_digest_hidden_from_non_admin:
         summary = "digests, listeners and the configuration were not checked"
         yield Finding("not_checked", "note", None, summary, "Only an admin may see them; use an admin's token")
 
-    older = [node_id for node_id, status in survey.answers.items() if "restart_check" not in status]
-    if older and len(survey.voters) > 1:
-        summary = f"whether {listed(older)} can restart was not checked"
+    without_restart_check = [node_id for node_id, status in survey.answers.items() if "restart_check" not in status]
+    if without_restart_check and len(survey.voters) > 1:
+        summary = f"whether {listed(without_restart_check)} can restart was not checked"
         remedy = "That needs 0.1.4 or newer. Until the upgrade, run `raftkv config check` there before a restart"
         yield Finding("not_checked", "note", None, summary, remedy)
 
@@ -124,14 +131,26 @@ def _skipped_checks(survey: Survey) -> Iterator[Finding]:
         summary = f"whether {listed(survey.checking)} can restart is still being checked"
         yield Finding("not_checked", "note", None, summary, "Check again in a few seconds")
 
+    yield from _missing_statuses(survey)
+
+
+def _missing_statuses(survey: Survey) -> Iterator[Finding]:
+    """Report the reachable voters that were not queried, or responded with an empty status.
+
+    Another check reports those that were queried but did not respond, which are absent from `survey.statuses`.
+    """
     without_status = [each for each in survey.voters if each not in survey.away and not survey.statuses.get(each)]
-    mute = [each for each in without_status if each in survey.statuses or not survey.has_asked_all]
-    if mute:
-        summary = f"{listed(mute)} sent no status, so disk, data and listeners were not checked there"
-        if not survey.own.get("asks_members", True):
-            remedy = "The consensus engine lacks the optional `ask_description`; give the URL of every member"
-            yield Finding("not_checked", "note", None, summary, remedy)
-        elif survey.has_asked_all and survey.own.get("format", 0) >= 5:  # so none is too old to send one
-            yield Finding("not_checked", "warning", None, summary, "That member's log says why its status failed")
-        else:
-            yield Finding("not_checked", "note", None, summary, "Give `raftkv doctor` the URL of every member")
+    unchecked = [each for each in without_status if each in survey.statuses or not survey.has_asked_all]
+    if not unchecked:
+        return
+
+    summary = f"{listed(unchecked)} sent no status, so disk, data and listeners were not checked there"
+    can_engine_collect_statuses = survey.own.get("asks_members", True)
+    if not can_engine_collect_statuses:
+        remedy = "The consensus engine lacks the optional `ask_description`; give the URL of every member"
+        yield Finding("not_checked", "note", None, summary, remedy)
+    elif survey.has_asked_all and survey.own.get("format", 0) >= _FORMAT_WITH_STATUS_EXCHANGE:
+        # With this data format, no member is too old to send its status, so something has failed.
+        yield Finding("not_checked", "warning", None, summary, "That member's log says why its status failed")
+    else:
+        yield Finding("not_checked", "note", None, summary, "Give `raftkv doctor` the URL of every member")

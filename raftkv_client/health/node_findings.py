@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
 
 from raftkv_client.health.models import Finding, Survey, listed
 
@@ -10,29 +11,40 @@ __all__ = ["findings"]
 
 
 def findings(survey: Survey, made: Iterable[Finding]) -> Iterator[Finding]:
-    """Yield the nodes' own findings, prefixed with their node ids and merged if identical.
+    """Yield the findings that the nodes report themselves, merged if identical, and prefixed with the nodes' ids.
 
-    An alarm or warning is omitted if `made` has a finding of the same check, which is more detailed.
+    `made` holds the findings of the cluster-wide checks, which are not repeated.
     """
-    covered = {(finding.check, finding.severity) for finding in made}
     reporters: dict[Finding, list[str]] = {}
     space_alarms: set[Finding] = set()
-    for node_id, status in survey.answers.items():
-        for each in status["findings"]:
-            if each.get("listed_in") and (each["check"], each["severity"]) in covered:
-                continue
-            is_about_absent_member = each.get("member") in survey.unreachable and each["member"] not in survey.answers
-            if is_about_absent_member:  # the cluster checks report that member
-                continue
-            finding = Finding(each["check"], each["severity"], None, each["summary"], each["remedy"], each["command"])
-            if node_id not in reporters.setdefault(finding, []):
-                reporters[finding].append(node_id)
-            if finding.check == "disk_space" and each.get("listed_in") == "alarms":
-                space_alarms.add(finding)
+    for node_id, row in _rows_to_report(survey, made):
+        finding = Finding(row["check"], row["severity"], None, row["summary"], row["remedy"], row["command"])
+        if node_id not in reporters.setdefault(finding, []):
+            reporters[finding].append(node_id)
+        if finding.check == "disk_space" and row.get("listed_in") == "alarms":
+            space_alarms.add(finding)
 
-    for finding, nodes in reporters.items():
-        summary = f"{listed(nodes)}: {finding.summary}"
-        if finding in space_alarms:  # healthy members raise this alarm too
+    for finding, node_ids in reporters.items():
+        summary = f"{listed(node_ids)}: {finding.summary}"
+        if finding in space_alarms:
+            # All members raise this alarm if one of them is low on space, so it must not blame its reporters.
             yield finding._replace(summary=f"reported by {summary}")
         else:
-            yield finding._replace(node_id=nodes[0] if len(nodes) == 1 else None, summary=summary)
+            only_reporter = node_ids[0] if len(node_ids) == 1 else None
+            yield finding._replace(node_id=only_reporter, summary=summary)
+
+
+def _rows_to_report(survey: Survey, made: Iterable[Finding]) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield each finding in a node's status with the node's id, unless the cluster-wide checks (`made`) cover it."""
+    covered = {(finding.check, finding.severity) for finding in made}
+    for node_id, status in survey.answers.items():
+        for row in status["findings"]:
+            is_alarm_or_warning = bool(row.get("listed_in"))
+            if is_alarm_or_warning and (row["check"], row["severity"]) in covered:
+                # The cluster-wide finding of the same check is more detailed.
+                continue
+            is_about_absent_member = row.get("member") in survey.unreachable and row["member"] not in survey.answers
+            if is_about_absent_member:
+                # The cluster-wide checks already report that member as unreachable.
+                continue
+            yield node_id, row
