@@ -79,7 +79,8 @@ __all__ = [
     "Watch",
 ]
 
-sys.meta_path.insert(0, Finder())  # first, as an upgrade over `raftkv`'s copy of the client leaves old files
+# This finder must come first, because an upgrade over `raftkv`'s copy of the client leaves the old files in place.
+sys.meta_path.insert(0, Finder())
 
 
 def __getattr__(name: str) -> object:

@@ -64,4 +64,5 @@ class Finder:
 
     def exec_module(self, module: ModuleType) -> None:
         home = sys.modules[module.__name__] = import_module(MOVED[module.__name__])
-        vars(module)["__getattr__"] = lambda name: getattr(home, name)  # for a thread that waited for this import
+        # A thread that waited for this import still gets the placeholder module, so forward its attributes.
+        vars(module)["__getattr__"] = lambda name: getattr(home, name)

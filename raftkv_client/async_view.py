@@ -59,8 +59,9 @@ class AsyncView(BaseView[V]):
                 pool.close()
 
             self._is_started = True
-            if self._task is None:  # only a restart has changes to announce
-                self._announced = self._follower.state
+            # The first start runs no callbacks. Only a restart has changes to announce.
+            if self._task is None:
+                self._notified_state = self._follower.state
 
         self._resume()
         return self
@@ -77,7 +78,8 @@ class AsyncView(BaseView[V]):
         self._notice_fork()
         self._wake()
         if asyncio.current_task() is self._callback:
-            return  # cancelling would cut the callback short; the view's task ends after it
+            # Cancelling the view's task would cut the calling callback short. That task ends after the callback.
+            return
 
         task = self._task
         if task is not None and task.get_loop() is asyncio.get_running_loop():
@@ -85,7 +87,8 @@ class AsyncView(BaseView[V]):
             if was_running:
                 await asyncio.wait([task])
 
-        await asyncio.sleep(0)  # the loop closes the connection in its next iteration
+        # The event loop closes the connection in its next iteration.
+        await asyncio.sleep(0)
 
     def snapshot(self) -> Snapshot[V]:
         """Return the cached keys as they are now, as a mapping that never changes. See `View.snapshot`.
@@ -98,9 +101,10 @@ class AsyncView(BaseView[V]):
 
     async def wait_for(self, revision: int | None = None, timeout: Seconds = 30.0) -> None:
         """Wait until the view has reached `revision`, and its callbacks have run. See `View.wait_for`."""
-        self.snapshot()  # raises if the view was not started, and restarts a task that has stopped
+        # This raises if the view was not started, and restarts its task if that has stopped.
+        self.snapshot()
         timeout = seconds(timeout)
-        is_reached = self._goal(revision, is_in_callback=asyncio.current_task() is self._callback)
+        is_reached = self._make_catch_up_check(revision, is_in_callback=asyncio.current_task() is self._callback)
         loop = asyncio.get_running_loop()
         until = loop.time() + timeout
         while not is_reached():
@@ -127,7 +131,8 @@ class AsyncView(BaseView[V]):
         """Start the task that watches for changes, if the view is open and has no running task."""
         self._notice_fork()
         if not self._is_following and self._is_started and not self._is_closed:
-            with suppress(RuntimeError):  # this thread has no event loop
+            # A thread without an event loop cannot start the task.
+            with suppress(RuntimeError):
                 self._task = asyncio.get_running_loop().create_task(self._follow())
 
     async def _follow(self) -> None:
@@ -153,7 +158,7 @@ class AsyncView(BaseView[V]):
                 await asyncio.wait([self._callback])
             finally:
                 self._callback.cancel()
-        self._announced = state
+        self._notified_state = state
         self._wake()
 
     async def _call(self, callback: Callable[[frozenset[str]], object], names: frozenset[str]) -> None:

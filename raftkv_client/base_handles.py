@@ -28,7 +28,8 @@ def parse_timeout(timeout: Seconds | None, *, blocking: bool) -> float | None:
         return None
     if not blocking:
         raise ValueError("pass either blocking=False or a timeout, not both")
-    return max(0.0, seconds(timeout))  # the caller's deadline may have passed
+    # The timeout is negative if the caller's deadline has already passed.
+    return max(0.0, seconds(timeout))
 
 
 class Handle(Generic[F]):
@@ -102,26 +103,33 @@ class Handle(Generic[F]):
         return result
 
     def _remove(self, block: Block | None) -> list[Acquisition[F]]:
-        """Return the lock acquisitions to release when a `with` block exits, or for `release()` if `block` is
-        None.
+        """End the caller's ownership of the lock, and return the acquisitions that must be released on the server.
+
+        `block` is the `with` block that is exiting, or None for a call of `release()`.
         """
         try:
-            ended = self._ledger.leave(block.acquisition, self._bound) if block else self._ledger.release(self._bound)
-        except NeverAcquired:  # an error in a `finally` would hide why `acquire` failed
+            if block:
+                to_release = self._ledger.leave(block.acquisition, self._bound)
+            else:
+                to_release = self._ledger.release(self._bound)
+        except NeverAcquired:
+            # Only warn: raising from the caller's `finally` would hide why `acquire` failed.
             message = (
                 "nothing was released, as this caller did not acquire the lock; call `held = lock.acquire()` before "
                 "`try`, and `held.release()` in `finally`"
             )
-            warnings.warn(message, RuntimeWarning, stacklevel=5 if TASK_RECORD.get() else 4)
+            # The warning must point at the user's code. In an asyncio task, `release` has one more wrapper.
+            is_wrapped_for_task = TASK_RECORD.get()
+            warnings.warn(message, RuntimeWarning, stacklevel=5 if is_wrapped_for_task else 4)
             return []
 
-        if not ended and self._ledger.unassigned_exits:
+        if not to_release and self._ledger.unassigned_exits:
             self._log_once(
                 "%s stays held until all its blocks have ended, as it is unclear which one called `__exit__`; "
                 "write the wrapper with `contextlib.contextmanager` and `with`"
             )
 
-        return ended
+        return to_release
 
 
 class FencedHandle(Handle[F]):
@@ -146,4 +154,5 @@ class FencedHandle(Handle[F]):
     def keep_taken(self) -> None:
         """Call this last in the `with` block to leave the lock taken until `ttl` is over, so that latecomers skip the
         job."""
-        self._hold.lease = ""  # `release` then releases nothing
+        # Without the lease id, `release` has nothing to release.
+        self._hold.lease = ""

@@ -44,7 +44,7 @@ class BaseView(Mapping[str, V]):
     def __init__(self, follower: Follower[V]) -> None:
         self._follower = follower
         self._callbacks: tuple[Callable[[frozenset[str]], object], ...] = ()
-        self._announced: State = follower.state
+        self._notified_state: State = follower.state
         """The last state whose callbacks have all returned."""
         self._is_closed = False
         self._process = 0 if is_uwsgi_master() else os.getpid()
@@ -133,7 +133,8 @@ class BaseView(Mapping[str, V]):
             if self._process != process:
                 state = self._follower.state
                 if state is _ANNOUNCING.get():
-                    self._announced = state  # a callback has forked; run again, it would fork without end
+                    # A callback has forked. If the child ran that callback again, it would fork without end.
+                    self._notified_state = state
                 self._after_fork()
                 self._process = process
 
@@ -146,28 +147,29 @@ class BaseView(Mapping[str, V]):
         """Restart the background updates if a fork or a closed event loop has stopped them. Called on each read."""
 
     def _due_callbacks(self, state: State) -> Iterator[Callable[[frozenset[str]], object]]:
-        if state is not self._announced and state.changed:
+        if state is not self._notified_state and state.changed:
             _ANNOUNCING.set(state)
             yield from (callback for callback in self._callbacks if not self._is_closed)
 
     def _log_failure(self, callback: object, error: BaseException) -> None:
         log.error("callback %r of the view of %r failed", callback, self._follower.prefix, exc_info=error)
 
-    def _goal(self, revision: int | None, *, is_in_callback: bool) -> Callable[[], bool]:
-        """Return a predicate that is true once the cache has reached `revision`, or by default the time of this call.
+    def _make_catch_up_check(self, revision: int | None, *, is_in_callback: bool) -> Callable[[], bool]:
+        """Return a predicate that is true once this cache has reached `revision`, and its callbacks have run.
 
-        The predicate raises RuntimeError if waiting cannot help.
+        With None, the cache must contain every write that was acknowledged before this call.
         """
+        # A bool passes as an int, but is probably the result of `delete`.
         if revision is not None and (isinstance(revision, bool) or not isinstance(revision, int)):
             raise TypeError(f"expected a revision, not {revision!r}; for a delete, pass return_revision=True")
         if is_in_callback:
             raise RuntimeError("a callback cannot wait for its view, which is not updated until the callback returns")
 
-        began = clock()
+        called_at = clock()
 
         def is_reached() -> bool:
-            state = self._announced
-            has_caught_up = state.fresh_at >= began if revision is None else state.snapshot.revision >= revision
+            state = self._notified_state
+            has_caught_up = state.fresh_at >= called_at if revision is None else state.snapshot.revision >= revision
             if has_caught_up:
                 return True
             if self._is_closed:

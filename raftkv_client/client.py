@@ -61,11 +61,13 @@ class Client:
         nodes = Nodes(urls, token, token_file, ca_file)
         nodes.check_avoided = start_checks
         nodes.repeats.uplink.probe = partial(start_uplink_probe, nodes.current)
-        urls = [nodes.local.address] if nodes.local else urls  # a pickled copy may run in another working directory
+        # Use an embedded store's absolute path, since a pickled copy may run in another working directory.
+        urls = [nodes.local.address] if nodes.local else urls
         self._recreate = partial(
             type(self), urls, token=token, token_file=token_file, ca_file=ca_file, timeout=timeout
         )
-        if namespace:  # a subclass may lack this parameter
+        # The namespace is passed only if it is set, since a subclass's constructor may lack this parameter.
+        if namespace:
             self._recreate = partial(self._recreate, namespace=namespace)
 
         self._operations = Operations(nodes, timeout, namespace)
@@ -110,13 +112,14 @@ class Client:
         revision: read the key as of this revision. Raises Compacted if it is no longer kept.
         """
         nodes = self._operations.nodes
-        # An embedded store can serve a plain read directly, without HTTP.
+        # An embedded store can serve a plain read directly, without HTTP, unless a token has to be checked.
         if nodes.local and not nodes.has_token and (level, revision, min_revision) == (None, None, None):
             namespace = self._operations.namespace
             full_key = namespace.expand_key(key) if namespace.prefix else octets(key)
-            found = None if is_logging_requests() else nodes.local.get(bytes(full_key))
-            if found is not None:
-                entry = found[0]
+            # The result is `(entry,)`, or None to fall back to a request. Only requests appear in the debug log.
+            direct_result = None if is_logging_requests() else nodes.local.get(bytes(full_key))
+            if direct_result is not None:
+                entry = direct_result[0]
                 return namespace.strip_keys([entry])[0] if namespace.prefix and entry else entry
 
         return self._pool.run(

@@ -50,7 +50,8 @@ class PairedExit:
 
     def __init__(self, make_exit: Callable[[Block], Callable[..., Any]]) -> None:
         self._make_exit = make_exit
-        self.__wrapped__ = make_exit(Block(None))  # from this, `unittest.mock` learns whether the method is awaited
+        # `unittest.mock` inspects this attribute to learn whether the method is awaited.
+        self.__wrapped__ = make_exit(Block(None))
 
     def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Any]:
         frame = sys._getframe().f_back

@@ -38,7 +38,8 @@ class _LockName(Formatter):
         """Convert an argument for the lock's name. Raises TypeError if its text would differ between processes."""
         converted = super().convert_field(value, conversion)
         has_address = not isinstance(value, str) and re.search(r" at 0x[0-9a-fA-F]+>", format(converted))
-        if has_address or isinstance(value, set | frozenset):  # the order of a set follows a random hash
+        # A set's order depends on the process's random hash seed.
+        if has_address or isinstance(value, set | frozenset):
             raise TypeError(
                 f"a {type(value).__name__} formats differently in each process, so it cannot name a lock; use "
                 "one of its attributes, as in {user.id}, or a sorted list"
@@ -49,42 +50,50 @@ class _LockName(Formatter):
 def lock_calls(
     lock: Callable[..., Any], template: str, *, wait: Seconds | None, skip: bool, is_async: bool
 ) -> Callable[[Function], Function]:
-    """Return a decorator that runs each call under a lock.
+    """Return a decorator that holds a distributed lock during each call of a function.
 
-    `lock` is `Client.lock`, or `AsyncClient.lock` if `is_async`.
+    `lock` is `Client.lock`, or `AsyncClient.lock` if `is_async`. `template` names the lock, and may use the call's
+    arguments. If the lock is still taken after `wait` seconds, the call raises Held, or returns None with `skip`.
     """
     if not isinstance(template, str):
         raise TypeError('the lock name is missing; pass one, as in @db.locked("report-{day}")')
-    lock = partial(lock, wait=0 if skip and wait is None else wait)
+    if skip and wait is None:
+        wait = 0
+    lock = partial(lock, wait=wait)
 
     def decorate(function: Function) -> Function:
-        _check_kind(function, is_async=is_async)
-        name = _LockName(template, function)
+        _check_function_kind(function, is_async=is_async)
+        lock_name = _LockName(template, function)
 
-        def call(*arguments: Any, **options: Any) -> Any:
-            with _skip_if_held(skip=skip) as skipping, lock(name.of_call(arguments, options)):
-                skipping.pop_all()  # the lock is taken, so a Held from the function must propagate
+        def sync_wrapper(*arguments: Any, **options: Any) -> Any:
+            with _suppress_held_if(skip=skip) as held_suppressor, lock(lock_name.of_call(arguments, options)):
+                # Suppression ends here, or a Held from another lock inside the function would be swallowed.
+                held_suppressor.pop_all()
                 result = function(*arguments, **options)
-                if inspect.iscoroutine(result):
-                    result.close()
-                    raise TypeError(
-                        "the decorated function returned a coroutine, which would run without the lock; "
-                        "use `AsyncClient.locked`"
-                    )
+                _refuse_coroutine(result)
                 return result
 
-        async def await_call(*arguments: Any, **options: Any) -> Any:
-            with _skip_if_held(skip=skip) as skipping:
-                async with lock(name.of_call(arguments, options)):
-                    skipping.pop_all()
+        async def async_wrapper(*arguments: Any, **options: Any) -> Any:
+            with _suppress_held_if(skip=skip) as held_suppressor:
+                async with lock(lock_name.of_call(arguments, options)):
+                    held_suppressor.pop_all()
                     return await function(*arguments, **options)
 
-        return wraps(function)(await_call if is_async else call)
+        return wraps(function)(async_wrapper if is_async else sync_wrapper)
 
     return decorate
 
 
-def _check_kind(function: Function, *, is_async: bool) -> None:
+def _refuse_coroutine(result: object) -> None:
+    """Raise TypeError if a function's result is a coroutine, which is closed so that Python does not warn of it."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(
+            "the decorated function returned a coroutine, which would run without the lock; use `AsyncClient.locked`"
+        )
+
+
+def _check_function_kind(function: Function, *, is_async: bool) -> None:
     """Raise TypeError if the function is a generator, or its sync or async kind does not match the client.
 
     Another decorator may wrap an `async def` in a plain function, which either runs or only returns the coroutine.
@@ -98,7 +107,7 @@ def _check_kind(function: Function, *, is_async: bool) -> None:
         raise TypeError("`AsyncClient.locked` needs an `async def`; for this function, use `Client.locked`")
 
 
-def _skip_if_held(*, skip: bool) -> ExitStack:
+def _suppress_held_if(*, skip: bool) -> ExitStack:
     """Return a context that suppresses Held during acquisition.
 
     After `pop_all`, the function's own Held propagates.

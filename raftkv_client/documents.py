@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time
 from enum import Enum
@@ -32,22 +32,20 @@ def to_plain(value: Any) -> Any:
         return value
     if isinstance(value, dict):
         return {
+            # `json` itself converts or rejects keys of other types.
             to_plain(key) if isinstance(key, date | time | UUID | Enum) else key: to_plain(each)
             for key, each in value.items()
         }
     if isinstance(value, list | tuple):
         return [to_plain(each) for each in value]
-    return _from_object(value)
+    return _object_to_plain(value)
 
 
-def _from_object(value: Any) -> Any:
+def _object_to_plain(value: Any) -> Any:
     """Convert a model, dataclass, date, UUID or enum to plain JSON types. Raises TypeError or ValueError."""
-    if hasattr(value, "model_dump_json") and not isinstance(value, type):
-        text = value.model_dump_json(by_alias=True, round_trip=True)
-        if '"**********"' in text and "Secret" in repr(value.model_dump()):
-            raise ValueError(f"{type(value).__name__} masks its secrets in JSON; give them a `field_serializer`")
-        return json.loads(text)
-
+    is_pydantic_model = hasattr(value, "model_dump_json") and not isinstance(value, type)
+    if is_pydantic_model:
+        return _model_to_plain(value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: to_plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
     if isinstance(value, date | time):
@@ -63,124 +61,166 @@ def _from_object(value: Any) -> Any:
     )
 
 
+def _model_to_plain(model: Any) -> Any:
+    """Convert a pydantic model to plain JSON types. Raises ValueError if a secret would be stored as asterisks."""
+    text = model.model_dump_json(by_alias=True, round_trip=True)
+    has_masked_secret = '"**********"' in text and "Secret" in repr(model.model_dump())
+    if has_masked_secret:
+        raise ValueError(f"{type(model).__name__} masks its secrets in JSON; give them a `field_serializer`")
+    return json.loads(text)
+
+
 def from_plain(plain: Any, kind: Any, place: str = "the value") -> Any:
-    """Convert parsed JSON to a type. Raises ValueError if it does not fit, and TypeError for an unknown type."""
+    """Convert the parsed JSON `plain` to the type `kind`. `place` describes the value in error messages.
+
+    Raises ValueError if the value does not fit, and TypeError for an unsupported type.
+    """
     origin = get_origin(kind) or kind
-    arguments = get_args(kind)
+    type_arguments = get_args(kind)
     if origin in (Union, UnionType):
         return _to_union_member(plain, kind, place)
-    if origin in (Any, object) or (origin is Literal and plain in arguments):
+    if origin is Literal and plain not in type_arguments:
+        raise _type_mismatch_error(plain, kind, place)
+    if origin in (Any, object, Literal):
         return plain
 
-    if hasattr(kind, "model_validate_json"):
+    is_pydantic_model = hasattr(kind, "model_validate_json")
+    if is_pydantic_model:
         model = kind.model_validate_json(json.dumps(plain))
         _refuse_skipped_fields(model, plain)
         return model
 
     if isinstance(origin, type) and dataclasses.is_dataclass(origin):
-        return _to_dataclass(_expect(plain, dict, place), origin, place)
+        return _to_dataclass(_require_json_type(plain, dict, place), origin, place)
     if origin in (list, tuple, dict, Sequence, Mapping):
-        return _to_container(plain, origin, arguments, place)
-    if origin is not Literal:
-        with suppress(ValueError):
-            return _to_leaf(plain, kind)
+        return _to_container(plain, origin, type_arguments, place)
+    # The original error is dropped, since it may quote a secret value.
+    with suppress(ValueError):
+        return _to_leaf(plain, kind)
     raise _type_mismatch_error(plain, kind, place)
 
 
 def _to_union_member(plain: Any, union: Any, place: str) -> Any:
-    """Convert decoded JSON to one of the types in `union`.
+    """Convert the parsed JSON `plain` to the member of `union` that loses the least data.
 
-    If several fit, choose the one that drops fewest fields.
+    Each candidate is converted back to JSON. The first that reproduces `plain` wins, or else the one that keeps the
+    most fields. `place` describes the value in error messages.
     """
-    kinds = get_args(union)
-    fitting = []
-    for kind in kinds:
+    member_types = get_args(union)
+    candidates = []
+    for member_type in member_types:
         try:
-            value = from_plain(plain, kind, place)
-            kept_fields = 0
-        except ValueError:  # the error below names all of them
+            value = from_plain(plain, member_type, place)
+        except ValueError:
             continue
-        with suppress(TypeError, ValueError):  # it cannot be stored
-            is_only_choice = {*kinds} <= {kind, NoneType}
-            if is_only_choice:
+
+        kept_fields = 0
+        # A value that cannot be converted back to JSON is still a candidate, with the lowest score.
+        with suppress(TypeError, ValueError):
+            is_only_type_besides_none = {*member_types} <= {member_type, NoneType}
+            if is_only_type_besides_none:
                 return value
             round_tripped = json.loads(json.dumps(to_plain(value)))
             if round_tripped == plain:
                 return value
-            kept_fields = _count_kept(plain, round_tripped)
-        fitting.append((kept_fields, value))
+            kept_fields = _count_kept_fields(plain, round_tripped)
+        candidates.append((kept_fields, value))
 
-    if not fitting:
+    if not candidates:
         raise _type_mismatch_error(plain, union, place)
-    return max(fitting, key=lambda each: each[0])[1]
+    _most_kept_fields, best_value = max(candidates, key=lambda candidate: candidate[0])
+    return best_value
 
 
-def _count_kept(plain: Any, again: Any) -> int:
+def _count_kept_fields(plain: Any, again: Any) -> int:
     """Count the fields of the JSON value `plain`, at any depth, that survive in its round-tripped copy `again`."""
     if isinstance(plain, dict) and isinstance(again, dict):
-        return sum(1 + _count_kept(plain[name], again[name]) for name in plain.keys() & again.keys())
-    return sum(map(_count_kept, plain, again)) if isinstance(plain, list) and isinstance(again, list) else 0
+        return sum(1 + _count_kept_fields(plain[name], again[name]) for name in plain.keys() & again.keys())
+    return sum(map(_count_kept_fields, plain, again)) if isinstance(plain, list) and isinstance(again, list) else 0
 
 
 def _to_dataclass(plain: dict[str, Any], kind: Any, place: str) -> Any:
-    """Build a dataclass from a JSON object. Unknown fields are ignored, so older programs can read newer data."""
-    hints = get_type_hints(kind)
+    """Build the dataclass `kind` from a JSON object. `place` describes the object in error messages.
+
+    Unknown fields are ignored, so that older programs can read newer data.
+    """
+    field_types = get_type_hints(kind)
     init_arguments: dict[str, Any] = {}
-    other_fields: dict[str, Any] = {}
+    non_init_values: dict[str, Any] = {}
     for field in dataclasses.fields(kind):
-        if field.name in plain:
-            value = from_plain(plain[field.name], hints[field.name], f"{place}.{field.name}")
-            if field.init:
-                init_arguments[field.name] = value
-            else:
-                other_fields[field.name] = value
-        elif field.init and field.default is field.default_factory is dataclasses.MISSING:
-            raise ValueError(f"{place} lacks the field {field.name!r} of {kind.__name__}")
+        if field.name not in plain:
+            has_default = field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING
+            if field.init and not has_default:
+                raise ValueError(f"{place} lacks the field {field.name!r} of {kind.__name__}")
+            continue
+        value = from_plain(plain[field.name], field_types[field.name], f"{place}.{field.name}")
+        if field.init:
+            init_arguments[field.name] = value
+        else:
+            non_init_values[field.name] = value
 
     instance = kind(**init_arguments)
-    for name, value in other_fields.items():
-        object.__setattr__(instance, name, value)  # it may be frozen
+    for name, value in non_init_values.items():
+        # A plain `setattr` would fail on a frozen dataclass.
+        object.__setattr__(instance, name, value)
     return instance
 
 
-def _refuse_skipped_fields(value: Any, plain: Any) -> None:
-    """Raise ValueError if pydantic silently used a default because a field's serialization alias cannot be read
-    back.
+def _refuse_skipped_fields(parsed: Any, json_data: Any) -> None:
+    """Raise ValueError if pydantic ignored a stored field, at any depth, while parsing `json_data` into `parsed`.
+
+    An ignored field silently gets its default, so writing the model back would lose the stored value.
     """
-    if isinstance(value, list | tuple | dict) and isinstance(plain, list | dict):
-        items = (each.values() if isinstance(each, dict) else each for each in (value, plain))
-        for pair in zip(*items, strict=False):
-            _refuse_skipped_fields(*pair)
-    elif hasattr(value, "model_fields_set") and isinstance(plain, dict):
-        for name, field in type(value).model_fields.items():
-            stored = field.serialization_alias or name
-            if stored not in plain:
-                continue
-            if stored != (field.validation_alias or name) and name not in value.model_fields_set:
-                raise ValueError(
-                    f"{type(value).__name__} writes {name!r} as {stored!r}, but reads it under another name; give "
-                    "it one `alias` for both"
-                )
-            _refuse_skipped_fields(getattr(value, name), plain[stored])
+    if isinstance(parsed, list | tuple | dict) and isinstance(json_data, list | dict):
+        for parsed_item, json_item in zip(_elements(parsed), _elements(json_data), strict=False):
+            _refuse_skipped_fields(parsed_item, json_item)
+        return
+
+    is_pydantic_model = hasattr(parsed, "model_fields_set")
+    if not is_pydantic_model or not isinstance(json_data, dict):
+        return
+
+    for name, field in type(parsed).model_fields.items():
+        written_as = field.serialization_alias or name
+        if written_as not in json_data:
+            continue
+        read_as = field.validation_alias or name
+        if written_as != read_as and name not in parsed.model_fields_set:
+            raise ValueError(
+                f"{type(parsed).__name__} writes {name!r} as {written_as!r}, but reads it under another name; give "
+                "it one `alias` for both"
+            )
+        _refuse_skipped_fields(getattr(parsed, name), json_data[written_as])
 
 
-def _to_container(plain: Any, origin: Any, arguments: Sequence[Any], place: str) -> Any:
-    """Convert decoded JSON to a dict, list or tuple, whose item types are `arguments`."""
+def _elements(container: list[Any] | tuple[Any, ...] | dict[Any, Any]) -> Iterable[Any]:
+    """Return a sequence's items or a dict's values."""
+    return container.values() if isinstance(container, dict) else container
+
+
+def _to_container(plain: Any, origin: Any, type_arguments: Sequence[Any], place: str) -> Any:
+    """Convert the parsed JSON `plain` to the dict, list or tuple type `origin[type_arguments]`.
+
+    `place` describes the value in error messages.
+    """
     if origin in (dict, Mapping):
-        keys, values = arguments or (str, Any)
+        key_type, value_type = type_arguments or (str, Any)
         return {
-            _to_key(name, keys, place): from_plain(each, values, f"{place}[{name!r}]")
-            for name, each in _expect(plain, dict, place).items()
+            _to_key(name, key_type, place): from_plain(value, value_type, f"{place}[{name!r}]")
+            for name, value in _require_json_type(plain, dict, place).items()
         }
 
-    items = _expect(plain, list, place)
-    is_fixed = origin is tuple and arguments and ... not in arguments
-    first_kind = arguments[0] if arguments else Any
-    kinds = arguments if is_fixed else [first_kind] * len(items)
-    if len(kinds) != len(items):
-        raise ValueError(f"{place} has {len(items)} items, not {len(kinds)}")
+    items = _require_json_type(plain, list, place)
+    is_fixed_length_tuple = origin is tuple and type_arguments and ... not in type_arguments
+    if is_fixed_length_tuple:
+        item_types = type_arguments
+        if len(item_types) != len(items):
+            raise ValueError(f"{place} has {len(items)} items, not {len(item_types)}")
+    else:
+        item_type = type_arguments[0] if type_arguments else Any
+        item_types = [item_type] * len(items)
 
-    converted = [from_plain(each, kinds[at], f"{place}[{at}]") for at, each in enumerate(items)]
+    converted = [from_plain(item, item_types[index], f"{place}[{index}]") for index, item in enumerate(items)]
     return tuple(converted) if origin is tuple else converted
 
 
@@ -194,11 +234,12 @@ def _to_key(name: str, kind: Any, place: str) -> Any:
 
 
 def _to_leaf(plain: Any, kind: Any) -> Any:
-    """Convert decoded JSON to a scalar, enum, UUID, date or time, or by a library to any other type.
+    """Convert the parsed JSON `plain` to `kind`: a scalar, enum, UUID, date or time. Raises ValueError on a mismatch.
 
-    Raises ValueError if it does not fit.
+    Any other type is left to pydantic or msgspec.
     """
     if kind in (str, int, float, bool, NoneType):
+        # The types are compared exactly, so that a bool does not pass as an int. An int does pass as a float.
         if type(plain) is kind or (kind is float and type(plain) is int):
             return plain
         raise ValueError(plain)
@@ -215,10 +256,11 @@ def _to_leaf(plain: Any, kind: Any) -> Any:
         raise ValueError(plain)
     if issubclass(kind, UUID):
         return kind(plain)
-    return kind.fromisoformat(plain.replace("Z", "+00:00"))  # Python 3.10 does not know the suffix Z
+    # Python 3.10 cannot parse the suffix Z.
+    return kind.fromisoformat(plain.replace("Z", "+00:00"))
 
 
-def _expect(plain: Any, kind: type, place: str) -> Any:
+def _require_json_type(plain: Any, kind: type, place: str) -> Any:
     if type(plain) is not kind:
         raise _type_mismatch_error(plain, kind, place)
     return plain

@@ -176,7 +176,8 @@ def error_of(status: int, body: bytes) -> RequestError:
         detail = str(problem["detail"])
         outcome: Outcome = "unknown" if problem["outcome"] == "unknown" else "not_applied"
         retryable = bool(problem["retryable"])
-    except (ValueError, KeyError, TypeError):  # a proxy's own page
+    except (ValueError, KeyError, TypeError):
+        # The body is no RaftKV problem document, so it is probably a proxy's error page.
         return _proxy_error(status)
 
     kind = OutcomeUnknown if outcome == "unknown" else _BY_CODE.get(code) or _BY_STATUS.get(status, InvalidRequest)
@@ -189,6 +190,7 @@ def _proxy_error(status: int) -> RequestError:
     """Return the exception for an error page from a proxy or another server. The node may have got the request."""
     is_transient = status in (408, 429, 502, 503, 504)
     message = f"the server does not answer like a RaftKV node (HTTP {status}); check the URL and any proxy in between"
-    if is_transient or (status >= 500 and status not in (501, 505, 511)):  # these three refuse the request itself
+    # With 501, 505 and 511, the proxy itself refuses the request, so no node has received it.
+    if is_transient or (status >= 500 and status not in (501, 505, 511)):
         return OutcomeUnknown(message, code="foreign_answer", outcome="unknown", retryable=is_transient)
     return InvalidRequest(message, code="foreign_answer")

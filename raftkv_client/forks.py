@@ -46,7 +46,8 @@ def is_uwsgi_master() -> bool:
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is None or not hasattr(uwsgi, "worker_id"):
         return False
-    return uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid())  # 0: the first worker forks the others
+    # Without a master process, `masterpid()` is 0, and the first worker forks the others.
+    return uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid())
 
 
 def process_mutex() -> threading.RLock:

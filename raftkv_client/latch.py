@@ -26,7 +26,8 @@ class Latch:
     def set(self) -> None:
         self._is_set = True
         for wake in self._wakers.copy():
-            with suppress(RuntimeError):  # the waiter is awake already, or its loop is closed
+            # The waiter may be awake already, or its event loop may be closed.
+            with suppress(RuntimeError):
                 wake()
 
     def wait(self, timeout: float | None = None) -> bool:

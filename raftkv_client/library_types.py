@@ -19,7 +19,8 @@ class _Unsupported(Exception):
 
 def convert_by_library(plain: Any, kind: Any) -> Any:
     """Convert parsed JSON. Raises ValueError, which may quote the value, or TypeError if no library can do it."""
-    if not isinstance(kind, TypeVar):  # both would return the JSON unconverted
+    # For a type variable, both libraries would return the JSON unconverted.
+    if not isinstance(kind, TypeVar):
         for read in (_read_by_pydantic, _read_by_msgspec):
             with suppress(ImportError, _Unsupported):
                 return read(json.dumps(plain), kind)
@@ -50,7 +51,8 @@ def _read_by_msgspec(text: str, kind: Any) -> Any:
 
     try:
         return msgspec.json.decode(text, type=kind, dec_hook=_read_model)
-    except msgspec.DecodeError as error:  # not a ValueError in every release
+    except msgspec.DecodeError as error:
+        # In some releases of msgspec, this error is not a ValueError.
         raise ValueError(str(error)) from error
     except TypeError as error:
         raise _Unsupported from error

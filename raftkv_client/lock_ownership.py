@@ -61,6 +61,11 @@ class NeverAcquired(Exception):
 
 
 class _State(Enum):
+    """An attempt starts as PENDING, and becomes FAILED or GRANTED. A granted one ends as RELEASED.
+
+    An interrupt right after the grant can still turn GRANTED into FAILED.
+    """
+
     PENDING = auto()
     FAILED = auto()
     GRANTED = auto()
@@ -88,7 +93,8 @@ def find_running_task() -> Task[Any] | None:
     current_task = getattr(sys.modules.get("asyncio"), "current_task", None)
     try:
         return current_task() if current_task else None
-    except RuntimeError:  # no event loop runs on this thread
+    except RuntimeError:
+        # No event loop runs on this thread.
         return None
 
 
@@ -105,14 +111,14 @@ def _is_exiting() -> bool:
 class Acquisition(Generic[F]):
     """One attempt to acquire a lease or lock: who made it, its state, and the lease held if it succeeded."""
 
-    def __init__(self, hold: Hold, lost: F, through: Acquisition[F] | None = None) -> None:
+    def __init__(self, hold: Hold, lost: F, acquired_via: Acquisition[F] | None = None) -> None:
         """Create a pending attempt.
 
-        `through` is set if `acquire` was called on the result of an earlier acquisition.
+        `acquired_via` is set if `acquire` was called on the result of an earlier acquisition.
         """
         self.hold = hold
         self.lost = lost
-        self.through = ref(through) if through else None
+        self.acquired_via = ref(acquired_via) if acquired_via else None
         self.state = _State.PENDING
         self.renewer: Renewer | None = None
         self.caller = _identify_caller()
@@ -170,20 +176,24 @@ class Acquisition(Generic[F]):
 class Ledger(Generic[F]):
     """Tracks which thread or task holds each acquisition of one shared lock object. It sends no requests.
 
+    `start` records a pending attempt in the caller's `contextvars` context, and `grant` or `fail` records its result.
+    A granted acquisition stays in `_granted` until `release` or `leave` removes it. A `with` block stays in
+    `_open_blocks` until it exits, even if it releases the lock earlier.
+
     In all methods, `bound` is the acquisition whose result the caller uses, or None for the lock object itself.
     """
 
     def __init__(self, unused: Acquisition[F]) -> None:
-        self._last = self._unused = unused
+        self._last_granted = self._not_acquired = unused
         self._granted: list[Acquisition[F]] = []
         """The acquisitions that are not yet released, the oldest first."""
-        self._blocks: set[Acquisition[F]] = set()
+        self._open_blocks: set[Acquisition[F]] = set()
         """The first acquisition of each running block."""
-        self._unpaired: set[Acquisition[F]] = set()
+        self._directly_entered_blocks: set[Acquisition[F]] = set()
         """The blocks that were entered by a direct call of `__enter__`."""
         self.unassigned_exits = 0
         self._attempts: WeakKeyDictionary[_Key, list[Acquisition[F]]] = WeakKeyDictionary()
-        self._errors: WeakSet[RequestError] = WeakSet()
+        self._acquire_errors: WeakSet[RequestError] = WeakSet()
         """The errors that failed attempts have raised."""
 
     def bind_acquire(
@@ -195,8 +205,8 @@ class Ledger(Generic[F]):
         `is_dynamic` means a look-up by `getattr` or `hasattr`. If the task drops that result before it next awaits,
         no call was cancelled: the task has only inspected the object, as a debugger does.
         """
-        replaces_attempt = any(each.current.state not in _ACTIVE for each in self._read_context())
-        placeholder = Acquisition(self._unused.hold, self._unused.lost, bound)
+        replaces_attempt = any(each.current.state not in _ACTIVE for each in self._list_context_attempts())
+        placeholder = Acquisition(self._not_acquired.hold, self._not_acquired.lost, bound)
         self.register(placeholder)
         earlier_calls = count()
 
@@ -208,7 +218,8 @@ class Ledger(Generic[F]):
             try:
                 return acquire(*arguments, **options)
             finally:
-                placeholder.state = _State.FAILED  # after a success, `current` is the claim
+                # This is harmless after a success, since the placeholder's `current` is then the granted claim.
+                placeholder.state = _State.FAILED
                 TASK_RECORD.reset(previous)
 
         if is_dynamic and not replaces_attempt and (task := find_running_task()):
@@ -241,29 +252,35 @@ class Ledger(Generic[F]):
 
     def register(self, attempt: Acquisition[F]) -> None:
         """Record an attempt in the caller's `contextvars` context, dropping failed and released attempts."""
-        known = self._read_context()
+        known = self._list_context_attempts()
         if attempt not in known:
-            kept = [each for each in known if each.current.state in _ACTIVE or each in self._blocks]
-            self._write_context([*kept, attempt])
+            kept = [each for each in known if each.current.state in _ACTIVE or each in self._open_blocks]
+            self._set_context_attempts([*kept, attempt])
 
     def start(self, attempt: Acquisition[F], *, blocking: bool) -> None:
-        """Record that the current thread or task is starting `attempt` to acquire the lock or lease.
+        """Record that the current thread or task starts an attempt to acquire the lock, and refuse re-entry.
 
-        Re-entry raises RuntimeError, or Held if not `blocking`.
+        If that thread or task already holds the lock, this raises RuntimeError, or Held if not `blocking`.
         """
         attempt.runner = _identify_caller()
-        record = self._read_task_record()
-        if record and record not in self._read_context() and find_running_task() is None:
-            attempt.executor_task = record.caller
+        task_attempt = self._find_delegating_task_attempt()
+        if task_attempt and task_attempt not in self._list_context_attempts() and find_running_task() is None:
+            # A task has passed `acquire` to this pooled thread without its context, as `run_in_executor` does.
+            attempt.executor_task = task_attempt.caller
 
         self.register(attempt)
-        if attempt.hold.places > 1 and not attempt.is_for_block:  # a producer takes semaphore slots for its workers
+        is_semaphore = attempt.hold.places > 1
+        if is_semaphore and not attempt.is_for_block:
+            # Outside a `with` block, one caller may take several slots, as a producer does for its workers.
             return
 
-        for each in self._read_context():
-            if each.executor_task and attempt.executor_task not in (None, each.executor_task):
-                continue  # two tasks use the same pooled thread
-            if each.runner == attempt.runner and each.state is _State.GRANTED and not each.hold.is_inherited:
+        for earlier in self._list_context_attempts():
+            is_for_another_task = earlier.executor_task and attempt.executor_task not in (None, earlier.executor_task)
+            if is_for_another_task:
+                # Two tasks that use the same pooled thread are different callers.
+                continue
+            is_held_by_this_runner = earlier.runner == attempt.runner and earlier.state is _State.GRANTED
+            if is_held_by_this_runner and not earlier.hold.is_inherited:
                 message = f"{attempt.hold.what} is already in use by this thread or task"
                 if blocking:
                     raise RuntimeError(f"{message}, and is not reentrant; release it first")
@@ -273,34 +290,35 @@ class Ledger(Generic[F]):
         """Record a successful attempt. `is_paired` means that its block's `__exit__` will pass it to `leave`."""
         with process_mutex():
             if attempt.is_for_block:
-                self._blocks.add(attempt)
+                self._open_blocks.add(attempt)
                 if not is_paired:
-                    self._unpaired.add(attempt)
+                    self._directly_entered_blocks.add(attempt)
             else:
-                self._replace_placeholder(attempt)  # first, as it determines the caller
+                # This comes first, because it determines the attempt's caller.
+                self._replace_placeholder(attempt)
                 self._resume_block(attempt, bound)
             self._granted.append(attempt)
             attempt.state = _State.GRANTED
-            self._last = attempt
+            self._last_granted = attempt
 
     def fail(self, attempt: Acquisition[F], error: BaseException) -> None:
         """Record a failed attempt. This also undoes `grant`, which a KeyboardInterrupt may follow or interrupt."""
         with process_mutex():
             attempt.state = _State.FAILED
             if isinstance(error, RequestError):
-                self._errors.add(error)
-            self._blocks.discard(attempt)
-            self._unpaired.discard(attempt)
+                self._acquire_errors.add(error)
+            self._open_blocks.discard(attempt)
+            self._directly_entered_blocks.discard(attempt)
             if attempt in self._granted:
                 self._granted.remove(attempt)
 
     def read(self, bound: Acquisition[F] | None) -> Acquisition[F]:
         """Return the acquisition that supplies the lock object's `fence`, `token` and `lost` for this caller."""
         own = self._find_own(bound)
-        oldest = next(iter(self._list_granted()), self._last)
+        oldest = next(iter(self._list_granted()), self._last_granted)
         if own and (bound or not self._is_left_on_thread(own, oldest)):
             return own
-        return self._unused if oldest.may_be_orphaned else oldest
+        return self._not_acquired if oldest.may_be_orphaned else oldest
 
     def is_held_by_caller(self, bound: Acquisition[F] | None) -> bool:
         return self._find_own(bound) in self._granted
@@ -311,121 +329,151 @@ class Ledger(Generic[F]):
         return bool(valid) and acquisition not in valid
 
     def release(self, bound: Acquisition[F] | None) -> list[Acquisition[F]]:
-        """Remove and return the acquisition that the caller's `release()` refers to.
+        """Remove and return the acquisition that the caller's `release()` refers to, on a shared lock object.
 
-        Raises NeverAcquired or RuntimeError.
+        `bound` is set if the call was made on the result of `acquire()` or `with`. Raises NeverAcquired if the
+        caller's attempt did not succeed, and RuntimeError if there is nothing that the caller may release.
         """
         with process_mutex():
             own = self._find_for_release(bound)
-            if (own or self._last).state in (_State.PENDING, _State.FAILED):
+            if (own or self._last_granted).state in (_State.PENDING, _State.FAILED):
                 raise NeverAcquired
             if own and (own.state is _State.GRANTED or own.is_for_block):
                 return self._remove(own)
             if own and not bound and own.hold.is_exclusive:
+                # The caller's acquisition was already released. Going on would release the next holder's lock.
                 raise self._not_held_error()
 
+            # The caller holds nothing, so it releases the oldest acquisition on behalf of another thread or task.
             candidates = self._list_releasable(bound)
             if not candidates:
                 raise self._not_held_error()
 
-            for successor in candidates[1:]:
-                successor.may_be_orphaned = successor.is_exclusive_claim
+            for newer in candidates[1:]:
+                # An exclusive lock has a newer acquisition only if the oldest was lost. The caller may have meant the
+                # newer one, which then has no holder any more.
+                newer.may_be_orphaned = newer.is_exclusive_claim
             return self._remove(candidates[0])
 
     def leave(self, block: Acquisition[F] | None, bound: Acquisition[F] | None) -> list[Acquisition[F]]:
-        """Remove and return the acquisitions to release when a `with` block exits.
+        """Remove and return the acquisitions to release when a `with` block on a shared lock object exits.
 
-        `block` is None if `__exit__` was called directly.
+        `block` is the block's acquisition. It is None if a wrapper called `__enter__` and `__exit__` directly, and
+        must then be inferred. `bound` is set if the call was made on the result of `acquire()` or `with`.
         """
         with process_mutex():
-            if block in self._blocks:
+            if block in self._open_blocks:
                 return self._end_block(block)
-            own = self._find_own(bound)
-            unpaired = [each for each in self._unpaired if not each.hold.is_inherited]
-            if not unpaired or (own and not own.is_for_block and own.state is not _State.RELEASED):
-                return self.release(bound)  # as after `acquire()` and `ExitStack.push`
 
-            ended = [each for each in unpaired if each.current is own]
-            if not ended:
+            own = self._find_own(bound)
+            direct_blocks = [each for each in self._directly_entered_blocks if not each.hold.is_inherited]
+            has_called_acquire = own and not own.is_for_block and own.state is not _State.RELEASED
+            if not direct_blocks or has_called_acquire:
+                # This `__exit__` has no `__enter__`, as after `acquire()` and `ExitStack.push`.
+                return self.release(bound)
+
+            ended_blocks = [each for each in direct_blocks if each.current is own]
+            if not ended_blocks:
+                # It is unknown which block has ended. Only count the exit, as a guess could unlock a running block.
                 self.unassigned_exits += 1
 
-            if len(ended) + self.unassigned_exits >= len(unpaired):  # only now is none of them running
-                ended = unpaired
+            have_all_blocks_exited = len(ended_blocks) + self.unassigned_exits >= len(direct_blocks)
+            if have_all_blocks_exited:
+                ended_blocks = direct_blocks
                 self.unassigned_exits = 0
-            return [removed for each in ended for removed in self._end_block(each)]
+            return [removed for each in ended_blocks for removed in self._end_block(each)]
 
     def _is_left_on_thread(self, own: Acquisition[F], oldest: Acquisition[F]) -> bool:
         """Return whether `own` is a task's attempt on this pooled thread that says nothing about its present job."""
-        if not own.executor_task or own not in self._read_context():
+        if not own.executor_task or own not in self._list_context_attempts():
             return False
-        if own.state is _State.GRANTED:  # the job may be that of an expired holder
+        # The thread's present job may belong to a task whose lock has expired.
+        if own.state is _State.GRANTED:
             return own.is_exclusive_claim
-        return own.executor_task == oldest.executor_task  # the same task has acquired the lock on another thread
+        # If the tasks are equal, the same task has since acquired the lock on another thread.
+        return own.executor_task == oldest.executor_task
 
     def _list_releasable(self, bound: Acquisition[F] | None) -> list[Acquisition[F]]:
         """Return the acquisitions that a caller without one of its own may release, oldest first."""
         releasable = []
         for each in self._list_granted():
-            is_handed_over = not each.is_for_block and (not bound or each.through == ref(bound))
+            is_handed_over = not each.is_for_block and (not bound or each.acquired_via == ref(bound))
             if is_handed_over or each.hold.is_inherited:
                 releasable.append(each)
-        if not releasable and not bound and _is_exiting():  # the block of a daemon thread will never end
+        # At exit, the `with` block of a daemon thread will never end, so an `atexit` handler may release its claim.
+        if not releasable and not bound and _is_exiting():
             return self._list_granted()
         return releasable
 
-    def _read_task_record(self) -> Acquisition[F] | None:
+    def _find_delegating_task_attempt(self) -> Acquisition[F] | None:
         ledger, record = TASK_RECORD.get() or (None, None)
         return record if ledger is self and record and not record.is_discarded else None
 
     def _replace_placeholder(self, claim: Acquisition[F]) -> None:
         """Assign a successful acquisition to the asyncio task on whose behalf `acquire` was called, if any."""
-        record = self._read_task_record()
-        if record and record is not self._unused and record.hold is self._unused.hold:
+        record = self._find_delegating_task_attempt()
+        if record and record is not self._not_acquired and record.hold is self._not_acquired.hold:
             record.replaced_by = claim
             if find_running_task() is None:
                 claim.caller = record.caller
 
     def _find_for_release(self, bound: Acquisition[F] | None) -> Acquisition[F] | None:
-        """Return the caller's own acquisition for `release()`, or an unacquired record if the caller's attempt
-        failed.
+        """Return the attempt that the caller's `release()` refers to, or None if the caller has made none.
+
+        `bound` is set if the call was made on the result of `acquire()` or `with`. The result `_not_acquired` means
+        that `release()` follows a failed `acquire()`, as in a `finally` clause, and so must release nothing.
         """
         own = self._find_own(bound)
-        if not (own and own.state is _State.GRANTED and own.caller == _identify_caller()):
-            record = self._read_task_record()  # a pooled thread's own history may be that of other tasks
-            own = record.current if record else own
+        holds_lock_itself = own and own.state is _State.GRANTED and own.caller == _identify_caller()
+        if not holds_lock_itself:
+            # A pooled thread's earlier attempts may be for other tasks, so prefer the task that it works for now.
+            task_attempt = self._find_delegating_task_attempt()
+            own = task_attempt.current if task_attempt else own
 
         if own and own.is_for_block:
-            return self._unused if not bound and self._has_acquire_failed() else own
+            # After a failed `acquire()` inside a `with` block, `release()` must not give up the block's own lock.
+            return self._not_acquired if not bound and self._has_acquire_failed() else own
         if own and own.state is _State.GRANTED:
             return own
 
         error = sys.exc_info()[1]
-        if isinstance(error, RequestError) and error in self._errors:
-            return self._unused
+        is_handling_failed_acquire = isinstance(error, RequestError) and error in self._acquire_errors
+        if is_handling_failed_acquire:
+            return self._not_acquired
+        # A helper thread that released the lock for this task could not remove the attempt, so ignore it here.
         return None if own and own.was_released_for_task else own
 
     def _has_acquire_failed(self) -> bool:
-        return any(each.current.state is _State.FAILED and not each.is_for_block for each in self._read_context())
+        return any(
+            each.current.state is _State.FAILED and not each.is_for_block for each in self._list_context_attempts()
+        )
 
     def _find_own(self, bound: Acquisition[F] | None) -> Acquisition[F] | None:
-        """Return the acquisition or failed attempt that belongs to the calling thread or task; None if it has
-        neither.
+        """Return the calling thread's or task's attempt to acquire the lock, successful or not; None without one.
+
+        `bound` is set if the call was made on the handle that `acquire()` or `with` returned for that acquisition.
+        Attempts are kept per `contextvars` context, so a subtask also sees those of its parent tasks.
         """
-        attempts = [each.current for each in self._read_context()]
+        attempts = [each.current for each in self._list_context_attempts()]
         caller = _identify_caller()
         if bound:
-            attempts = [each for each in attempts if each.through == ref(bound)]
+            # A handle means its own acquisition, unless the caller has used the handle to acquire the lock again.
+            attempts = [each for each in attempts if each.acquired_via == ref(bound)]
             if not attempts or (bound.current.state is _State.GRANTED and bound.caller == caller):
                 return bound.current
 
         if not attempts:
             return None
-        own = [each for each in attempts if caller in (each.caller, each.runner)]
-        if not own:  # a subtask acts for the nearest of its parents that has made an attempt
-            own = [each for each in attempts if each.caller == attempts[-1].caller]
+        own_attempts = [each for each in attempts if caller in (each.caller, each.runner)]
+        if not own_attempts:
+            # A subtask acts for the nearest of its parents that has made an attempt.
+            own_attempts = [each for each in attempts if each.caller == attempts[-1].caller]
 
-        granted = [each for each in reversed(own) if each.state is _State.GRANTED]
-        return min(granted, key=lambda each: (each.hold.is_inherited, each.is_for_block), default=own[-1])
+        held_newest_first = [each for each in reversed(own_attempts) if each.state is _State.GRANTED]
+        # Prefer this process's acquisitions to those from before a fork, then `acquire()` calls to `with` blocks.
+        return min(
+            held_newest_first, key=lambda each: (each.hold.is_inherited, each.is_for_block), default=own_attempts[-1]
+        )
 
     def _list_granted(self) -> list[Acquisition[F]]:
         """Return the lock's unreleased acquisitions, oldest first; those inherited through a fork come last.
@@ -437,8 +485,8 @@ class Ledger(Generic[F]):
 
     def _resume_block(self, attempt: Acquisition[F], bound: Acquisition[F] | None) -> None:
         """Attach a new acquisition to the caller's open `with` block, if that block released the lock earlier."""
-        for block in (bound, *reversed(self._read_context())):
-            if block not in self._blocks or block.current.state is _State.GRANTED:
+        for block in (bound, *reversed(self._list_context_attempts())):
+            if block not in self._open_blocks or block.current.state is _State.GRANTED:
                 continue
             if block is bound or block.caller == attempt.caller:
                 block.replaced_by = attempt
@@ -446,26 +494,27 @@ class Ledger(Generic[F]):
                 return
 
     def _end_block(self, block: Acquisition[F]) -> list[Acquisition[F]]:
-        self._blocks.remove(block)
-        self._unpaired.discard(block)
+        self._open_blocks.remove(block)
+        self._directly_entered_blocks.discard(block)
         self._forget(block)
         return self._remove(block.current)
 
     def _remove(self, acquisition: Acquisition[F]) -> list[Acquisition[F]]:
-        if acquisition.hold.is_inherited:  # only the parent process releases it
+        # Only the parent process releases a lock that was inherited through a fork.
+        if acquisition.hold.is_inherited:
             return []
         if acquisition.state is not _State.GRANTED:
             raise self._not_held_error()
         acquisition.state = _State.RELEASED
         self._granted.remove(acquisition)
-        if acquisition not in self._blocks:
+        if acquisition not in self._open_blocks:
             self._forget(acquisition)
         return [acquisition]
 
     def _not_held_error(self) -> RuntimeError:
         return RuntimeError(
-            f"{self._last.hold.what} is not held by this caller; release it once for each time it is taken, and on "
-            "another thread or task through the result of `with` or `acquire()`"
+            f"{self._last_granted.hold.what} is not held by this caller; release it once for each time it is "
+            "taken, and on another thread or task through the result of `with` or `acquire()`"
         )
 
     def _forget(self, acquisition: Acquisition[F]) -> None:
@@ -475,16 +524,16 @@ class Ledger(Generic[F]):
         the context, and so still sees the released acquisition: its fenced writes fail, instead of using the next
         holder's fencing token.
         """
-        known = self._read_context()
-        kept = [each for each in known if each in self._blocks or acquisition not in (each, each.current)]
+        known = self._list_context_attempts()
+        kept = [each for each in known if each in self._open_blocks or acquisition not in (each, each.current)]
         if kept != known:
-            self._write_context(kept)
+            self._set_context_attempts(kept)
 
-    def _read_context(self) -> list[Acquisition[F]]:
+    def _list_context_attempts(self) -> list[Acquisition[F]]:
         key = _KEYS.get({}).get(ref(self))
         return [each for each in self._attempts[key] if not each.is_discarded] if key else []
 
-    def _write_context(self, attempts: list[Acquisition[F]]) -> None:
+    def _set_context_attempts(self, attempts: list[Acquisition[F]]) -> None:
         keys = _KEYS.get({}).copy()
         if attempts:
             key = keys[ref(self)] = _Key()

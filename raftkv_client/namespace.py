@@ -42,15 +42,18 @@ class Namespace:
 
         The range excludes the key that equals the namespace's prefix, as that key has no relative name.
         """
-        if not self.prefix or (not start and octets(end) == b"\0"):  # that range is empty in any store
+        # A range that ends at the smallest key is empty in any store, so it needs no prefix.
+        if not self.prefix or (not start and octets(end) == b"\0"):
             return octets(start), octets(end)
-        above_all = self._encoded[:-1] + b"0"  # "0" follows "/"
+        # "0" is the character after "/", so this key sorts after the whole namespace.
+        above_all = self._encoded[:-1] + b"0"
         return self.expand_key(start or b"\0"), self.expand_key(end) or above_all
 
     def expand_row(self, row: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return a condition or operation of a transaction with full keys."""
         if not isinstance(row, Mapping) or not _has_field(row, "key") or is_fence(row):
-            return row  # the store reports what a malformed row lacks
+            # A fence is outside all namespaces, and a malformed row is left for the store to report.
+            return row
         expanded = {name: field for name, field in row.items() if name.removesuffix("_base64") not in ("key", "end")}
         if _has_field(row, "end"):
             key, end = self.expand_range(field_of(row, "key"), field_of(row, "end"))

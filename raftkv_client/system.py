@@ -46,7 +46,8 @@ def at_fork(in_child: Callable[[], None]) -> None:
 
 def input_probe(sock: socket.socket) -> Callable[[], object]:
     """Return a function whose result is true if data or the end of the connection has arrived. It does not wait."""
-    if sys.platform != "win32" and hasattr(select, "poll"):  # select() fails for file descriptors from 1,024
+    # `select()` fails for file descriptors from 1,024 on, so `poll` is preferred.
+    if sys.platform != "win32" and hasattr(select, "poll"):
         poll = select.poll()
         poll.register(sock, select.POLLIN)
         return partial(poll.poll, 0)

@@ -80,8 +80,10 @@ def _row(key: Data, **fields: Any) -> dict[str, Any]:
     row: dict[str, Any] = {}
     for name, field in {"key": key, **fields}.items():
         if name == "value" and isinstance(field, bytes) and len(field) > _TEXT_BYTES_MAX:
+            # JSON escapes can make text six times as long, which could exceed the limit for a request.
             row["value_base64"] = b64encode(field).decode()
         elif name == "key" or (name in ("end", "value") and isinstance(field, str | bytes)):
+            # This stores UTF-8 as text, and other bytes as base64. A condition's `value` may instead be a number.
             put_octets(row, name, field)
         elif field is not None:
             row[name] = field

@@ -175,7 +175,7 @@ def octets(data: Data) -> bytes:
 
 def value_of(value: Data | None, document: Any) -> bytes:
     """Encode the `value` or the `json` of a put; `...` stands for no `json`. Raises TypeError or ValueError."""
-    if (value is None) == (document is ...):  # both are given, or neither
+    if (value is None) == (document is ...):
         raise TypeError("pass either a value as text or bytes, or json=")
     if value is not None:
         if not isinstance(value, (str, bytes, bytearray, memoryview)):
@@ -184,7 +184,8 @@ def value_of(value: Data | None, document: Any) -> bytes:
             )
         return octets(value)
 
-    with suppress(TypeError):  # it has the program's own types
+    # TypeError means that the document contains types that `json` does not know, which are converted below.
+    with suppress(TypeError):
         return _dump_json(document)
     from raftkv_client.documents import to_plain  # noqa: PLC0415 - its imports would slow down every start
 

@@ -83,7 +83,7 @@ class View(BaseView[V]):
         """
         self._notice_fork()
         timeout = seconds(timeout)
-        is_reached = self._goal(revision, is_in_callback=self._role.is_follower)
+        is_reached = self._make_catch_up_check(revision, is_in_callback=self._role.is_follower)
         if is_uwsgi_master():
             self._follow_here(is_reached, timeout)
         with self._mutex:
@@ -103,7 +103,8 @@ class View(BaseView[V]):
 
     def _reload(self) -> None:
         """Interrupt the current poll, and wait until a new thread has listed the keys again. For test fixtures."""
-        with self._mutex:  # delays the new thread's request until the wait has begun
+        # Holding the mutex delays the new thread's request until the wait has begun.
+        with self._mutex:
             self._pool.stop()
             self._pool = BlockingPool()
             self._progress.notify_all()
@@ -115,7 +116,8 @@ class View(BaseView[V]):
         read.
         """
         self._catch_up_until = clock() + CATCH_UP_S
-        self._pool.stop()  # under gevent, the parent's thread is a greenlet, which survives the fork
+        # Under gevent, the parent's thread is a greenlet, which survives the fork and must be stopped.
+        self._pool.stop()
         self._start(BlockingPool())
 
     def _resume(self) -> None:
@@ -166,11 +168,12 @@ class View(BaseView[V]):
                 callback(state.changed)
             except BaseException as error:  # noqa: BLE001 - even `sys.exit` would only end this thread
                 self._log_failure(callback, error)
-            if os.getpid() != process:  # it has forked, and the child has a new thread
+            # If the callback has forked, the child already has a new update thread.
+            if os.getpid() != process:
                 raise Stopped
 
         with self._mutex:
-            self._announced = state
+            self._notified_state = state
             self._progress.notify_all()
 
     def _pause(self, pool: BlockingPool, pause_s: float) -> None:

@@ -39,7 +39,7 @@ class _Release:
         self.done = Latch()
 
     @property
-    def left_s(self) -> float:
+    def retry_time_left_s(self) -> float:
         """The seconds for which this release will still be retried."""
         return self.abandoned_at + self.hold.ttl + self.extra_s - clock()
 
@@ -65,7 +65,8 @@ def release_later(hold: Hold) -> Latch:
             _QUEUES[least_busy].append(release)
         else:
             queue = deque([release])
-            with suppress(RuntimeError):  # the program is ending, and the claim will expire
+            # No thread can start while the interpreter exits. The lease then simply expires.
+            with suppress(RuntimeError):
                 start_daemon(partial(_run_worker, least_busy, queue))
                 _QUEUES[least_busy] = queue
 
@@ -103,20 +104,25 @@ def wait_for_releases(operations: Operations | None = None) -> None:
         release.done.wait(release.grace_s)
 
 
-def _run_worker(lane: _WorkerKey, queue: deque[_Release]) -> None:
-    """Release the queued locks in order, retrying each until it succeeds or its lease has expired."""
+def _run_worker(worker_key: _WorkerKey, queue: deque[_Release]) -> None:
+    """Release the queued locks in order, on a background thread that ends when the queue is empty."""
     leave_trace()
     with closing(BlockingPool()) as pool, background_work():
         while queue:
+            # The release stays in the queue meanwhile, so that a closing client can find it and wait for it.
             release = queue[0]
-            hold = release.hold
-            while hold.needs_release and release.left_s > 0 and not hold.is_inherited:
-                pool.run(hold.release(hold.operations.timeout))
-                if hold.needs_release:
-                    time.sleep(_BACKOFF_S)
-
+            _release_with_retries(release, pool)
             release.done.set()
             with process_mutex():
                 queue.popleft()
                 if not queue:
-                    _QUEUES.pop(lane, None)
+                    _QUEUES.pop(worker_key, None)
+
+
+def _release_with_retries(release: _Release, pool: BlockingPool) -> None:
+    """Retry a release until it succeeds or its time is up. A forked child leaves the release to its parent."""
+    hold = release.hold
+    while hold.needs_release and release.retry_time_left_s > 0 and not hold.is_inherited:
+        pool.run(hold.release(hold.operations.timeout))
+        if hold.needs_release:
+            time.sleep(_BACKOFF_S)

@@ -40,7 +40,8 @@ def renew_beside_loop(pool: BlockingPool, loop_pool: AsyncPool, renewer: Renewer
     """Start renewing leases on a thread, or on the event loop if no thread can start. Return the stop function."""
     try:
         stop = renew_on_thread(pool, renewer)
-    except RuntimeError:  # as in a handler of `atexit` on Python 3.12
+    except RuntimeError:
+        # No thread can start, for example in an `atexit` handler on Python 3.12.
         return renew_on_loop(loop_pool, renewer)
     renewer.check_home = _Heartbeat(renewer).check
     return stop
@@ -81,7 +82,8 @@ class _Heartbeat:
         if holds and stall_s > ttl and not self._has_warned:
             self._has_warned = True
             # On a thread of its own: the loop may be stuck in a log handler, whose mutex would stop the renewals.
-            with suppress(RuntimeError):  # the program is ending
+            # No thread can start while the interpreter exits.
+            with suppress(RuntimeError):
                 threading.Thread(target=_warn, args=(holds[0].what, stall_s, ttl), daemon=False).start()
 
 

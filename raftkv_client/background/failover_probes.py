@@ -19,7 +19,8 @@ __all__ = ["start_checks", "start_uplink_probe"]
 CHECK_INTERVAL_S: Final = 5.0
 HEALTHY_MIN_S: Final = 20.0
 """How long a member must pass all checks, so that the client does not follow an intermittent fault back and forth."""
-PADDING_BYTES: Final = 4_000  # half of what proxies usually allow for headers
+PADDING_BYTES: Final = 4_000
+"""The size of an uplink probe's padding: half of what proxies usually allow for headers."""
 UPLINK_TIMEOUT_S: Final = 2.0
 
 
@@ -28,7 +29,8 @@ def start_checks(nodes: Nodes) -> None:
     if clock() - nodes.checked_at >= CHECK_INTERVAL_S and not is_uwsgi_master():
         nodes.checked_at = clock()
         for node in nodes.avoided.copy():
-            with suppress(RuntimeError):  # the program is ending
+            # No thread can start while the interpreter exits.
+            with suppress(RuntimeError):
                 start_daemon(partial(_check, nodes, node))
 
 
@@ -48,22 +50,27 @@ def _check(nodes: Nodes, node: Node) -> None:
     elif not is_healthy:
         nodes.avoided[node] = clock()
     elif clock() - nodes.avoided.get(node, clock()) >= HEALTHY_MIN_S:
-        nodes.avoided.pop(node, None)  # or a member that is ready but fails requests would be tried at every check
+        # Stop probing the node, or one that is ready but fails requests would be tried again after every probe.
+        nodes.avoided.pop(node, None)
         nodes.leave(nodes.current, node, "the earlier URL has recovered")
 
 
 def start_uplink_probe(node: Node, uplink: Uplink) -> None:
     """Time a padded request on a thread. An upload's own socket shows no progress, as a proxy accepts it at once."""
     if not is_uwsgi_master():
-        with suppress(RuntimeError):  # the program is ending
+        # No thread can start while the interpreter exits.
+        with suppress(RuntimeError):
             start_daemon(partial(_measure_uplink, node, uplink))
 
 
 def _measure_uplink(node: Node, uplink: Uplink) -> None:
     """Estimate the upload time per byte, from how much longer than a round trip a padded request takes."""
     padded = Request("GET", "/livez", {"raftkv-padding": os.urandom(PADDING_BYTES // 2).hex()})
-    with suppress(OSError), closing(BlockingPool()) as pool:  # the next probe may reach a member that does not hang
-        pool.exchange(node, Request("GET", "/livez").encode(node.head), UPLINK_TIMEOUT_S)  # handshakes are not timed
+    # A failure is ignored, since the next probe may reach a healthy member.
+    with suppress(OSError), closing(BlockingPool()) as pool:
+        # The first request only opens the connection, so that the handshakes are not timed.
+        pool.exchange(node, Request("GET", "/livez").encode(node.head), UPLINK_TIMEOUT_S)
         began = clock()
-        if pool.exchange(node, padded.encode(node.head), UPLINK_TIMEOUT_S).status < 500:  # a proxy may hide this path
+        # A client error is a valid measurement too, since a proxy may hide this path.
+        if pool.exchange(node, padded.encode(node.head), UPLINK_TIMEOUT_S).status < 500:
             uplink.byte_s = max(0.0, clock() - began - node.round_trip_s) / PADDING_BYTES

@@ -60,23 +60,25 @@ def delete_range(
         raise ValueError("this would remove every key; pass start='' if you mean that")
 
     options = {**bounds(operations.namespace, prefix, start, end), "keys_only": "true"}
-    removed = 0
-    after = None
+    deleted_count = 0
+    last_key = None
     try:
         while True:
+            # After the first page, waits for a rate limit do not count towards the timeout (`is_patient`).
             pages = Pages(
-                operations, {**options, "after": after}, limit=PAGE, timeout=timeout, is_patient=bool(after)
+                operations, {**options, "after": last_key}, limit=PAGE, timeout=timeout, is_patient=bool(last_key)
             )
             page = yield from pages.next_batch()
             if not page:
-                return removed
+                return deleted_count
             deletions = (transactions.delete(entry.key) for entry in page)
             counts = yield from batch(operations, deletions, timeout=timeout)
-            removed += sum(counts)
-            after = operations.namespace.expand_key(page[-1].key)
+            deleted_count += sum(counts)
+            last_key = operations.namespace.expand_key(page[-1].key)
     except RequestError as error:
-        if removed:
-            error.outcome = "unknown"  # "not applied" is true only of the last page
+        if deleted_count:
+            # Earlier pages were deleted, so the error must not claim that nothing was applied.
+            error.outcome = "unknown"
         raise
 
 
@@ -90,44 +92,47 @@ def in_parts(
     revision = 0
     has_written = False
     try:
-        for waiting in _split(changes):
-            maximum = PART
-            while part := waiting[:maximum]:
+        for unsent in _split_into_groups(changes):
+            part_length = PART
+            while unsent:
+                part = unsent[:part_length]
                 try:
-                    done = yield from operations.txn(then=part, timeout=timeout, is_patient=timeout is None)
+                    # Unless the caller set a timeout, waits for a rate limit may take any time (`is_patient`).
+                    outcome = yield from operations.txn(then=part, timeout=timeout, is_patient=timeout is None)
                 except InvalidRequest as error:
                     if error.code not in TOO_LARGE or len(part) == 1:
                         raise
-                    maximum = len(part) // 2
+                    part_length = len(part) // 2
                     continue
 
-                revision = done.revision
+                revision = outcome.revision
                 has_written = has_written or not transactions.only_reads({"then": part})
-                results.extend(done.results)
-                del waiting[:maximum]
+                results.extend(outcome.results)
+                del unsent[:part_length]
     except RequestError as error:
         if has_written:
-            error.outcome = "unknown"  # "not applied" is true only of the last part
+            # Earlier parts were written, so the error must not claim that nothing was applied.
+            error.outcome = "unknown"
         raise
 
     return revision
 
 
-def _split(changes: Iterable[Operation]) -> Iterator[list[Operation]]:
-    """Group `changes` into lists, each of which ends at `PART` operations or `PART_BYTES`."""
-    waiting = list[Operation]()
-    size = 0
+def _split_into_groups(changes: Iterable[Operation]) -> Iterator[list[Operation]]:
+    """Yield `changes` in groups that end once they have `PART` operations, or about `PART_BYTES` of text."""
+    group = list[Operation]()
+    group_size = 0
     for change in changes:
         if not isinstance(change, Mapping) or "op" not in change:
             raise TypeError(
                 f"expected a change made by put(), add() or another function of transactions, not {change!r:.50}"
             )
-        waiting.append(change)
-        size += sum(len(field) for field in change.values() if isinstance(field, str))
-        if len(waiting) == PART or size >= PART_BYTES:
-            yield waiting
-            waiting = []
-            size = 0
+        group.append(change)
+        group_size += sum(len(field) for field in change.values() if isinstance(field, str))
+        if len(group) == PART or group_size >= PART_BYTES:
+            yield group
+            group = []
+            group_size = 0
 
-    if waiting:
-        yield waiting
+    if group:
+        yield group

@@ -103,7 +103,10 @@ def history(operations: Operations, key: Data, *, limit: int | None, timeout: Se
 
 
 def revision_at(operations: Operations, time: Time, *, timeout: Seconds | None) -> Steps[int]:
-    """Fetch the revision that the store had at a time, and log a warning if that time is ambiguous."""
+    """Fetch the revision that the store had at `time`, which is a datetime or how long ago.
+
+    Logs a warning if the time is ambiguous, because a leader's clock was wrong then.
+    """
     if isinstance(time, timedelta):
         if time < timedelta(0):
             raise ValueError(f"a timedelta says how long ago, so it must not be negative: {time!r}")
@@ -130,38 +133,48 @@ def revision_at(operations: Operations, time: Time, *, timeout: Seconds | None) 
 def plan_revert(
     operations: Operations, prefix: Data, to: int | Time, *, timeout: Seconds | None
 ) -> Steps[RevertPlan]:
-    """Fetch the differences between a prefix's keys now and at `to`, and check that the history can hold them.
+    """Fetch the changes that would return a prefix's keys to their state at `to`, a revision or a time.
 
-    Each page that has changes stands for one transaction of the revert.
+    Each page that has changes stands for one transaction of the revert. Keys with a lease are only listed.
     """
     to = index(to) if isinstance(to, int) else (yield from revision_at(operations, to, timeout=timeout))
     changes: list[KeyRevert] = []
-    leased: list[str] = []
-    history_needs: list[Mapping[str, int]] = []
+    leased_keys: list[str] = []
+    history_per_transaction: list[Mapping[str, int]] = []
     target = f"/v1/revert{query(prefix=operations.namespace.expand_prefix(prefix), to=to)}"
-    for number in count():
-        page = yield from _get(operations, target, timeout, is_patient=number > 0)
+    for page_number in count():
+        # After the first page, waits for a rate limit do not count towards the timeout.
+        page = yield from _get(operations, target, timeout, is_patient=page_number > 0)
         changes += (
             KeyRevert(_key_of(row), _value_in(row, "current"), _value_in(row, "old")) for row in page["changes"]
         )
-        leased += map(_key_of, page["leased"])
+        leased_keys += map(_key_of, page["leased"])
         if page["changes"]:
-            history_needs.append(page["history_needed"])
+            history_per_transaction.append(page["history_needed"])
         target = page.get("next")
         if not target:
             break
 
-    missing = {}
-    for unit, available in page["history_room"].items():
-        # `to` is no longer needed once the last transaction is built.
-        needed = sum(need[unit] for need in history_needs[:-1])
-        if needed > available:
-            missing[f"history_{unit}"] = needed - available
-
+    missing_history = _find_history_shortfall(history_per_transaction, page["history_room"])
     namespace = operations.namespace
     changes = _Relative(namespace.strip_keys(changes), namespace.prefix)
-    leased = _Relative((key.removeprefix(namespace.prefix) for key in leased), namespace.prefix)
-    return RevertPlan(prefix, to, page["revision"], changes, leased, len(history_needs), missing)
+    leased_keys = _Relative((key.removeprefix(namespace.prefix) for key in leased_keys), namespace.prefix)
+    transaction_count = len(history_per_transaction)
+    return RevertPlan(prefix, to, page["revision"], changes, leased_keys, transaction_count, missing_history)
+
+
+def _find_history_shortfall(per_transaction: list[Mapping[str, int]], free: Mapping[str, int]) -> dict[str, int]:
+    """Return by how much each history limit is too low to keep a revert's target revision until the revert ends.
+
+    The arguments give, by unit, how much history each transaction adds, and how much can still be added.
+    """
+    shortfall = {}
+    for unit, available in free.items():
+        # The target revision is no longer needed once the last transaction is built.
+        needed = sum(added[unit] for added in per_transaction[:-1])
+        if needed > available:
+            shortfall[f"history_{unit}"] = needed - available
+    return shortfall
 
 
 def check_room(plan: RevertPlan) -> None:
@@ -193,7 +206,42 @@ def _check_namespace(plan: RevertPlan, namespace: str) -> None:
 
 
 def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout: Seconds | None) -> Steps[int]:
-    """Check that a plan can be completed, then apply it, one transaction at a time. Returns the last revision."""
+    """Apply a plan that restores the old values of a prefix's keys. Returns the store's revision afterwards.
+
+    Each request applies one transaction, and its response has the URL for the next one.
+    """
+    yield from _check_plan_can_complete(operations, plan, in_parts=in_parts, timeout=timeout)
+
+    revision = plan.revision
+    reverted_count = 0
+    prefix = operations.namespace.expand_prefix(plan.prefix)
+    target = f"/v1/revert{query(prefix=prefix, to=plan.to, revision=plan.revision)}"
+    while target and reverted_count < len(plan.changes):
+        call = Call(Request("POST", target), document, timeout=timeout, is_sequenced=True)
+        # A patient call waits out a rate limit, which therefore cannot leave the revert half done.
+        call.is_patient = timeout is None or reverted_count > 0
+        try:
+            result = yield from attempts(operations.nodes, call, operations.timeout)
+        except RequestError as error:
+            if reverted_count:
+                error.args = (
+                    f"the first {reverted_count:,} of {len(plan.changes):,} keys were reverted, then: {error}",
+                )
+                # The error must not claim that nothing was applied.
+                error.outcome = "unknown"
+            raise
+
+        revision = result["revision"]
+        reverted_count += result["changed"]
+        target = result.get("next")
+
+    return revision
+
+
+def _check_plan_can_complete(
+    operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout: Seconds | None
+) -> Steps[None]:
+    """Raise before the first write if a revert is not allowed, or would foreseeably fail halfway."""
     _check_namespace(plan, operations.namespace.prefix)
     if plan.transactions > 1 and not in_parts:
         raise ValueError(f"this revert needs {plan.transactions} transactions; pass in_parts=True to allow that")
@@ -202,27 +250,6 @@ def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout:
     if plan.transactions > 1:
         changes = [each._replace(key=operations.namespace.prefix + each.key) for each in plan.changes]
         check_quotas(plan._replace(changes=changes), (yield from known_quotas(operations, timeout=timeout)))
-
-    revision = plan.revision
-    written = 0
-    prefix = operations.namespace.expand_prefix(plan.prefix)
-    target = f"/v1/revert{query(prefix=prefix, to=plan.to, revision=plan.revision)}"
-    while target and written < len(plan.changes):
-        call = Call(Request("POST", target), document, timeout=timeout, is_sequenced=True)
-        call.is_patient = timeout is None or written > 0
-        try:
-            done = yield from attempts(operations.nodes, call, operations.timeout)
-        except RequestError as error:
-            if written:
-                error.args = (f"the first {written:,} of {len(plan.changes):,} keys were reverted, then: {error}",)
-                error.outcome = "unknown"  # "not applied" is true only of the last part
-            raise
-
-        revision = done["revision"]
-        written = written + done["changed"]
-        target = done.get("next")
-
-    return revision
 
 
 def _get(operations: Operations, target: str, timeout: Seconds | None, *, is_patient: bool = False) -> Steps[Any]:

@@ -52,7 +52,8 @@ class Renewer:
 
     def accept(self, home: object, hold: Hold, lost: LostFlag[Any]) -> bool:
         """Add a lease and return True, unless this renewer is unusable or its next renewal might be too late."""
-        if self._owner != home:  # after a fork, the thread is gone and the mutex may stay locked
+        # This check comes before the mutex, which may stay locked after a fork. The renewal thread is gone then too.
+        if self._owner != home:
             return False
         with self._lock:
             if self.has_ended or hold.until < self._next + self._interval_s:
@@ -86,11 +87,12 @@ class Renewer:
         while holds := self._list_live_holds():
             first_expiry = min(hold.until for hold in holds)
             due = first_expiry - self.ttl + self._interval_s
-            earliest = clock() + self._interval_s / 10  # the backoff after a failed renewal
-            self._next = min(first_expiry, max(due, earliest))
+            backoff_ends_at = clock() + self._interval_s / 10
+            self._next = min(first_expiry, max(due, backoff_ends_at))
             yield Pause(max(0.0, self._next - clock()))
             holds = self._list_live_holds()
-            if holds:  # the machine may have been suspended
+            # All leases may have ended during the pause, for example if the machine was suspended.
+            if holds:
                 with suppress(RequestError):
                     yield from renew(self._operations, holds)
 

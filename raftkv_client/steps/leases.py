@@ -46,6 +46,9 @@ INHERITED_POLL_S: Final = 0.1
 _PROBE_CLAIMS_MAX: Final = 32
 """Limit on the queue entries that a waiter reads to check for its own. Reading all would have quadratic cost."""
 _PROBE_TIMEOUT_S: Final = 4.0
+_REQUEUE_PAUSE_S: Final = 0.1
+_REVOKED: Final = -math.inf
+"""The expiry time of a lease that the server no longer has."""
 
 _THREAD_CLAIMS: Final[WeakValueDictionary[tuple[int, int, str, str], set[Claim]]] = WeakValueDictionary()
 """The claims that are held, by process, thread, store and path."""
@@ -56,7 +59,12 @@ class WouldBlockLoop(Held, RuntimeError):
 
 
 class Hold:
-    """A lease, from its grant until it is released or lost."""
+    """A lease, from its grant until it is released or lost.
+
+    `acquire` sets `lease`, `until` and `is_taken`, and each renewal advances `until`. The lease is lost once `until`
+    has passed; -inf means that it was revoked or is not held. `end` gives it up locally. Then `needs_release`
+    is true until `release` has revoked it on the server.
+    """
 
     places = 1
     """The number of concurrent holders; more than one only for a semaphore."""
@@ -76,7 +84,7 @@ class Hold:
         self._process = os.getpid()
         self.lease = ""
         self.what = "the lease"
-        self._unreleased = ""
+        self._unreleased_lease = ""
         """The id of a lease that `end` has given up locally, until `release` has revoked it on the server."""
         self._unreleased_until = -math.inf
         self.is_taken = False
@@ -111,7 +119,7 @@ class Hold:
     @property
     def needs_release(self) -> bool:
         """Whether the lease was given up locally but may still exist on the server."""
-        return bool(self._unreleased)
+        return bool(self._unreleased_lease)
 
     def copy_for(self, block: FrameType | None, wait: float | None = None) -> Hold:
         """Return an unacquired copy of this lease or lock request, to use for one acquisition.
@@ -133,10 +141,10 @@ class Hold:
     def acquire(self, *, blocking: bool = True) -> Steps[None]:  # noqa: ARG002 - granting a lease never blocks
         """Return once the lease is held. Raises RequestError."""
         request = Request("POST", f"/v1/leases{query(ttl_s=self.ttl)}")
-        yield from self._claim(Call(request, self._read_grant, timeout=None))
+        yield from self._request_lease(Call(request, self._read_grant, timeout=None))
         self.is_taken = True
 
-    def _claim(self, call: Call[None]) -> Steps[None]:
+    def _request_lease(self, call: Call[None]) -> Steps[None]:
         yield from attempts(self.operations.nodes, call, self.operations.timeout, clock)
         self.until = call.sent + self.ttl
 
@@ -148,10 +156,10 @@ class Hold:
 
     def end(self) -> None:
         """Mark the lease as no longer held, without sending a request. Idempotent."""
-        was_removed = self.is_taken and self.until == -math.inf
+        was_removed = self.is_taken and self.until == _REVOKED
         if self.lease and not was_removed:
             self.has_expired = self.is_taken and self.has_ended()
-            self._unreleased = self.lease
+            self._unreleased_lease = self.lease
             self._unreleased_until = self.until
 
         self.lease = ""
@@ -161,69 +169,76 @@ class Hold:
         self.task = None
 
     def release(self, timeout: float | None = None) -> Steps[bool]:
-        """Revoke the lease on the server. Returns False if another client had already revoked it.
+        """Revoke the lease on the server. Returns False only if another client had revoked it while it was held.
 
-        If no node can be reached, the result is True and `needs_release` stays true. Calling this method again then
-        resumes the release, as it does after a cancellation or an interrupt.
+        If no node can be reached, `needs_release` stays true, and calling this method again resumes the release.
         """
         self.end()
-        if not self._unreleased:
+        if not self._unreleased_lease:
             return True
-        if self.operations.nodes.would_deadlock:
-            # This is a finalizer on the store's thread. As in an outage, a background thread releases the lease.
+        nodes = self.operations.nodes
+        if nodes.would_deadlock:
+            # This is a finalizer on an embedded store's own thread. A background thread will release the lease.
             return True
 
         timeout = timeout or min(self.ttl, self.operations.timeout)
-        call = Call(self._removal(self._unreleased), lambda _answer: True, timeout=timeout, needs_outcome=False)
+        request = self._release_request(self._unreleased_lease)
+        call = Call(request, lambda _response: True, timeout=timeout, needs_outcome=False)
+        # These errors make the call return False.
         call.absent = {"lease_not_found": False, "claim_not_found": False}
         try:
-            was_there = yield from attempts(self.operations.nodes, call, self.operations.timeout)
+            did_exist = yield from attempts(nodes, call, self.operations.timeout)
         except RequestError as error:
             if error.retryable:
-                self.operations.nodes.release_log.note_failure(
+                nodes.release_log.note_failure(
                     "%s is not released yet; retrying in the background while this program runs: %s", self.what, error
                 )
                 return True
-            was_there = True
+            # No retry can help, so the lease is left to expire. Nothing indicates that it was lost.
+            did_exist = True
         else:
-            self.operations.nodes.release_log.note_success("locks and leases can be released again")
+            nodes.release_log.note_success("locks and leases can be released again")
 
-        self._unreleased = ""
-        # An earlier attempt may have released it, or it may have expired after the holder had finished.
-        return was_there or call.tried > 1 or clock() >= self._unreleased_until
+        self._unreleased_lease = ""
+        # A missing lease is no loss if an earlier attempt released it, or it expired after the holder had finished.
+        return did_exist or call.tried > 1 or clock() >= self._unreleased_until
 
-    def _removal(self, lease: str) -> Request:
+    def _release_request(self, lease: str) -> Request:
         return Request("DELETE", f"/v1/leases/{lease}")
 
 
 def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
-    """Renew all the leases with one request.
+    """Renew the leases with one request, and update each one's expiry time, `until`.
 
-    Raises RequestError if that keeps failing until the first lease expires.
+    Raises RequestError if the request keeps failing until the first lease expires.
     """
-    leases = {hold.lease: hold for hold in holds if hold.lease}  # some may just have been released
-    if not leases:
+    # A hold that was just released has no lease id any more.
+    holds_by_lease = {hold.lease: hold for hold in holds if hold.lease}
+    if not holds_by_lease:
         return
 
-    body = json.dumps({"leases": list(leases)}).encode()
+    body = json.dumps({"leases": list(holds_by_lease)}).encode()
     request = Request("POST", "/v1/leases/keepalive", {"content-type": "application/json"}, body)
-    left = min(hold.until for hold in leases.values()) - clock()
-    call = Call(request, _renewed, timeout=left, needs_outcome=False)
+    until_first_expiry_s = min(hold.until for hold in holds_by_lease.values()) - clock()
+    call = Call(request, _read_renewed_leases, timeout=until_first_expiry_s, needs_outcome=False)
     try:
-        renewed = yield from attempts(operations.nodes, call, 0.0, clock)
+        renewed_leases = yield from attempts(operations.nodes, call, 0.0, clock)
     except Unauthorized as error:
-        for hold in leases.values():
+        for hold in holds_by_lease.values():
+            # This is appended to the error that the holder gets when the lease expires.
             hold.refusal = f". Its renewal was refused: {error}"
         raise
 
-    for lease, hold in leases.items():
+    for lease, hold in holds_by_lease.items():
         hold.refusal = ""
-        if hold.lease == lease and not hold.has_ended():  # once reported as lost, it stays lost
-            hold.until = call.sent + hold.ttl if lease in renewed else -math.inf
+        # Skip a lease that was released meanwhile, or has expired: its holder may already have seen it as lost.
+        if hold.lease == lease and not hold.has_ended():
+            # The TTL counts from when the request was sent, so the lease never outlasts the server's.
+            hold.until = call.sent + hold.ttl if lease in renewed_leases else _REVOKED
             hold.stall_s = 0.0
 
 
-def _renewed(answer: Response) -> set[str]:
+def _read_renewed_leases(answer: Response) -> set[str]:
     return {row["lease"] for row in document(answer)["leases"] if row["ttl_s"]}
 
 
@@ -280,7 +295,8 @@ class Claim(Hold):
         `wait` is in seconds, or None for no limit; `holders` is a semaphore's capacity.
         """
         super().__init__(operations, ttl)
-        if name and operations.namespace.prefix:  # the store refuses an empty name
+        # An empty name stays empty, so that the store refuses it.
+        if name and operations.namespace.prefix:
             name = operations.namespace.prefix + name
 
         self.what = repr(name)
@@ -292,7 +308,7 @@ class Claim(Hold):
         self._holder = holder
         self._terms = {"holders": holders, "shared": "true" if shared else None}
         self.wait = math.inf if wait is None else seconds(wait)
-        self._pending_key = ""
+        self._pending_idempotency_key = ""
         """The idempotency key of a request that has no response yet."""
         self._thread_claims: set[Claim] = set()
         self.token = 0
@@ -302,8 +318,10 @@ class Claim(Hold):
     @property
     def fence(self) -> Compare:
         """Return a transaction condition that is true only while the caller still holds this lock."""
-        revision = self.token or 1  # 0 would match the missing key of a claim that was never granted
-        return dict(compare(f"{self._prefix}{self.lease}", "create_revision", "=", revision))  # no RelativeCondition
+        # A revision of 0 would match the missing key of a claim that was never granted.
+        revision = self.token or 1
+        # A plain dict, unlike the RelativeCondition from `compare`, gets no namespace prefix.
+        return dict(compare(f"{self._prefix}{self.lease}", "create_revision", "=", revision))
 
     def is_locked(self) -> Steps[bool]:
         """Query the store for whether any client holds the lock."""
@@ -312,27 +330,34 @@ class Claim(Hold):
 
     def acquire(self, *, blocking: bool = True) -> Steps[None]:
         """Wait until the lock is acquired. Raises Held after `wait` seconds, or at once if not `blocking`."""
-        wait = self.wait if blocking else 0.0
+        wait_s = self.wait if blocking else 0.0
         nodes = self.operations.nodes
         store = nodes.local.address if nodes.local else str(nodes)
-        claims = _THREAD_CLAIMS.setdefault((os.getpid(), threading.get_ident(), store, self._path), set())
+        held_by_this_thread = _THREAD_CLAIMS.setdefault(
+            (os.getpid(), threading.get_ident(), store, self._path), set()
+        )
+        # A retry releases the failed claim, which clears these two attributes, so they are restored afterwards.
         task = self.task
         block = self.block
-        if wait and self._find_blocked_holders(claims):
+
+        may_deadlock = wait_s and self._find_holders_blocked_by_wait(held_by_this_thread)
+        if may_deadlock:
             try:
-                yield from self._acquire(0.0)  # the earlier claims may be lost, or all may be shared
+                # Try without waiting first: this thread's earlier claims may be lost, or the lock may be shared.
+                yield from self._acquire_with_retries(0.0)
             except Held:
-                self._report_own_wait(self._find_blocked_holders(claims), wait)
-                yield from self._acquire(wait)
+                # This raises for a certain deadlock, and at most warns otherwise.
+                self._report_self_deadlock(self._find_holders_blocked_by_wait(held_by_this_thread), wait_s)
+                yield from self._acquire_with_retries(wait_s)
         else:
-            yield from self._acquire(wait)
+            yield from self._acquire_with_retries(wait_s)
 
-        self.task = task  # a retry has cleared both
+        self.task = task
         self.block = block
-        self._thread_claims = claims
-        claims.add(self)
+        self._thread_claims = held_by_this_thread
+        held_by_this_thread.add(self)
 
-    def _find_blocked_holders(self, claims: set[Claim]) -> list[Claim]:
+    def _find_holders_blocked_by_wait(self, claims: set[Claim]) -> list[Claim]:
         """Detect a self-deadlock among `claims`, this thread's own acquisitions of the lock.
 
         Returns the acquisitions that this wait may block, if they take all of the lock's slots; otherwise an empty
@@ -347,13 +372,14 @@ class Claim(Hold):
                 blocked.append(claim)
         return blocked if len(blocked) >= self.places else []
 
-    def _report_own_wait(self, holders: list[Claim], wait: float) -> None:
-        """Raise Held if the caller would wait for its own lock forever.
+    def _report_self_deadlock(self, holders: list[Claim], wait: float) -> None:
+        """Raise Held if waiting for the lock would certainly deadlock, or warn if it only might.
 
-        Otherwise warn, as another thread may release it.
+        `holders` are this thread's own acquisitions of the lock, which cannot run while the caller waits.
         """
         if self.blocks_thread and self.task:
-            other_tasks = {each.task for each in holders} - {self.task}
+            # The blocking client was called from an asyncio task, so its wait would stop the whole event loop.
+            other_tasks = {holder.task for holder in holders} - {self.task}
             if any(task and task.get_loop() is self.task.get_loop() for task in other_tasks):
                 raise WouldBlockLoop(
                     f"{self.what} is held by another task of this event loop, which cannot run while this call "
@@ -361,58 +387,70 @@ class Claim(Hold):
                     code="held",
                 ) from None
 
-        if not holders or self.places > 1:  # a producer waits for its workers
+        is_semaphore = self.places > 1
+        if not holders or is_semaphore:
+            # It is normal for a producer to take all slots of a semaphore, and wait for its workers to release them.
             return
         message = f"{self.what} is held by the same thread or task that asks for it again"
-        if wait == math.inf and any(_is_running(each.block) for each in holders):
+        if wait == math.inf and any(_is_on_call_stack(holder.block) for holder in holders):
+            # The caller is inside the holder's `with` block, which cannot end during the wait.
             raise Held(f"{message}, which would wait for ever; locks are not reentrant", code="held") from None
 
         import logging  # noqa: PLC0415 - it would slow down every start
 
         logging.getLogger("raftkv_client").warning("%s; possible deadlock, as locks are not reentrant", message)
 
-    def _acquire(self, wait: float) -> Steps[None]:
+    def _acquire_with_retries(self, wait: float) -> Steps[None]:
         """Queue for the lock until it is granted or `wait` has passed, and queue again after a retryable error."""
         nodes = self.operations.nodes
-        until = clock() + wait
+        deadline = clock() + wait
         while True:
-            # As long as no node has responded, the URL may be wrong.
-            left = max(0.0, until - clock()) if nodes.have_answered else 0.0
+            # Until a node has responded, the URL may be wrong, so the first request does not wait for the lock.
+            remaining_s = max(0.0, deadline - clock()) if nodes.have_answered else 0.0
             try:
-                yield from self._enqueue(min(left, WAIT_MAX_S))
-                if self.until - clock() < self.ttl * UNRENEWED_MIN:
-                    self.until = clock() + self.ttl  # only to allow the renewal, which sets it exactly
-                    yield from renew(self.operations, [self])
+                yield from self._enqueue(min(remaining_s, WAIT_MAX_S))
+                yield from self._renew_after_long_wait()
                 if not self.has_ended():
                     self.is_taken = True
                     return
                 raise Unavailable("the lease was lost before it could be renewed", code="claim_lost", retryable=True)
             except RequestError as error:
-                if not error.retryable or not nodes.have_answered or clock() >= until:
+                if not error.retryable or not nodes.have_answered or clock() >= deadline:
                     raise
 
-            yield from self.release()  # otherwise the next claim would wait for this one
-            yield Pause(0.1)
+            # The failed request may have left an entry in the lock's queue, behind which the next one would wait.
+            yield from self.release()
+            yield Pause(_REQUEUE_PAUSE_S)
+
+    def _renew_after_long_wait(self) -> Steps[None]:
+        """Renew a new lease if the wait for the lock has used up much of its TTL, which counts from the request."""
+        if self.until - clock() < self.ttl * UNRENEWED_MIN:
+            # `renew` skips a lease that seems expired, so set a provisional expiry, which it then corrects.
+            self.until = clock() + self.ttl
+            yield from renew(self.operations, [self])
 
     def _enqueue(self, wait: float) -> Steps[None]:
         """Send one lock request, which waits in the lock's queue for up to `wait` seconds.
 
-        `_pending_key` stays set for as long as the store may have a claim whose lease this client does not know.
+        `_pending_idempotency_key` stays set for as long as the store may have a queue entry whose lease this client
+        does not know. `release` needs the key to find and remove that entry.
         """
-        earlier_key = self._pending_key
-        self._pending_key = earlier_key or os.urandom(12).hex()
-        call = self._call(wait, wait + self.operations.timeout if wait else None)
+        earlier_key = self._pending_idempotency_key
+        self._pending_idempotency_key = earlier_key or os.urandom(12).hex()
+        call = self._build_lock_call(wait, timeout=wait + self.operations.timeout if wait else None)
         try:
-            yield from self._claim(call)
+            yield from self._request_lease(call)
         except RequestError as error:
-            if error.outcome != "unknown":  # otherwise the store may have the claim, and `release` must remove it
-                self._pending_key = "" if isinstance(error, Held) else earlier_key
+            if error.outcome != "unknown":
+                # This request left no entry. Held also proves that no earlier request with the same key has one.
+                self._pending_idempotency_key = "" if isinstance(error, Held) else earlier_key
             raise
         finally:
             if call.is_withdrawn:
-                self._pending_key = earlier_key
+                # The call was cancelled before any of its attempts could take effect.
+                self._pending_idempotency_key = earlier_key
 
-    def _call(self, wait: float, timeout: float | None) -> Call[None]:
+    def _build_lock_call(self, wait: float, timeout: float | None) -> Call[None]:
         """Build the lock request.
 
         Retries share an idempotency key, so that a lost response creates no second queue entry.
@@ -421,7 +459,7 @@ class Claim(Hold):
 
         def request(wait: float) -> Request:
             options = query(ttl_s=self.ttl, wait_s=wait or None, holder=holder, **self._terms)
-            return Request("POST", self._path + options, {"idempotency-key": self._pending_key})
+            return Request("POST", self._path + options, {"idempotency-key": self._pending_idempotency_key})
 
         call = Call(request(wait), self._read_grant, timeout=timeout, waits=wait, with_wait=request if wait else None)
         if not self.operations.nodes.local:
@@ -431,16 +469,18 @@ class Claim(Hold):
     def _may_be_queued(self, holder: str) -> Steps[bool]:
         """Return False if the lock's queue has no entry of this holder, which indicates that the node has hung."""
         target = f"/v1/kv{query(prefix=self._prefix, limit=_PROBE_CLAIMS_MAX)}"
-        request = Request("GET", target, {"connection": "close"})  # or each waiter would keep two connections
+        # The probe's connection is closed, or each waiter would keep two connections open.
+        request = Request("GET", target, {"connection": "close"})
         call = Call(request, partial(_may_list_holder, holder), timeout=_PROBE_TIMEOUT_S)
         try:
             return (yield from attempts(self.operations.nodes, call, 0.0))
-        except RequestError:  # without proof, the claim keeps its place in the queue
+        except RequestError:
+            # Without proof that the node has hung, the claim keeps its place in the queue.
             return True
 
     @property
     def needs_release(self) -> bool:
-        return bool(self._pending_key) or super().needs_release
+        return bool(self._pending_idempotency_key) or super().needs_release
 
     def end(self) -> None:
         self._thread_claims.discard(self)
@@ -452,21 +492,21 @@ class Claim(Hold):
         If the outcome of the acquire request is unknown, the request is sent again first. That either returns its
         lease, or removes it from the lock's queue.
         """
-        if self._pending_key:
+        if self._pending_idempotency_key:
             try:
-                yield from self._claim(self._call(0.001, timeout or GIVE_UP_S))
+                yield from self._request_lease(self._build_lock_call(0.001, timeout or GIVE_UP_S))
             except RequestError as error:
                 if isinstance(error, Held) or not error.retryable:
-                    self._pending_key = ""
+                    self._pending_idempotency_key = ""
         return (yield from super().release(timeout))
 
     def _read_grant(self, answer: Response) -> None:
         won: dict[str, Any] = document(answer)
         self.lease = won["lease"]
         self.token = won.get("token", 0)
-        self._pending_key = ""
+        self._pending_idempotency_key = ""
 
-    def _removal(self, lease: str) -> Request:
+    def _release_request(self, lease: str) -> Request:
         return Request("DELETE", f"{self._path}{query(lease=lease)}")
 
 
@@ -476,7 +516,7 @@ def _may_list_holder(holder: str, answer: Response) -> bool:
     return bool(page.get("next")) or any(name in entry_of(row).value for row in page["rows"])
 
 
-def _is_running(block: FrameType | None) -> bool:
+def _is_on_call_stack(block: FrameType | None) -> bool:
     """Return whether the caller runs within the stack frame `block`.
 
     A generator may pause in its `with`, and end it on another thread, as the dependencies of FastAPI do.

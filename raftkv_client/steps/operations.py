@@ -82,6 +82,7 @@ class Operations:
         return attempts(self.nodes, call, self.timeout)
 
     def get_many(self, keys: Iterable[Data], *, timeout: Seconds | None = None) -> Steps[list[Entry | None]]:
+        """Read the keys in one transaction, and return their entries in order, with None for a missing key."""
         if isinstance(keys, str | bytes):
             raise TypeError("get_many takes a list of keys; to read all keys with a prefix, use range()")
         reads = [transactions.get(key) for key in keys]
@@ -115,6 +116,10 @@ class Operations:
         content_type: str | None = None,
         timeout: Seconds | None = None,
     ) -> Steps[int]:
+        """Build the request that sets a key to `value` or `json`, and return the steps that send it.
+
+        `json` defaults to `...`, because None stores JSON's null. The steps return the new revision.
+        """
         headers = {} if if_revision is None else conditions(if_revision)
         if content_type is not None:
             if not (content_type.isascii() and content_type.isprintable()):
@@ -128,6 +133,7 @@ class Operations:
             target += query(ttl_s=None if ttl is None else seconds(ttl), lease=lease_id(lease))
 
         request = Request("PUT", target, headers, value_of(value, json))
+        # A sequenced call has an idempotency key, so that a retry cannot apply the write twice.
         call = Call(request, _revision, timeout=timeout, is_sequenced=True)
         return attempts(self.nodes, call, self.timeout)
 

@@ -20,7 +20,8 @@ PAGE_HEADERS: Final = {"accept": f"{_COLUMNS}, application/json"}
 
 def decode_page(response: Response) -> tuple[Mapping[str, Any], list[Entry]]:
     """Return the page's fields, such as `revision`, and its entries. Raises ValueError."""
-    media_type = response.headers.get("content-type", "").partition(";")[0]  # a proxy may add a charset
+    # A proxy may have added a charset parameter.
+    media_type = response.headers.get("content-type", "").partition(";")[0]
     if media_type != _COLUMNS:
         page = document(response)
         return page, [entry_of(row) for row in page["rows"]]

@@ -88,7 +88,8 @@ class Pages:
 
     def next_batch(self, wait: float = math.inf) -> Steps[list[Entry] | None]:  # noqa: ARG002
         """Return the next page of entries, or None after the last page or once the limit is reached."""
-        if self._first is not None:  # `begin` has fetched it
+        # `begin` has already fetched the first page.
+        if self._first is not None:
             first = self._first
             self._first = None
             return first
@@ -128,11 +129,11 @@ class WatchBatches:
         self._operations = operations
         self._bounds = bounds
         self._catch_up = catch_up
-        self._keys: dict[str, int] | None = None
+        self._known_keys: dict[str, int] | None = None
         """The keys that exist at `revision`, and when each last changed. A later list is compared with them."""
         self.revision = after or 0
         self.has_begun = after is not None
-        self._next = self.revision
+        self._fetched_revision = self.revision
 
     @property
     def has_reached_store(self) -> bool:
@@ -142,7 +143,7 @@ class WatchBatches:
         """Learn the current revision, unless one was given, so that the watch starts now and not at `next_batch`."""
         while not self.has_begun:
             try:
-                yield from self._begin()
+                yield from self._load_starting_point()
             except RequestError as error:
                 if not self._may_retry(error):
                     raise
@@ -150,41 +151,51 @@ class WatchBatches:
 
     def next_batch(self, wait: float = math.inf) -> Steps[list[Change] | None]:
         """Return the next changes, or an empty list after `wait` seconds. Transient failures are retried."""
-        self.revision = self._next
-        until = clock() + wait
-        left = max(wait, 0.001)  # a wait of 0 still sends one request
-        while left > 0:
-            attempt_timeout = min(self._operations.timeout, left + ANSWER_S) if left < math.inf else None
+        # The caller has consumed the previous batch, so the watch continues after it.
+        self.revision = self._fetched_revision
+        deadline = clock() + wait
+        # Even a wait of 0 sends one request.
+        remaining_s = max(wait, 0.001)
+        while remaining_s > 0:
             try:
-                if not self.has_begun or (self._catch_up and self._keys is None):
-                    yield from self._begin(attempt_timeout)
-                try:
-                    return (yield from self._changes(left))
-                except Compacted:
-                    if self._keys is None:  # without the earlier keys, deletions cannot be found
-                        raise
-                    return (yield from self._difference(attempt_timeout))
+                return (yield from self._fetch_batch(remaining_s))
             except RequestError as error:
                 if not self._may_retry(error):
                     raise
-                yield Pause(max(0.0, min(RETRY_INTERVAL_S, until - clock())))
+                yield Pause(max(0.0, min(RETRY_INTERVAL_S, deadline - clock())))
 
-            left = until - clock()
+            remaining_s = deadline - clock()
 
         return []
+
+    def _fetch_batch(self, wait_s: float) -> Steps[list[Change]]:
+        """Wait up to `wait_s` for changes. If they were compacted, derive them from a new list of the keys."""
+        # A response may arrive up to `ANSWER_S` after the wait. None selects the client's default timeout.
+        list_timeout = min(self._operations.timeout, wait_s + ANSWER_S) if wait_s < math.inf else None
+        needs_key_list = self._catch_up and self._known_keys is None
+        if not self.has_begun or needs_key_list:
+            yield from self._load_starting_point(list_timeout)
+        try:
+            return (yield from self._poll_changes(wait_s))
+        except Compacted:
+            if self._known_keys is None:
+                # Without the earlier keys, a new list cannot show which ones were deleted.
+                raise
+            return (yield from self._difference(list_timeout))
 
     def _may_retry(self, error: RequestError) -> bool:
         """Return whether a retry may help. If no node has ever responded, the address may be wrong."""
         return error.retryable and self._operations.nodes.have_answered
 
-    def _begin(self, timeout: float | None = None) -> Steps[None]:
+    def _load_starting_point(self, timeout: float | None = None) -> Steps[None]:
         """Fix the watch's starting revision and, for `catch_up`, remember the keys that exist at that revision."""
-        if self.has_begun and self.revision == 0:  # the store was empty
-            self._keys = {}
+        # At revision 0, the store was empty.
+        if self.has_begun and self.revision == 0:
+            self._known_keys = {}
             return
         entries, revision = yield from self._list(self.revision if self.has_begun else None, timeout, keys_only=True)
-        self._keys = {entry.key: entry.revision for entry in entries} if self._catch_up else None
-        self.revision = self._next = revision
+        self._known_keys = {entry.key: entry.revision for entry in entries} if self._catch_up else None
+        self.revision = self._fetched_revision = revision
         self.has_begun = True
 
     def _list(
@@ -198,7 +209,7 @@ class WatchBatches:
             entries += page
         return entries, pages.revision
 
-    def _changes(self, left: float) -> Steps[list[Change]]:
+    def _poll_changes(self, left: float) -> Steps[list[Change]]:
         """Long-poll for the next changes, for at most `left` seconds, and update the known keys."""
 
         def request(wait: float) -> Request:
@@ -209,29 +220,30 @@ class WatchBatches:
         call = Call(request(wait), document, timeout=timeout, waits=wait, with_wait=request)
         page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
         changes = self._operations.namespace.strip_keys([change_of(row) for row in page["changes"]])
-        if self._keys is not None:
+        if self._known_keys is not None:
             for change in changes:
                 if change.type == "put":
-                    self._keys[change.key] = change.revision
+                    self._known_keys[change.key] = change.revision
                 else:
-                    self._keys.pop(change.key, None)
+                    self._known_keys.pop(change.key, None)
 
-        self._next = page["revision"]
+        self._fetched_revision = page["revision"]
         return changes
 
     def _difference(self, timeout: float | None) -> Steps[list[Change]]:
         """After a compaction, list the keys again and synthesize the missed changes from the difference."""
         entries, revision = yield from self._list(None, timeout, keys_only=False)
         keys = {entry.key: entry.revision for entry in entries}
-        known = self._keys or {}
+        known = self._known_keys or {}
         gone = [Change("delete", key, b"", revision, True) for key in sorted(known.keys() - keys.keys())]
-        put = [  # a restore brings back older versions; they count as changed now
+        # A restore from backup brings back older versions, which count as changed at the current revision.
+        put = [
             Change("put", each.key, each.value, each.revision if each.revision > self.revision else revision, True)
             for each in entries
             if each.revision != known.get(each.key)
         ]
-        self._keys = keys
-        self._next = revision
+        self._known_keys = keys
+        self._fetched_revision = revision
         return gone + sorted(put, key=lambda change: change.revision)
 
 
@@ -284,7 +296,8 @@ def bounds(namespace: Namespace, prefix: Data, start: Data | None, end: Data | N
 
 def emit(source: Batches[T], item: T) -> T:
     """Return an item for the caller, and advance a watch's revision to just before it, as its handler may fail."""
-    if isinstance(item, Change) and not item.caught_up:  # a catch-up is complete only as a whole
+    # The changes of a catch-up are complete only as a whole, so a watch cannot resume between them.
+    if isinstance(item, Change) and not item.caught_up:
         source.revision = item.revision - 1
     return item
 

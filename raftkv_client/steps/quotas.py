@@ -18,6 +18,8 @@ __all__ = ["Limit", "Quota", "Usage", "known_quotas", "quotas", "remove_quota", 
 
 Limit = int | EllipsisType | None
 """None for no limit, or `...` to keep the one that is set."""
+_KeyChange = tuple[Data, bytes | None, bytes | None]
+"""A key with its values before and after a change. None means that the key does not exist."""
 
 
 class Usage(NamedTuple):
@@ -77,7 +79,8 @@ def usage(operations: Operations, prefix: Data, *, timeout: Seconds | None) -> S
     while target:
         call = Call(Request("GET", target), document, timeout=timeout, is_patient=bool(folders))
         page = yield from attempts(operations.nodes, call, operations.timeout)
-        for row in page["folders"]:  # a folder may span pages
+        # A folder may span several pages, so its rows are added up.
+        for row in page["folders"]:
             name = _prefix_of(row)
             _name, keys, size = folders.get(name, Usage(name, 0, 0))
             folders[name] = Usage(name, keys + row["keys"], size + row["bytes"])
@@ -88,41 +91,62 @@ def usage(operations: Operations, prefix: Data, *, timeout: Seconds | None) -> S
 def require_room(
     known: Sequence[Quota], parts: Iterable[Iterable[tuple[Data, bytes | None, bytes | None]]], remedy: str = ""
 ) -> None:
-    """Raise QuotaExceeded if applying the transactions in `parts` in order would exceed a quota.
+    """Raise QuotaExceeded if applying the transactions in `parts` in order would exceed one of the `known` quotas.
 
-    Each transaction lists keys with their values before and after.
+    Each transaction lists keys with their values before and after; None means that the key does not exist.
     """
-    by_prefix = {octets(each.prefix): each for each in known if not each.counting}
-    lengths = {len(prefix) for prefix in by_prefix}
-    total_growth: Counter[tuple[bytes, str]] = Counter()
-    lacking: Counter[tuple[bytes, str]] = Counter()
-    for part in parts if by_prefix else ():  # without quotas, `parts` need not be read
-        part_growth: Counter[tuple[bytes, str]] = Counter()
-        for name, before, after in part:
-            key = octets(name)
-            key_delta = 0
-            if before is None:
-                key_delta += 1
-            if after is None:
-                key_delta -= 1
-            for prefix in by_prefix.keys() & {key[:length] for length in lengths}:
-                part_growth[prefix, "keys"] += key_delta
-                part_growth[prefix, "bytes"] += key_delta * len(key) + len(after or b"") - len(before or b"")
+    # A new quota is not enforced while the store is still counting its usage.
+    enforced = {octets(quota.prefix): quota for quota in known if not quota.counting}
+    if not enforced:
+        return
 
-        total_growth.update(part_growth)
-        for prefix, unit in +part_growth:  # only the positive counts: a write that adds no usage always passes
-            used = getattr(by_prefix[prefix], unit)
-            limit = getattr(by_prefix[prefix], f"{unit}_max")
-            excess = 0 if limit is None else used + total_growth[prefix, unit] - limit
-            if excess > lacking[prefix, unit]:  # noqa: PLR1730 - `max` would add an entry for each quota that has room
-                lacking[prefix, unit] = excess
-
-    for (prefix, unit), amount in lacking.items():  # report the first
+    peak_excess = _find_peak_excess(enforced, parts)
+    if peak_excess:
+        (prefix, unit), amount = next(iter(peak_excess.items()))
         raise QuotaExceeded(
-            f"the quota on {by_prefix[prefix].prefix!r} lacks room for {amount:,} {unit}, so nothing was changed; "
+            f"the quota on {enforced[prefix].prefix!r} lacks room for {amount:,} {unit}, so nothing was changed; "
             f"{remedy or 'delete some keys'}, or ask an admin to raise it with `raftkv quota set`",
             code="quota_exceeded",
         )
+
+
+def _find_peak_excess(
+    by_prefix: Mapping[bytes, Quota], parts: Iterable[Iterable[_KeyChange]]
+) -> Counter[tuple[bytes, str]]:
+    """Simulate the transactions in `parts`, and return the most by which they would exceed each quota's limits.
+
+    The result is keyed by prefix and unit ("keys" or "bytes"), and has only the limits that are exceeded.
+    """
+    prefix_lengths = {len(prefix) for prefix in by_prefix}
+    total_growth: Counter[tuple[bytes, str]] = Counter()
+    peak_excess: Counter[tuple[bytes, str]] = Counter()
+    for part in parts:
+        part_growth = _measure_growth(part, by_prefix, prefix_lengths)
+        total_growth.update(part_growth)
+        for (prefix, unit), growth in part_growth.items():
+            if growth <= 0:
+                # The store accepts a write that adds no usage, even above the limit.
+                continue
+            used = getattr(by_prefix[prefix], unit)
+            limit = getattr(by_prefix[prefix], f"{unit}_max")
+            excess = 0 if limit is None else used + total_growth[prefix, unit] - limit
+            if excess > peak_excess[prefix, unit]:  # noqa: PLR1730 - `max` would add entries for limits that hold
+                peak_excess[prefix, unit] = excess
+    return peak_excess
+
+
+def _measure_growth(
+    changes: Iterable[_KeyChange], by_prefix: Mapping[bytes, Quota], prefix_lengths: set[int]
+) -> Counter[tuple[bytes, str]]:
+    """Return how many keys and bytes the changes add under each quota's prefix. The bytes include the keys' own."""
+    growth: Counter[tuple[bytes, str]] = Counter()
+    for name, old_value, new_value in changes:
+        key = octets(name)
+        added_keys = (new_value is not None) - (old_value is not None)
+        for prefix in by_prefix.keys() & {key[:length] for length in prefix_lengths}:
+            growth[prefix, "keys"] += added_keys
+            growth[prefix, "bytes"] += added_keys * len(key) + len(new_value or b"") - len(old_value or b"")
+    return growth
 
 
 def _target(prefix: Data) -> str:

@@ -81,7 +81,7 @@ class Follower(Generic[V]):
         """Whether updates modify the current snapshot instead of copying it. Safe only for readers of single keys."""
         self.must_list = False
         self._check_at = 0.0
-        self._checks: deque[tuple[int, float]] = deque(maxlen=100)
+        self._freshness_checks: deque[tuple[int, float]] = deque(maxlen=100)
         """Store revisions that the local cache has not reached yet, each with the time of its request."""
 
     @property
@@ -97,94 +97,124 @@ class Follower(Generic[V]):
         until = clock() + self._operations.timeout
         while True:
             try:
-                return (yield from self._list())
-            except Compacted:  # between two pages
+                return (yield from self._reload_all_keys())
+            except Compacted:
+                # The revision was compacted between two pages, so the list starts again.
                 if clock() >= until:
                     raise
 
     def advance(self) -> Steps[None]:
-        """Poll the store once and update `state`, within about `interval`. Request errors are stored in `error`."""
+        """Update the cache once: from the change feed, or by reloading all keys if `must_list` is set.
+
+        Any failure sets `must_list` for the next call, as another store may respond at the same address afterwards.
+        """
         try:
             if self.must_list:
-                yield from self._read_revision()  # a cheap request, which fails sooner than a list would
-                yield from self._list()
+                # During an outage, this cheap request fails sooner than the reload would.
+                yield from self._read_revision()
+                yield from self._reload_all_keys()
             else:
                 yield from self._follow()
         except _Diverged:
             self.must_list = True
         except RequestError as error:
-            was_listing = self.must_list
+            was_following_feed = not self.must_list
             self.must_list = True
-            if not was_listing and (isinstance(error, Compacted) or error.code == "future_revision"):
-                return  # no outage: the store cannot continue from this revision, so the next call lists the keys
+            is_revision_unavailable = isinstance(error, Compacted) or error.code == "future_revision"
+            if was_following_feed and is_revision_unavailable:
+                # This is no outage: the feed cannot continue from the cache's revision, and a reload fixes that.
+                return
+            yield from self._disconnect_and_back_off(error)
 
-            if self.error is None:
-                revision = self.state.snapshot.revision
-                log.warning("view of %r is disconnected and stays at revision %d: %s", self.prefix, revision, error)
+    def _disconnect_and_back_off(self, error: RequestError) -> Steps[None]:
+        """Store the error that interrupts the updates, log the start of an outage, and pause before the next try."""
+        if self.error is None:
+            revision = self.state.snapshot.revision
+            log.warning("view of %r is disconnected and stays at revision %d: %s", self.prefix, revision, error)
 
-            self.error = error
-            is_transient = error.retryable or isinstance(error, Compacted)
-            backoff_s = min(self.interval, RETRY_INTERVAL_S) if is_transient else REFUSED_RETRY_S
-            yield Pause(backoff_s * (0.5 + os.urandom(1)[0] / 512))  # views that failed together do not list together
+        self.error = error
+        is_transient = error.retryable or isinstance(error, Compacted)
+        backoff_s = min(self.interval, RETRY_INTERVAL_S) if is_transient else REFUSED_RETRY_S
+        # A random factor from 0.5 to 1 keeps views that failed together from reloading together.
+        jitter = 0.5 + os.urandom(1)[0] / 512
+        yield Pause(backoff_s * jitter)
 
-    def _list(self) -> Steps[None]:
-        """Read all keys again, and publish the difference as one change."""
-        asked_at = clock()
+    def _reload_all_keys(self) -> Steps[None]:
+        """Read all keys of the prefix from the store, and publish the differences to the cache as one change."""
+        requested_at = clock()
         draft = Draft(self.state.snapshot, self._decode)
-        gone = set(draft.stored)
+        deleted_names = set(draft.stored)
+        # Unlike the first load, a reload has no waiting caller, so it may wait out a rate limit (`is_patient`).
         pages = Pages(self._operations, self._bounds, limit=None, timeout=None, is_patient=self.must_list)
         while (entries := (yield from pages.next_batch())) is not None:
             for entry in entries:
-                name = self._name(entry.key)
-                gone.discard(name)
+                name = self._strip_prefix(entry.key)
+                deleted_names.discard(name)
                 draft.put(name, entry.value)
-
-        for name in gone:
+        for name in deleted_names:
             draft.delete(name)
-        self._checks.clear()
-        self._publish(State(draft.finish(pages.revision), pages.epoch, asked_at, frozenset(draft.changed)))
+
+        # The reload itself proves that the cache is fresh, so it replaces the pending freshness checks.
+        self._freshness_checks.clear()
+        snapshot = draft.finish(pages.revision)
+        self._publish(State(snapshot, pages.epoch, fresh_at=requested_at, changed=frozenset(draft.changed)))
 
         self.must_list = False
-        self._check_at = asked_at + self.interval
+        self._check_at = requested_at + self.interval
         if self.error is not None:
             self.error = None
             log.warning("view of %r has reconnected, at revision %d", self.prefix, pages.revision)
 
     def _follow(self) -> Steps[None]:
-        """Wait for changes and publish them; or, when it is due, check that the view is current."""
+        """Fetch the next changes from the store, and publish them to the cache's readers."""
         snapshot, epoch, fresh_at, _changed = self.state
+        page = yield from self._fetch_changes(snapshot.revision)
+        self._raise_if_diverged(page)
+        fresh_at = self._confirm_freshness(page.revision, fresh_at)
+        epoch = epoch or page.epoch
+
+        if not page.changes:
+            self.state = State(snapshot._at(page.revision), epoch, fresh_at, changed=frozenset())
+            return
+
+        # A page never ends in the middle of a revision, so readers see no partial transaction.
+        draft = Draft(snapshot, self._decode, in_place=self.changes_in_place)
+        for change in self._operations.namespace.strip_keys(page.changes):
+            if change.type == "put":
+                draft.put(self._strip_prefix(change.key), change.value)
+            else:
+                draft.delete(self._strip_prefix(change.key))
+
+        self._publish(State(draft.finish(page.revision), epoch, fresh_at, changed=frozenset(draft.changed)))
+
+    def _fetch_changes(self, cached_revision: int) -> Steps[_Page]:
+        """Long-poll for changes until the next freshness check is due, or make that check if it is due now.
+
+        A quiet feed may mean a node that is cut off, so the check gets the store's revision by a linearizable read.
+        """
         now = clock()
         if now < self._check_at:
             page = yield from self._read_changes(max(0.001, round(self._check_at - now, 3)))
-            if not page.changes:  # a node may end a wait early; shorter and shorter ones would be wasted
+            if not page.changes:
+                # A node may end a wait early. Check next, instead of polling with shorter and shorter waits.
                 self._check_at = 0.0
-        else:
-            page = yield from self._read_revision()
-            self._check_continues(page)
-            self._checks.append((page.revision, now))
-            self._check_at = clock() + self.interval
-            if page.revision > snapshot.revision:
-                page = yield from self._read_changes(None)
+            return page
 
-        self._check_continues(page)
-        # The view is as fresh as the latest check whose revision it has now reached.
-        while self._checks and self._checks[0][0] <= page.revision:
-            fresh_at = self._checks.popleft()[1]
+        page = yield from self._read_revision()
+        self._raise_if_diverged(page)
+        self._freshness_checks.append((page.revision, now))
+        self._check_at = clock() + self.interval
+        if page.revision > cached_revision:
+            page = yield from self._read_changes(None)
+        return page
 
-        if not page.changes:
-            self.state = State(snapshot._at(page.revision), epoch or page.epoch, fresh_at, frozenset())
-            return
+    def _confirm_freshness(self, revision: int, fresh_at: float) -> float:
+        """Remove the freshness checks that `revision` has reached. Return the newest one's time, or `fresh_at`."""
+        while self._freshness_checks and self._freshness_checks[0][0] <= revision:
+            _checked_revision, fresh_at = self._freshness_checks.popleft()
+        return fresh_at
 
-        draft = Draft(snapshot, self._decode, in_place=self.changes_in_place)
-        for change in self._operations.namespace.strip_keys(page.changes):  # a page ends with a whole revision
-            if change.type == "put":
-                draft.put(self._name(change.key), change.value)
-            else:
-                draft.delete(self._name(change.key))
-
-        self._publish(State(draft.finish(page.revision), epoch or page.epoch, fresh_at, frozenset(draft.changed)))
-
-    def _check_continues(self, page: _Page) -> None:
+    def _raise_if_diverged(self, page: _Page) -> None:
         """Raise _Diverged if `page` does not continue the cached data, as after a restore.
 
         That is the case if `page` is from another Raft log (epoch), or has an older revision than the cache.
@@ -215,7 +245,8 @@ class Follower(Generic[V]):
         page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
         if call.tried > 1 and not self.must_list:
             raise _Diverged
-        if page is unchanged:  # without a watch, the view still learns of changes once in each interval
+        # The node refused the watch. The view still learns of changes once in each interval.
+        if page is unchanged:
             yield Pause(wait)
         return page
 
@@ -224,7 +255,8 @@ class Follower(Generic[V]):
         known = self.state.snapshot.errors
         self.state = state
         for name, error in state.snapshot.errors.items():
-            if known.get(name) is not error:  # its text stays out of the log: it may quote a secret
+            # The error's text stays out of the log, since it may quote a secret.
+            if known.get(name) is not error:
                 log.warning(
                     "the value of %r cannot be decoded (%s); the view %s, and its `errors` has the cause",
                     self.prefix + name,
@@ -232,7 +264,7 @@ class Follower(Generic[V]):
                     "keeps the last valid value" if name in state.snapshot else "leaves the key out",
                 )
 
-    def _name(self, key: str) -> str:
+    def _strip_prefix(self, key: str) -> str:
         return octets(key)[self._prefix_bytes :].decode("utf-8", "surrogateescape")
 
 
