@@ -24,6 +24,7 @@ from raftkv_server.fsm.operations import HANDLERS, PAUSING
 from raftkv_server.fsm.operations.migration import conflicts_with_move
 from raftkv_server.fsm.size_limits import check_size_limits
 from raftkv_server.fsm.storage.buffer import CommandRefused
+from raftkv_server.fsm.users import Principal
 
 __all__ = ["MOVING", "SEALED", "Applier"]
 
@@ -34,6 +35,8 @@ MOVING: Final = "the store is mirroring etcd, and rejects writes until `raftkv e
 
 _SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)
 _USERS_FORMAT: Final = format_of(Op.BY)
+_ALWAYS_ALLOWED_FORMAT: Final = 2
+"""Log entries of format 1 may also contain the commands of this format."""
 
 
 class Applier(ApplyContext):
@@ -42,16 +45,18 @@ class Applier(ApplyContext):
     def execute_all(
         self, commands: Sequence[bytes], at: Position, format_version: int, outcomes: list[Outcome]
     ) -> Steps[Outcome] | None:
-        """Execute the remaining commands of the log entry at `at`, appending their results to `outcomes`.
+        """Execute those commands of the log entry at position `at` that have no result in `outcomes`, and append it.
 
-        `format_version` is that of the entry. Stops at a long-running command and returns its generator, which
-        the caller must drive; otherwise returns None.
+        Returns None when all are done. If a command must pause for the event loop, returns its generator instead: the
+        caller runs that, appends its result and calls again. `format_version` is the entry's data format version.
         """
         self.entry_format = format_version
+        # An old entry is replayed by the rules of its own format, which may predate sequence numbers or users.
         idempotency = self.idempotency if format_version >= _SEQUENCES_FORMAT else None
         principals = self.users.principals if format_version >= _USERS_FORMAT else {}
         while len(outcomes) < len(commands):
             if self.accepts_puts:
+                # The fast path applies consecutive plain puts, and stops at the first command of another kind.
                 outcomes += apply_put_run(
                     commands,
                     len(outcomes),
@@ -65,55 +70,68 @@ class Applier(ApplyContext):
                     self.quotas,
                 )
 
-            done = len(outcomes)
-            if done == len(commands):
+            next_index = len(outcomes)
+            if next_index == len(commands):
                 break
             if self.is_pause_due():
-                return self._pause_and_execute(commands[done], at)
+                return self._pause_and_execute(commands[next_index], at)
 
-            outcome = self.execute(commands[done], at)
-            if not isinstance(outcome, Outcome):
-                return outcome
+            outcome_or_steps = self.execute(commands[next_index], at)
+            if not isinstance(outcome_or_steps, Outcome):
+                return outcome_or_steps
 
-            outcomes.append(outcome)
+            outcomes.append(outcome_or_steps)
+            # The work, counted in rows, decides when the next pause is due.
             self.work += self.keys.touched + (self.keys.touched_bytes + self.keys.compared_bytes) // ROW_BYTES
 
         return None
 
-    # one return per outcome
-    def execute(self, data: bytes, at: Position) -> Outcome | Steps[Outcome]:  # noqa: PLR0911
-        """Execute one encoded command of the log entry at `at`. A long-running command returns a generator.
+    def execute(self, data: bytes, at: Position) -> Outcome | Steps[Outcome]:
+        """Decode and execute one command of the log entry at `at`. A long-running command returns a generator.
 
-        It decodes the command, checks its sender, answers a retry from the stored result, and then calls the
-        handler, whose writes are rolled back if it refuses the command.
+        The sender (principal) is identified by user name and permissions version. A command may have no sender.
         """
         state = self.state
         self.idempotency.write_sequences()
         self.keys.begin_command()
-        split = split_user if state.format_version >= LABELS_FORMAT else split_principal
-        principal_id, data = split(data) if self.entry_format >= _USERS_FORMAT else (b"", data)
+        principal_id = b""
+        if self.entry_format >= _USERS_FORMAT:
+            split_sender = split_user if state.format_version >= LABELS_FORMAT else split_principal
+            principal_id, data = split_sender(data)
         try:
             command = decode_command(data, self._upgrade if self.is_format_1 else None)
             check_size_limits(command, state.sizes)
         except BadCommand as error:
             return Outcome(Status.INVALID, state.revision, error.reason)
 
-        operation = command.operation
-        op = operation.op
-        parts = len(self.users.principals) if isinstance(operation, users.UserChange) else operation.count_parts()
-        self.work += parts + len(command.data) // ROW_BYTES
-        if not self.history_id and op != Op.GENESIS:
+        self.work += self._estimate_work_rows(command)
+        is_bootstrapped = bool(self.history_id)
+        if not is_bootstrapped and command.operation.op != Op.GENESIS:
             return Outcome(Status.NO_GENESIS, state.revision, "the cluster is not bootstrapped yet")
 
-        self.keys.principal = principal = self.users.principals.get(principal_id)
+        principal = self.users.principals.get(principal_id)
+        self.keys.principal = principal
         self.leases.begin(principal)
         if principal_id and principal is None:
             return Outcome(
                 Status.RIGHTS_CHANGED, state.revision, f"the permissions of {user_of(principal_id)} have changed"
             )
 
+        return self._execute_at_most_once(command, principal, at)
+
+    def _estimate_work_rows(self, command: DecodedCommand) -> int:
+        """Return the cost of a command's size, in rows. It counts towards the next pause for the event loop."""
+        operation = command.operation
+        parts = len(self.users.principals) if isinstance(operation, users.UserChange) else operation.count_parts()
+        return parts + len(command.data) // ROW_BYTES
+
+    def _execute_at_most_once(
+        self, command: DecodedCommand, principal: Principal | None, at: Position
+    ) -> Outcome | Steps[Outcome]:
+        """Execute a command, unless the store is sealed (read-only). A retry gets its first result instead."""
         if command.idempotency_key is not None:
             if principal is not None:
+                # Without this prefix, one user could receive the stored result of another.
                 command.idempotency_key = principal.scope + command.idempotency_key
             command.sequence = command.sequence or self.idempotency.sequence_of(command.idempotency_key)
 
@@ -130,16 +148,26 @@ class Applier(ApplyContext):
             )
             if retry_outcome is not None:
                 return retry_outcome
+        return self._execute_atomically(command, at)
 
+    def _execute_atomically(self, command: DecodedCommand, at: Position) -> Outcome | Steps[Outcome]:
+        """Call the command's handler, and roll back all its changes if the command is refused.
+
+        A command whose handler may pause for the event loop returns a generator that does the same.
+        """
+        state = self.state
+        operation = command.operation
+        op = operation.op
         self.buffer.begin_command()
         quotas = self.quotas
-        saved = state.copy()
+        state_before = state.copy()
         self.at = at
 
         try:
-            if command.format_version > max(2, self.entry_format):  # format 1 allows the commands of format 2
+            if command.format_version > max(_ALWAYS_ALLOWED_FORMAT, self.entry_format):
                 raise CommandRefused(Status.UNSUPPORTED, f"log format {self.entry_format} does not allow {op.name}")
             if self.is_moving and conflicts_with_move(operation):
+                # While the store mirrors an etcd cluster, its keys and revisions must stay equal to etcd's.
                 raise CommandRefused(Status.MOVING, MOVING)
             if op in PAUSING:
                 return self._execute_in_steps(command)
@@ -150,7 +178,7 @@ class Applier(ApplyContext):
             self.leases.forget()
             quotas.forget()
             self.buffer.roll_back()
-            state.copy_from(saved)
+            state.copy_from(state_before)
             return Outcome(refusal.status, self.state.revision, str(refusal))
 
         return self._succeed(command, payload)
@@ -177,30 +205,35 @@ class Applier(ApplyContext):
         return outcome if isinstance(outcome, Outcome) else (yield from outcome)
 
     def _succeed(self, command: DecodedCommand, payload: Any) -> Outcome:
-        """Finish a successful command, and return its outcome.
-
-        Advances the store's revision and data format version if necessary, and records the result for retries.
-        """
+        """Finish a successful command: update the store's counters, save the outcome for retries, and return it."""
         state = self.state
-        op = command.operation.op
-        format_version = command.format_version
-        if self.keys.changes:
+        has_changed_keys = self.keys.changes > 0
+        if has_changed_keys:
             state.revision = self.keys.revision
         else:
             self.non_key_commands += 1
 
-        if format_version > state.format_version:
-            name = self.keys.principal.name if self.keys.principal else ""
-            self.format_raises.append(FormatRaise(self.at, state.format_version, format_version, op, name))
-            state.format_version = format_version
+        if command.format_version > state.format_version:
+            self._raise_format_version(command)
 
-        if self.keys.changes or op in (Op.SETTINGS, Op.COMPACT):
+        may_need_compaction = has_changed_keys or command.operation.op in (Op.SETTINGS, Op.COMPACT)
+        if may_need_compaction:
             state.compacted = self.history_bound.compacted(state, self.settings)
+
         outcome = Outcome(Status.OK, state.revision, payload)
         key = command.idempotency_key
         if key is not None:
             self.idempotency.remember(key, command.data, outcome, self.settings, sequence=command.sequence)
         return outcome
+
+    def _raise_format_version(self, command: DecodedCommand) -> None:
+        """Raise the store's data format version to the one that `command` needs, and record who caused that."""
+        state = self.state
+        user_name = self.keys.principal.name if self.keys.principal else ""
+        self.format_raises.append(
+            FormatRaise(self.at, state.format_version, command.format_version, command.operation.op, user_name)
+        )
+        state.format_version = command.format_version
 
     def _refuse_after_seal(self, command: DecodedCommand) -> Outcome:
         """Reject a command because the log is sealed: closed to writes for a change of consensus engine.

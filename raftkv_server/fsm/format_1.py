@@ -23,11 +23,13 @@ def upgrade(command: Sequence[Any], state: State, settings: Mapping[str, int]) -
     """
     match command:
         case (int(Op.TICK), _key, _term):
-            state.tick_max_ms = settings["tick_ms"]  # a tick of that release advanced the clock by this
+            # In the first release, each tick advanced the clock by this interval.
+            state.tick_max_ms = settings["tick_ms"]
             return *command, settings["tick_ms"]
         case (int(Op.GENESIS), key, cluster_id, history_id, version, dict(values), revision, digest) if (
             type(digest) is int
         ):
-            base = state.base._replace(kv_digest=digest)  # that release named only this digest
+            # The first release recorded only the digest of the keys.
+            base = state.base._replace(kv_digest=digest)
             return int(Op.GENESIS), key, cluster_id, history_id, version, {**SETTINGS_ADDED, **values}, revision, base
     return command

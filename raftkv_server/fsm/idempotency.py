@@ -74,7 +74,8 @@ class IdempotencyTable:
 
         state.dedupe_keys += added_rows
         state.dedupe_bytes += added_bytes
-        if not key[0]:  # a user's scope begins with a zero byte
+        has_user_scope = key[0] == 0
+        if has_user_scope:
             self._count(key, added_rows, added_bytes)
 
     def _count(self, key: bytes, rows: int, size: int) -> None:
@@ -131,40 +132,31 @@ class IdempotencyTable:
         is_format_1: bool = False,
         principal: Principal | None = None,
     ) -> Outcome | None:
-        """Return the stored result of a retry, or a rejection; None if the command is new and must be executed.
+        """Return the stored result if the command `data` is a retry, a rejection, or None if it must be executed.
 
-        Set `is_format_1` for commands of the first release, which had no limit in bytes.
+        A client may number its writes from 1 (`sequence`; 0 if it does not). Only its last result is then stored,
+        under the client id in the idempotency `key`. `is_format_1` marks a command of the first release.
         """
-        state = self._state
+        revision = self._state.revision
         row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if sequence else None
         last_sequence = 0 if row is None else _last_sequence(row)
-        if 0 < last_sequence < sequence:  # the next write of a known client
+        is_next_write_of_known_client = 0 < last_sequence < sequence
+        if is_next_write_of_known_client:
             return None
-        if not last_sequence:  # it may have been sent without a sequence number, while members were older
+        if not last_sequence:
+            # A write without a number is stored under its whole key. So is a numbered write whose first attempt was
+            # sent without its number, because some members still ran an older release.
             row = self._buffer.get("dedupe", key) or row
 
-        if last_sequence > sequence or (row is None and sequence > 1):
-            reason = (
-                f"a later write (turn={last_sequence}) was already applied"
-                if last_sequence
-                else "this idempotency key has expired"
-            )
-            return Outcome(Status.TURN_PASSED, state.revision, f"{reason}; use a new idempotency key and turn=1")
+        is_superseded = last_sequence > sequence
+        has_client_expired = row is None and sequence > 1
+        if is_superseded or has_client_expired:
+            return _sequence_passed(last_sequence, revision)
 
         if row is None:
-            reason = self._why_full(settings, principal, is_format_1=is_format_1)
-            return Outcome(Status.DEDUPE_FULL, state.revision, reason) if reason else None
-
-        check_head("remembered idempotency key", row)
-        if row[_REQUEST_HASH] != _request_hash(data):
-            return Outcome(
-                Status.IDEMPOTENCY_MISMATCH,
-                state.revision,
-                "this idempotency key was used with another request; use a new key",
-            )
-
-        *_sequence, revision, payload = msgpack.unpackb(row[_RESULT])
-        return Outcome(Status.OK, revision, payload, True)
+            why_full = self._why_full(settings, principal, is_format_1=is_format_1)
+            return Outcome(Status.DEDUPE_FULL, revision, why_full) if why_full else None
+        return _replay_outcome(row, data, revision)
 
     def next_put(
         self, data: bytes, revision: int, settings: Mapping[str, int], scope: bytes = b""
@@ -218,29 +210,40 @@ class IdempotencyTable:
     def remember(
         self, key: bytes, data: bytes, outcome: Outcome, settings: Mapping[str, int], *, sequence: int = 0
     ) -> None:
-        """Store the outcome of the command `data` for retries: under `key`, or in its client's row if sequenced."""
+        """Store the outcome of the command `data` under its idempotency `key`, so that a retry gets the same result.
+
+        If the client numbers its writes (`sequence`), they share one row, which holds only the last outcome.
+        """
         packed = msgpack.packb([outcome.revision, outcome.payload])
-        if len(packed) > settings["dedupe_outcome_bytes"]:
+        is_payload_too_large = len(packed) > settings["dedupe_outcome_bytes"]
+        if is_payload_too_large:
             packed = msgpack.packb([outcome.revision, None])
 
         expiry = self._expiry(settings)
         if sequence:
-            # Insert the sequence number as the array's first element.
+            # This inserts the sequence number as the msgpack array's first element.
             packed = _SEQUENCE_HEAD + sequence.to_bytes(8, "big") + packed[1:]
-            key = split_sequence_number(key)[0]
-            row = self._buffer.get("dedupe", key)
-            stored_expiry = 0 if row is None else _expiry(row)
-            if stored_expiry < expiry:
-                if stored_expiry:
-                    self._expiries.remove(stored_expiry, key)
-                expiry += settings["dedupe_ttl_ms"]  # twice the TTL, so that the next writes need not move it
-                self._expiries.add(expiry, key)
-            else:
-                expiry = stored_expiry
+            row_key, _number = split_sequence_number(key)
+            expiry = self._extend_client_expiry(row_key, expiry, settings["dedupe_ttl_ms"])
         else:
-            self._expiries.add(expiry, key)
+            row_key = key
+            self._expiries.add(expiry, row_key)
 
-        self._put(key, _HEAD + _request_hash(data) + expiry.to_bytes(8, "big") + packed)
+        self._put(row_key, _HEAD + _request_hash(data) + expiry.to_bytes(8, "big") + packed)
+
+    def _extend_client_expiry(self, client_id: bytes, earliest_expiry: int, ttl_ms: int) -> int:
+        """Make a client's row last until at least `earliest_expiry` in the expiry index, and return its expiry."""
+        row = self._buffer.get("dedupe", client_id)
+        stored_expiry = 0 if row is None else _expiry(row)
+        if stored_expiry >= earliest_expiry:
+            return stored_expiry
+
+        if stored_expiry:
+            self._expiries.remove(stored_expiry, client_id)
+        # The extra TTL saves the client's next writes from moving the row in the index again.
+        expiry = earliest_expiry + ttl_ms
+        self._expiries.add(expiry, client_id)
+        return expiry
 
     def forget_expired(self) -> None:
         """Remove up to `EXPIRED_KEYS_MAX` expired idempotency keys."""
@@ -252,6 +255,30 @@ class IdempotencyTable:
     def has_expired(self) -> bool:
         """Whether expired idempotency keys remain for the next clock tick to remove."""
         return bool(self._state.dedupe_keys and self._expiries.due(self._state.clock_ms, 1))
+
+
+def _sequence_passed(last_sequence: int, store_revision: int) -> Outcome:
+    """Return the rejection of a numbered write whose result is gone. `last_sequence` is 0 if it has expired."""
+    reason = (
+        f"a later write (turn={last_sequence}) was already applied"
+        if last_sequence
+        else "this idempotency key has expired"
+    )
+    return Outcome(Status.TURN_PASSED, store_revision, f"{reason}; use a new idempotency key and turn=1")
+
+
+def _replay_outcome(row: bytes, data: bytes, store_revision: int) -> Outcome:
+    """Return the outcome stored in `row`, or a rejection if it belongs to another command than `data`."""
+    check_head("remembered idempotency key", row)
+    if row[_REQUEST_HASH] != _request_hash(data):
+        return Outcome(
+            Status.IDEMPOTENCY_MISMATCH,
+            store_revision,
+            "this idempotency key was used with another request; use a new key",
+        )
+
+    *_sequence, revision, payload = msgpack.unpackb(row[_RESULT])
+    return Outcome(Status.OK, revision, payload, True)
 
 
 def _request_hash(data: bytes) -> bytes:

@@ -156,29 +156,34 @@ class Leases:
         self._state.leases += 1
 
     def keep_alive(self, leases: Sequence[int], tick_ms: int) -> list[int]:
-        """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises CommandRefused
-        for another user's lease.
+        """Renew leases, and return the time to live of each in ms; 0 if it is gone or may no longer be renewed.
 
-        Clients renew all their leases together, so one lease must not fail the whole command. If `leases` has several
-        ids, the result is also 0 for a lease whose keys the user may no longer write, or that the user cannot take
-        over within its lease limit. The other leases are still renewed.
+        Raises CommandRefused for another user's lease. Clients renew all their leases in one batch, so a lost
+        permission or a reached lease limit raises only if `leases` has a single id.
         """
         if self.principal is None:
             return [self._keep_alive(lease, tick_ms) for lease in leases]
-        lost = set()
-        for lease in dict.fromkeys(leases):
-            row = self._row(lease)
-            if self._may_take_over(row, lease):
-                if len(leases) > 1 and self._is_at_limit(self.principal):
-                    lost.add(lease)
-                else:
-                    self._take_over(lease)
-            elif self._has_lost_permission(lease, row):
-                lost.add(lease)
 
-        if lost and len(leases) == 1:  # a single lease gets an error instead of 0
+        is_batch = len(leases) > 1
+        denied = set()
+        for lease in dict.fromkeys(leases):
+            if not self._authorize_renewal(lease, self.principal, is_batch=is_batch):
+                denied.add(lease)
+
+        if denied and not is_batch:
             self._check_permissions(*leases)
-        return [0 if lease in lost else self._keep_alive(lease, tick_ms) for lease in leases]
+        return [0 if lease in denied else self._keep_alive(lease, tick_ms) for lease in leases]
+
+    def _authorize_renewal(self, lease: int, user: Principal, *, is_batch: bool) -> bool:
+        """Return whether `user` may renew the lease, and make it the owner if the lease has none any more."""
+        row = self._row(lease)
+        if not self._may_take_over(row, lease):
+            return not self._has_lost_permission(lease, row)
+        if is_batch and self._is_at_limit(user):
+            # Exceeding the user's lease limit would fail the renewal of the whole batch.
+            return False
+        self._take_over(lease)
+        return True
 
     def _keep_alive(self, lease: int, tick_ms: int) -> int:
         """Restart one lease's time to live, and return it in ms; 0 if the lease has expired or does not exist."""
@@ -199,7 +204,8 @@ class Leases:
             return
         self._check_permissions(lease)
 
-        always_checks_keys = self._state.format_version >= LEASE_RULES_FORMAT  # an admin may have attached any key
+        # An admin may have attached any key, so newer formats check the keys even for the owner.
+        always_checks_keys = self._state.format_version >= LEASE_RULES_FORMAT
         if self.principal and always_checks_keys and self._has_unwritable_key(lease, self.principal):
             raise CommandRefused(
                 Status.FORBIDDEN,
@@ -218,16 +224,23 @@ class Leases:
             return False
 
         if principal is not None and not principal.is_admin:
-            if user_of(row.principal_id) != principal.name:
+            is_owner = user_of(row.principal_id) == principal.name
+            if not is_owner:
                 return False
-            if self._has_unwritable_key(lease, principal):  # older formats skip this check for unchanged permissions
+            if self._has_unwritable_key(lease, principal):
+                # Older formats refuse this revoke too, but only if the owner's permissions have changed.
                 return row.principal_id == principal.encoded
 
+        return self._exceeds_command_limits(lease)
+
+    def _exceeds_command_limits(self, lease: int) -> bool:
+        """Return whether the lease has more keys or bytes than an ordinary command may delete."""
         if self.weight(lease) < COMMAND_WEIGHT_MAX:
             return False
         size = 0
         for count, key in enumerate(self.keys(lease), 1):
-            size += len(self._buffer.get("kv", table_key(key)) or b"")  # a paused roll-back may have removed it
+            # The record may be missing while a rollback is paused halfway.
+            size += len(self._buffer.get("kv", table_key(key)) or b"")
             if count > COMMAND_KEYS_MAX or size > COMMAND_REPLACED_BYTES_MAX:
                 return True
         return False
@@ -277,15 +290,18 @@ class Leases:
         return self._has_unwritable_key(lease, principal)
 
     def _has_unwritable_key(self, lease: int, principal: Principal) -> bool:
-        """Return whether the lease has a key that `principal` may not write, skipping whole writable ranges."""
-        at = None if principal.is_admin else b""
-        while at is not None:
-            key = next(self.keys(lease, at), None)
+        """Return whether the lease has a key that `principal` may not write."""
+        if principal.is_admin:
+            return False
+        start: bytes | None = b""
+        while start is not None:
+            key = next(self.keys(lease, start), None)
             if key is None:
-                break
+                return False
             if key not in principal.writable:
                 return True
-            at = principal.writable.first_refused(key)
+            # Skip the rest of the writable range around `key`. None means that this range has no end.
+            start = principal.writable.first_refused(key)
         return False
 
     def _check_owner(self, lease: int, row: LeaseRow) -> None:
@@ -298,23 +314,29 @@ class Leases:
             raise CommandRefused(Status.FORBIDDEN, f"lease {lease:x} does not belong to {self.principal.name}")
 
     def attach(self, lease: int, key: bytes) -> None:
-        """Attach a key to a lease. Raises CommandRefused if the lease does not exist or belongs to another key."""
+        """Attach a key to a lease. Raises CommandRefused if the lease is gone, or the current user may not use it."""
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: expired, revoked or unknown")
 
-        if row.principal_id == _ANYONE:
+        self._authorize_attach(lease, row)
+        attachment = lease_key(lease) + key
+        is_ttl_of_another_key = row.own and self._buffer.get("lease_keys", attachment) is None
+        if is_ttl_of_another_key:
+            raise CommandRefused(
+                Status.LEASE_NOT_FOUND, f"lease {lease} is another key's own TTL; grant a lease to share"
+            )
+        self._aux.put("lease_keys", attachment, _EMPTY_ROW)
+
+    def _authorize_attach(self, lease: int, row: LeaseRow) -> None:
+        """Raise CommandRefused unless the current user may use the lease. It may take over one without an owner."""
+        is_migrated = row.principal_id == _ANYONE
+        if is_migrated:
             self._check_permissions(lease)
         elif self._may_take_over(row, lease):
             self._take_over(lease)
         else:
             self._check_owner(lease, row)
-
-        if row.own and self._buffer.get("lease_keys", lease_key(lease) + key) is None:
-            raise CommandRefused(
-                Status.LEASE_NOT_FOUND, f"lease {lease} is another key's own TTL; grant a lease to share"
-            )
-        self._aux.put("lease_keys", lease_key(lease) + key, _EMPTY_ROW)
 
     def own(self, lease: int, key: bytes, ttl_ms: int, tick_ms: int) -> None:
         """Create a lease dedicated to one key, for a put with a TTL."""

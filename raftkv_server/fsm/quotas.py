@@ -60,11 +60,11 @@ class Quotas:
         self._aux = aux
         self._definitions, self._used = _read(buffer.txn)
         self._written = self._used[:]
-        self._changes: dict[int, int] = {}
+        self._pending_usage: dict[int, int] = {}
         """The current command's usage changes, by slot."""
-        self._index()
+        self._rebuild_index()
 
-    def _index(self) -> None:
+    def _rebuild_index(self) -> None:
         """Rebuild the index that finds all quotas covering a key in one search, however they nest."""
         self.prefixes = sorted(self._definitions)
         self.uncounted: dict[int, bytes] = {}
@@ -77,30 +77,39 @@ class Quotas:
         self._innermost: dict[bytes, tuple[int, ...]] = {}
         """Like `_slots`, but keyed by prefix, for each quota that has no other quota below it."""
 
-        # Sweep the sorted prefixes. `ends` is a stack with the ends of the quotas that cover the current key, and the
-        # final None closes them all.
-        ends: list[bytes | None] = []
-        for number, prefix in enumerate((*self.prefixes, None)):
-            while ends and (end := ends[-1]) is not None and (prefix is None or end <= prefix):
-                ends.pop()
-                self._bounds.append(end)
-                self._slots.append(self._slots[-1][:-1])
-
-            if prefix is not None:
-                ends.append(above_prefix(prefix))
-                self._bounds.append(prefix)
-                self._slots.append((*self._slots[-1], 2 * number))
-                self._enforce(2 * number, self._definitions[prefix])
-                if len(ends) > 1:
-                    parent_slot = self._slots[-1][-2]
-                    self._innermost.pop(self.prefixes[parent_slot // 2], None)
-                self._innermost[prefix] = self._slots[-1]
+        enclosing_ends: list[bytes | None] = []
+        for number, prefix in enumerate(self.prefixes):
+            self._close_ranges(enclosing_ends, before=prefix)
+            first_slot = 2 * number
+            enclosing_slots = self._slots[-1]
+            enclosing_ends.append(above_prefix(prefix))
+            self._bounds.append(prefix)
+            self._slots.append((*enclosing_slots, first_slot))
+            self._enforce(first_slot, self._definitions[prefix])
+            if enclosing_slots:
+                parent_prefix = self.prefixes[enclosing_slots[-1] // 2]
+                self._innermost.pop(parent_prefix, None)
+            self._innermost[prefix] = self._slots[-1]
+        self._close_ranges(enclosing_ends, before=None)
 
         self._slash_min = min(map(len, self._innermost), default=1) - 1
         """Most quotas are on prefixes of the same path depth.
 
         Then a key's first slash from here on ends the prefix of its quota, and one lookup replaces the search.
         """
+
+    def _close_ranges(self, open_ends: list[bytes | None], before: bytes | None) -> None:
+        """Add to the index the ends of the open quota ranges that do not cover the key `before`; None means all.
+
+        `open_ends` is a stack with the innermost range on top. An end of None is unbounded, and needs no entry.
+        """
+        while open_ends:
+            end = open_ends[-1]
+            if end is None or (before is not None and before < end):
+                return
+            open_ends.pop()
+            self._bounds.append(end)
+            self._slots.append(self._slots[-1][:-1])
 
     def _enforce(self, first: int, definition: _Definition) -> None:
         """Set the limits and warning levels of the quota at slot `first`, unless it is still being counted."""
@@ -111,65 +120,72 @@ class Quotas:
         for slot, limit in enumerate(definition[:2], first):
             most = _UNLIMITED if limit == NO_LIMIT else limit
             self._limits[slot] = most
-            self._warning[slot] = max(1, -(-most * WARNING_PERCENT // 100))  # rounded up
+            rounded_up = -(-most * WARNING_PERCENT // 100)
+            self._warning[slot] = max(1, rounded_up)
 
     # ---------------------------------------------------------------- changes of keys
 
     def admit_put(self, key: bytes, old: bytes | None, value_bytes: int) -> bool:
-        """Fast path: charge a single put without a lease to its quotas.
+        """Charge a put to all quotas that cover `key`; return False, and charge nothing, if one would be exceeded.
 
-        `old` is the encoded record that the put replaces, if any. Returns False, and counts nothing, if the put would
-        exceed a quota. This runs for each plain put, so it inlines the logic of `note` and `commit_usage`.
+        `old` is the encoded record that the put replaces, if any. A quota counts its keys at index `slot` and its
+        bytes at `slot + 1`. This runs for each plain put, so it inlines `note` and `commit_usage`.
         """
+        is_new_key = old is None
         if old is None:
-            keys = 1
-            size = len(key) + value_bytes
+            added_bytes = len(key) + value_bytes
         else:
-            keys = 0
-            # The new value's size less the old one's. Byte 1 holds the record's flags.
-            size = value_bytes - len(old) + (value_start(old) if old[1] else _RECORD_HEAD_BYTES)
-            if not size:
+            has_attributes = old[1]
+            old_value_start = value_start(old) if has_attributes else _RECORD_HEAD_BYTES
+            added_bytes = value_bytes - (len(old) - old_value_start)
+            if not added_bytes:
                 return True
 
         slots: Sequence[int] | None
         if self.uncounted:
+            # A new quota is still counting existing keys, so it may not apply to this key yet.
             slots = self._slots_for_key(key)
         else:
+            # Guessing the quota's prefix from the key's path usually saves the binary search.
             likely_prefix = key[: key.find(_SLASH, self._slash_min) + 1]
             slots = self._innermost.get(likely_prefix)
             if slots is None:
                 slots = self._slots[bisect_right(self._bounds, key)]
 
         used = self._used
-        if size > 0:  # as with every new key
+        if added_bytes > 0:
             limits = self._limits
             for slot in slots:
-                if used[slot + 1] + size > limits[slot + 1] or (keys and used[slot] >= limits[slot]):
+                if used[slot + 1] + added_bytes > limits[slot + 1] or (is_new_key and used[slot] >= limits[slot]):
                     return False
 
         for slot in slots:
-            used[slot + 1] += size
-            if keys:
+            used[slot + 1] += added_bytes
+            if is_new_key:
                 used[slot] += 1
         return True
 
     def note(self, key: bytes, old: bytes | None, value: bytes | None) -> None:
-        """Record the pending usage change of replacing record `old` by `value`. None means a missing key."""
-        keys = 0
-        size = 0
+        """Record how a write changes the usage of the quotas that cover `key`, for `commit_usage` to check later.
+
+        `old` is the encoded record, or None for a new key. `value` is the new value, or None for a delete.
+        """
+        added_keys = 0
+        added_bytes = 0
         if value is not None:
-            keys += 1
-            size += len(key) + len(value)
+            added_keys += 1
+            added_bytes += len(key) + len(value)
         if old is not None:
-            keys -= 1
-            size -= len(key) + len(old) - value_start(old)
-        if not keys and not size:
+            added_keys -= 1
+            added_bytes -= len(key) + len(old) - value_start(old)
+        if not added_keys and not added_bytes:
             return
 
-        changes = self._changes
-        for slot in self._slots_for_key(key):
-            changes[slot] = changes.get(slot, 0) + keys
-            changes[slot + 1] = changes.get(slot + 1, 0) + size
+        pending = self._pending_usage
+        for keys_slot in self._slots_for_key(key):
+            bytes_slot = keys_slot + 1
+            pending[keys_slot] = pending.get(keys_slot, 0) + added_keys
+            pending[bytes_slot] = pending.get(bytes_slot, 0) + added_bytes
 
     def _slots_for_key(self, key: bytes) -> Sequence[int]:
         """Return the quotas to charge for a write to `key`, as the indexes of their first counters.
@@ -183,10 +199,14 @@ class Quotas:
         return [slot for slot in slots if slot not in uncounted or key < uncounted[slot]]
 
     def commit_usage(self) -> None:
-        """Commit the current command's usage changes. Raises CommandRefused if they exceed a quota."""
-        if not self._changes:
+        """Commit the current command's usage changes. Raises CommandRefused if they exceed a quota.
+
+        Each quota has two consecutive counters (slots): its keys, then its bytes.
+        """
+        if not self._pending_usage:
             return
-        for slot, added in reversed(self._changes.items()):  # the message names the inner one of nested quotas
+        # The reverse order makes the error name the innermost of nested quotas.
+        for slot, added in reversed(self._pending_usage.items()):
             if added > 0 and self._used[slot] + added > self._limits[slot]:
                 raise CommandRefused(
                     Status.QUOTA_EXCEEDED,
@@ -195,13 +215,13 @@ class Quotas:
                     "there, or ask an admin to raise it (raftkv quota set)",
                 )
 
-        for slot, added in self._changes.items():
+        for slot, added in self._pending_usage.items():
             self._used[slot] += added
         self.forget()
 
     def forget(self) -> None:
         """Discard the changes of quota usage that the current command has recorded but not committed."""
-        self._changes.clear()
+        self._pending_usage.clear()
 
     def write_usage(self) -> None:
         """Flush the usage counters to the `usage` row.
@@ -216,22 +236,25 @@ class Quotas:
     # ---------------------------------------------------------------- commands
 
     def set(self, prefix: bytes, keys_max: int | None, bytes_max: int | None) -> int:
-        """Create a quota or change its limits; None keeps a limit.
+        """Create a quota or change its limits; None keeps a limit. Returns the work done, in rows.
 
-        The first batch of existing keys is counted at once, so a quota on few keys is enforced when the command
-        returns. Returns the rows handled.
+        The first batch of existing keys is counted at once, so a quota on few keys is enforced immediately.
         """
-        old = self._definitions.get(prefix)
-        if old is None:
+        definition = self._definitions.get(prefix)
+        if definition is None:
             if len(self.prefixes) >= QUOTAS_MAX:
                 raise CommandRefused(Status.TOO_LARGE, f"a store may have at most {QUOTAS_MAX} quotas; remove some")
-            old = _Definition(uncounted=prefix)
-            first = self._first_slot(prefix)
-            self._used[first:first] = array("q", (0, 0))
+            definition = _Definition(uncounted=prefix)
+            # Insert the new quota's two usage counters, for keys and bytes, in the order of the prefixes.
+            first_slot = self._first_slot(prefix)
+            self._used[first_slot:first_slot] = array("q", (0, 0))
 
-        keys = old.keys_max if keys_max is None else keys_max
-        self._define(prefix, _Definition(keys, old.bytes_max if bytes_max is None else bytes_max, old.uncounted))
-        self._index()
+        if keys_max is not None:
+            definition = definition._replace(keys_max=keys_max)
+        if bytes_max is not None:
+            definition = definition._replace(bytes_max=bytes_max)
+        self._define(prefix, definition)
+        self._rebuild_index()
         return len(self.prefixes) + self.count(prefix)
 
     def remove(self, prefix: bytes) -> int:
@@ -244,7 +267,7 @@ class Quotas:
         first = self._first_slot(prefix)
         del self._used[first : first + 2]
         self._aux.put("meta", QUOTAS_START + prefix, None)
-        self._index()
+        self._rebuild_index()
         return len(self.prefixes)
 
     def count(self, prefix: bytes) -> int:

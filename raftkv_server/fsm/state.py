@@ -64,10 +64,12 @@ DIGESTS_KEPT = 64
 WRITTEN_ROWS_MAX = 4_096
 """Rows that a commit sorts and writes at once. The event loop cannot run during a sort, or another long call in C."""
 _GENESIS = bytes((Op.GENESIS,))
-_KIND = itemgetter(slice(1, 4, 2))
-_PUTS = frozenset(map(bytes, ((Op.PUT, 0xC4), (Op.PUT, 0xC5), (Op.IN_TURN, Op.PUT))))
-"""The `_KIND` of plain puts: the operation, then the head of the key or the inner operation. Their entries never
-pause, which saves a copy of the state."""
+_command_signature = itemgetter(slice(1, 4, 2))
+_PLAIN_PUT_SIGNATURES = frozenset(map(bytes, ((Op.PUT, 0xC4), (Op.PUT, 0xC5), (Op.IN_TURN, Op.PUT))))
+"""The `_command_signature` of plain puts: the operation, then the head of the key or the inner operation.
+
+Their entries never pause, which saves a copy of the state.
+"""
 
 
 class AppliedEntry(NamedTuple):
@@ -87,7 +89,7 @@ class StateMachine(Applier):
     def __init__(self, storage: Storage, *, storage_durable: bool = True, settled: bool = True) -> None:
         self._storage = storage
         self._storage_durable = storage_durable
-        self._commits: deque[Position] = deque()
+        self._unsynced_commits: deque[Position] = deque()
         self._digests: OrderedDict[int, tuple[int, int]] = OrderedDict()
         self._engine_pending: deque[tuple[bytes, Position]] = deque()
         self.trim_pending = False
@@ -120,7 +122,8 @@ class StateMachine(Applier):
         sync."""
         if self._storage_durable:
             self._storage.sync()
-            self.buffer.renew()  # the sync may have been a commit, after which older views need not last
+            # The engine may sync by committing, which can invalidate older read transactions.
+            self.buffer.renew()
             self.durable = self.visible
 
     def _load(self) -> None:
@@ -137,8 +140,9 @@ class StateMachine(Applier):
         self.visible_revision = meta.state.revision
         self.applied: Position = meta.state.position
         """A copy of the state's position, because it is read very often."""
-        self._commit_position = self.visible  # where the newest layer whose commit has begun ends
-        self._commits.clear()
+        self._commit_position = self.visible
+        """The position up to which storage commits have begun."""
+        self._unsynced_commits.clear()
         self._digests.clear()
         self.digest_index = 0
         """The newest index in `digests`; 0 if there is none."""
@@ -261,7 +265,8 @@ class StateMachine(Applier):
         """Return the two state hashes if the store is exactly at `position` of the log `history_id`, or None."""
         if not self.is_between_entries or (history_id, position) != (self.history_id, self.applied):
             return None
-        return (self.digest, self.digest_local) if history_id else None  # before genesis, some may await a restore
+        # Before the cluster is bootstrapped, some members may still await a restore, so their hashes may differ.
+        return (self.digest, self.digest_local) if history_id else None
 
     def take_digest_reports(self) -> Sequence[Check]:
         """Return and clear the state hashes that members have reported in applied entries."""
@@ -290,61 +295,63 @@ class StateMachine(Applier):
     # ---------------------------------------------------------------- apply
 
     def apply(self, prev_index: int, entries: Sequence[Entry], *, may_pause: bool = False) -> list[AppliedEntry]:
-        """Apply entries in order. Returns the outcomes of those that were not applied before.
+        """Apply the Raft log entries after `prev_index`, and return the outcomes of those not applied before.
 
-        `prev_index` is the index before the first entry. Raises MachineFault for a gap, and for an entry that is
-        corrupt, belongs to another Raft log (epoch) or has a data format version that this release cannot read;
-        nothing of that entry is applied. After a fault in the middle of an entry (a storage failure or a bug),
-        nothing more is written to storage.
+        Raises MachineFault for a gap, or for an entry that is corrupt, from another Raft log, or of an unknown
+        format; nothing of that entry is applied. After a fault within an entry, nothing more is written to storage.
 
-        With `may_pause`, this method may return in the middle of a long entry, and `self.steps` is then not None. In
-        that case, call `resume` until the entry is complete, and pass the remaining entries again.
+        With `may_pause`, this may return in the middle of a long entry, and `self.steps` is then not None. Call
+        `resume` until that entry is complete, and pass the remaining entries again.
         """
         assert self.steps is None, "an entry is paused"
+        # These count the work since the event loop last ran, and so decide when a pause is due.
         self.work = self.wide.work = 0
-        done = self.applied.index
-        if prev_index > done:
-            raise self._gap_fault(f"got entries after index {prev_index}, but the applied index is {done}")
+        applied_index = self.applied.index
+        if prev_index > applied_index:
+            raise self._gap_fault(f"got entries after index {prev_index}, but the applied index is {applied_index}")
 
         results: list[AppliedEntry] = []
         for entry in entries:
-            if entry.index <= done:
+            if entry.index <= applied_index:
                 continue
-            if entry.index != done + 1:
-                raise self._gap_fault(f"got entry {entry.index} after entry {done}")
+            if entry.index != applied_index + 1:
+                raise self._gap_fault(f"got entry {entry.index} after entry {applied_index}")
 
-            at = new(Position, (entry.index, entry.term))
+            position = new(Position, (entry.index, entry.term))
             proposal = None
             outcomes: list[Outcome] = []
             if entry.kind == EntryKind.COMMAND:
                 format_version, history_id, proposal, commands = decoded = decode_entry(entry.data)
                 if history_id != self.history_id:
+                    # Only an entry that bootstraps the cluster may carry the id of another Raft log.
                     self._check_epoch(history_id, commands)
 
-                is_reported = format_version > self.state.format_version or (
+                # The `on_executed` hook gets format upgrades, and the entries that it has asked for.
+                needs_hook = format_version > self.state.format_version or (
                     self.on_executed is not None and self.is_reported(commands)
                 )
-                # The general path, which can pause. Entries of only plain puts take the shorter one below.
-                if is_reported or not _PUTS.issuperset(map(_KIND, commands)):
-                    self.steps = self._apply_in_steps(decoded, at, is_reported)
+                if needs_hook or not _PLAIN_PUT_SIGNATURES.issuperset(map(_command_signature, commands)):
+                    # The general path runs the entry as a generator, which can pause. `resume` advances it.
+                    self.steps = self._apply_in_steps(decoded, position, needs_hook)
                     while (applied := self.resume()) is None:
                         if may_pause:
                             return results
                     results.append(applied)
-                    done = at.index
+                    applied_index = position.index
                     continue
 
+                # The fast path, for entries of only plain puts, never pauses.
                 try:
-                    while (steps := self.execute_all(commands, at, format_version, outcomes)) is not None:
-                        outcomes.append(_finish(steps))
+                    while (steps := self.execute_all(commands, position, format_version, outcomes)) is not None:
+                        outcomes.append(_run_to_completion(steps))
                 except Exception as error:  # noqa: BLE001 - raised again
-                    self._abort_entry(at, error)
+                    self._abort_entry(position, error)
             elif entry.kind not in (EntryKind.CONFIG, EntryKind.NOOP):
                 raise MachineFault(f"log entry {entry.index} has the unknown type {entry.kind}; upgrade raftkv")
 
-            self._set_applied(at)
+            self._set_applied(position)
             results.append(new(AppliedEntry, (proposal, outcomes)))
-            done = at.index
+            applied_index = position.index
 
         return results
 
@@ -364,32 +371,42 @@ class StateMachine(Applier):
             return applied
         return None
 
-    def _apply_in_steps(self, entry: DecodedEntry, at: Position, is_reported: bool) -> Steps[AppliedEntry]:
-        """Apply one entry, and yield wherever it may pause. It becomes readable only at its end."""
+    def _apply_in_steps(self, entry: DecodedEntry, at: Position, needs_hook: bool) -> Steps[AppliedEntry]:
+        """Apply one log entry, yielding wherever it may pause for the event loop.
+
+        `needs_hook` says whether to call the `on_executed` hook afterwards. A format upgrade calls it in any case.
+        """
         format_version, _history_id, proposal, commands = entry
+        # During pauses, readers must see the state from before this entry, with all buffered counters in it.
         self.idempotency.write_sequences()
         self._completed_state = self.state.copy()
         outcomes: list[Outcome] = []
         try:
-            while (steps := self.execute_all(commands, at, format_version, outcomes)) is not None:
-                outcome = yield from steps
+            # `execute_all` stops at each long-running command, and returns that command's generator.
+            while (command_steps := self.execute_all(commands, at, format_version, outcomes)) is not None:
+                outcome = yield from command_steps
                 outcomes.append(outcome)
-            if self.state.format_version > self._completed_state.format_version:
+            has_upgraded_format = self.state.format_version > self._completed_state.format_version
+            if has_upgraded_format:
                 self._report_format_upgrades(at, proposal)
-                is_reported = True
-            if is_reported and self.on_executed is not None:
+            if (needs_hook or has_upgraded_format) and self.on_executed is not None:
                 yield from self.on_executed(at.index, entry, outcomes, self._completed_state.revision)
         except Exception as error:  # noqa: BLE001 - raised again
             self._abort_entry(at, error)
 
         if self._before_completion is not None:
             yield from self._before_completion()
-        if self.buffer.pending_bytes > self.buffer_bytes_max or (self.trims_first and self.is_trimming):
-            yield  # a pause makes the next entry wait for a storage commit
+        if self._is_storage_commit_urgent():
+            # A pause makes the next entry wait for that commit.
+            yield
 
         self._completed_state = self.state
         self._set_applied(at)
         return AppliedEntry(proposal, outcomes)
+
+    def _is_storage_commit_urgent(self) -> bool:
+        """Return whether the write buffer is full, or space is so short that compacted history must go first."""
+        return self.buffer.pending_bytes > self.buffer_bytes_max or (self.trims_first and self.is_trimming)
 
     def _report_format_upgrades(self, at: Position, proposal: ProposalId) -> None:
         for raised in self.format_raises:
@@ -481,55 +498,61 @@ class StateMachine(Applier):
         self.quotas.write_usage()
         layer = self.buffer.begin_commit(self.state.copy())
         self._commit_position = self.applied
-        self._commits.append(self._commit_position)
+        self._unsynced_commits.append(self._commit_position)
         return layer
 
     def write_commit(self, layer: Layer, *, sync: bool, trim_rows_max: int | None = None) -> None:
-        """Write the buffered rows, trim a limited amount of history, commit, and sync if requested.
+        """Commit a layer of buffered rows to storage, and delete up to `trim_rows_max` rows of compacted history.
 
-        Runs in the writer thread.
-
-        Raises StorageError. The state machine must not be used after that error: stop, and replay the log.
+        Runs in the writer thread. Raises StorageError; the state machine must then be stopped, and the log replayed.
         """
         state = layer.state
         assert state is not None
-        written = 0
+        written_rows = 0
         with self._storage.write() as txn:
-            txn.put("meta", STATE_KEY, state.encode())  # first, as its format says whether rows get checksums
+            # The state row comes first, because its format version decides whether the other rows get checksums.
+            txn.put("meta", STATE_KEY, state.encode())
             for table, rows in layer.tables.items():
-                if rows:
-                    if table == "changes":
-                        rows = without_forgotten_preimages(rows, state.compacted)  # noqa: PLW2901 - the same rows
-                    written += len(rows)
-                    _write_rows(txn, table, rows)
-            more = trim_rows(txn, state.compacted, trim_rows_max or max(TRIM_ROWS_MIN, 2 * written))
+                if not rows:
+                    continue
+                # History that is already compacted can never be read, so its old values need not be written.
+                needed_rows = without_forgotten_preimages(rows, state.compacted) if table == "changes" else rows
+                written_rows += len(needed_rows)
+                _write_rows(txn, table, needed_rows)
+
+            # By default, history is deleted faster than it is written, so that compaction keeps up.
+            trim_limit = trim_rows_max or max(TRIM_ROWS_MIN, 2 * written_rows)
+            has_more_to_trim = trim_rows(txn, state.compacted, trim_limit)
             txn.commit()
 
-        self.trim_pending = more
+        self.trim_pending = has_more_to_trim
         if sync:
             self._storage.sync()
 
     def end_commit(self, layer: Layer, *, synced: bool) -> None:
-        """Finish a storage commit: advance the visible position, and the durable one as far as storage guarantees."""
+        """Finish a storage commit: advance the position that readers see, and the one that survives a power loss."""
         assert layer.state is not None
         self.buffer.end_commit()
         self.visible = layer.state.position
         self.visible_revision = layer.state.revision
         self.visible_compacted = layer.state.compacted
-        commits = self._commits
+        unsynced_commits = self._unsynced_commits
         if not self._storage_durable:
-            commits.clear()
+            # With such storage, only a snapshot file advances the durable position.
+            unsynced_commits.clear()
             return
 
-        at_risk = self._storage.commits_at_risk
+        commits_at_risk = self._storage.commits_at_risk
         if synced:
             self.durable = self.visible
-            commits.clear()
-        elif at_risk is None:  # only a sync makes commits durable
-            commits.clear()
-        else:  # all but the newest `at_risk` commits are durable
-            while len(commits) > at_risk:
-                self.durable = max(self.durable, commits.popleft())
+            unsynced_commits.clear()
+        elif commits_at_risk is None:
+            # This engine may lose any commit since its last sync, so tracking them is useless.
+            unsynced_commits.clear()
+        else:
+            # This engine loses at most its newest `commits_at_risk` commits.
+            while len(unsynced_commits) > commits_at_risk:
+                self.durable = max(self.durable, unsynced_commits.popleft())
 
     def mark_durable(self, position: Position) -> None:
         """Record that the state up to `position` survives a power loss, because a snapshot file holds it."""
@@ -564,11 +587,12 @@ def _write_rows(txn: WriteTransaction, table: str, rows: Mapping[bytes, bytes | 
     while part := [*islice(pending, WRITTEN_ROWS_MAX)]:
         deleted = [key for key, row in part if row is None] if has_deletes else []
         kept = [each for each in part if each[1] is not None] if deleted else part
-        txn.put_many(table, sorted(kept, key=itemgetter(0)))  # bytes compare faster than pairs
+        # Sorting by the key alone is faster than sorting the pairs.
+        txn.put_many(table, sorted(kept, key=itemgetter(0)))
         txn.delete_many(table, deleted)
 
 
-def _finish(steps: Steps[Outcome]) -> Outcome:
+def _run_to_completion(steps: Steps[Outcome]) -> Outcome:
     """Run a command's generator to completion, and return its result."""
     while True:
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final
 
 from raftkv_core.commands.key_permissions import LIMITS, RULES_MAX, TOKEN_ID_BYTES, Rules
 from raftkv_core.commands.principal import encode_principal
@@ -33,13 +33,13 @@ class Principal:
 
     __slots__ = ("_roles", "_rules", "_writable", "encoded", "is_admin", "leases_max", "name", "scope", "tag")
 
-    def __init__(self, name: str, known: User, roles: Mapping[str, Role]) -> None:
+    def __init__(self, name: str, user: User, roles: Mapping[str, Role]) -> None:
         self.name = name
-        self.encoded = encode_principal(name, known.rights_version)
-        self.is_admin = known.admin
-        self.leases_max = known.limits.get("leases")
-        self._rules = known.write
-        self._roles = [roles[role] for role in known.roles]
+        self.encoded = encode_principal(name, user.rights_version)
+        self.is_admin = user.admin
+        self.leases_max = user.limits.get("leases")
+        self._rules = user.write
+        self._roles = [roles[role] for role in user.roles]
         self._writable: Rules | None = None
         self.scope = b"\x00%s\x00" % name.encode()
         """Prefix of the user's idempotency keys."""
@@ -57,7 +57,7 @@ class Principal:
 
 def _first_expiries(users: dict[str, User]) -> dict[str, Token]:
     """Return each user's earliest-expiring token, for users who have an expiring token."""
-    ending = [(name, token) for name, known in users.items() for token in known.tokens if token.expires_s]
+    ending = [(name, token) for name, user in users.items() for token in user.tokens if token.expires_s]
     return dict(sorted(ending, key=lambda each: -each[1].expires_s))
 
 
@@ -72,9 +72,33 @@ def _check_rule_count(name: str, user: User, roles: Mapping[str, Role]) -> None:
 
 def _has_space_for_logins(users: Mapping[str, User], free_bytes: int) -> bool:
     """Return whether `free_bytes` fits one session token for each password user who has none yet."""
-    if free_bytes >= LOGIN_BYTES * len(users):  # spares most stores the count
+    # This upper bound saves most stores from counting.
+    if free_bytes >= LOGIN_BYTES * len(users):
         return True
     return free_bytes >= LOGIN_BYTES * sum(user.lacks_login for user in users.values())
+
+
+def _not_granted(user: User, change: NameRemove) -> list[str]:
+    """Describe each permission or credential that `change` would remove, but that `user` does not have."""
+    missing = [f"read permission {rule!r}" for rule in change.read if rule not in user.read]
+    missing += [f"write permission {rule!r}" for rule in change.write if rule not in user.write]
+    if change.admin and not user.admin:
+        missing.append("permission admin")
+    if change.metrics and not user.metrics:
+        missing.append("permission metrics")
+    if change.backup and not user.backup:
+        missing.append("permission backup")
+    if change.subject and not user.subject:
+        missing.append("subject")
+    if change.token_id and change.token_id not in map(_token_id, user.token_rows):
+        missing.append(f"token {change.token_id.hex()}")
+    return missing
+
+
+def _token_id(token_row: tuple[Any, ...]) -> bytes:
+    """Return a stored token's id, which is the start of its digest."""
+    digest: bytes = token_row[0]
+    return digest[:TOKEN_ID_BYTES]
 
 
 class Users:
@@ -85,11 +109,11 @@ class Users:
         self._state = state
         self.row = buffer.get("meta", USERS_KEY) or b""
         self.number, self.by_name, self.roles = decode_users(self.row)
-        principals = (Principal(name, known, self.roles) for name, known in self.by_name.items())
+        principals = (Principal(name, user, self.roles) for name, user in self.by_name.items())
         self.principals = {principal_id.encoded: principal_id for principal_id in principals}
         """The current principals, by their encoded form."""
         self._expiring = _first_expiries(self.by_name)
-        self.limits = {name: known.limits for name, known in self.by_name.items() if known.limits}
+        self.limits = {name: user.limits for name, user in self.by_name.items() if user.limits}
         """The limits of each user that has some."""
 
     def first_to_expire(self, after_s: float = 0) -> tuple[str, Token] | None:
@@ -107,31 +131,30 @@ class Users:
         """
         if not self._expiring:
             return None
-        admins = [known for known in self.by_name.values() if known.admin]
-        if any(known.subject for known in admins):
+        admins = [user for user in self.by_name.values() if user.admin]
+        if any(user.subject for user in admins):
             return None
 
-        ends = [token.expires_s for known in admins for token in known.tokens]
+        ends = [token.expires_s for user in admins for token in user.tokens]
         return max(ends) if ends and all(ends) else None
 
     def add(self, change: NameAdd) -> int:
-        """Create a user, or add permissions or credentials.
+        """Create a user, or add permissions or credentials. Returns the new version of the user list.
 
-        A certificate subject replaces the previous one. Returns the new version of the user list.
+        A certificate subject replaces the previous one.
         """
         name = change.name
         subject = change.subject
-        old = self.by_name.get(name) or User(self.number + 1)
-        for other, known in self.by_name.items():
-            if subject and known.subject == subject and other != name:
-                raise CommandRefused(
-                    Status.INVALID, f"certificate subject {subject!r} belongs to {other}; remove it there first"
-                )
+        next_version = self.number + 1
+        old = self.by_name.get(name) or User(rights_version=next_version)
+        if subject:
+            self._check_subject_is_free(subject, name)
 
         is_new_token = change.digest and all(token.digest != change.digest for token in old.tokens)
+        # Replacing a subject revokes a credential, and each revocation raises the user's permissions version.
         replaces_subject = subject and old.subject not in ("", subject)
         new = old._replace(
-            rights_version=self.number + 1 if replaces_subject else old.rights_version,
+            rights_version=next_version if replaces_subject else old.rights_version,
             read=tuple(sorted({*old.read, *change.read})),
             write=tuple(sorted({*old.write, *change.write})),
             admin=old.admin or change.admin,
@@ -140,39 +163,38 @@ class Users:
             token_rows=(*old.token_rows, change.token_row()) if is_new_token else old.token_rows,
             backup=old.backup or change.backup,
         )
+        # The token of a password login may use the part of the user list's size limit that is reserved for logins.
         return self.save({name: new}, grows=True, is_login=Token(*change.token_row()).is_login)
+
+    def _check_subject_is_free(self, subject: str, name: str) -> None:
+        """Raise CommandRefused if a user other than `name` has this certificate subject."""
+        for other_name, other in self.by_name.items():
+            if other.subject == subject and other_name != name:
+                raise CommandRefused(
+                    Status.INVALID, f"certificate subject {subject!r} belongs to {other_name}; remove it there first"
+                )
 
     def remove(self, change: NameRemove) -> int:
         """Remove permissions or credentials from a user, or delete the user if none are given.
 
-        Returns the new version of the user list.
-
-        Removing something that the user does not have is refused, so that a typing error cannot pass for a revoked
-        permission.
+        Returns the new version of the user list. Removing something that the user does not have is refused, so that
+        a typing error cannot pass for a revoked permission.
         """
         name = change.name
-        read = change.read
-        write = change.write
-        subject = change.subject
-        token_id = change.token_id
         old = self.existing(name)
-        if not any((read, write, change.admin, change.metrics, change.backup, subject, token_id)):
+        to_remove = (
+            change.read,
+            change.write,
+            change.admin,
+            change.metrics,
+            change.backup,
+            change.subject,
+            change.token_id,
+        )
+        if not any(to_remove):
             return self.save({name: None})
 
-        tokens = tuple(token for token in old.token_rows if token[0][:TOKEN_ID_BYTES] != token_id)
-        missing = [f"read permission {rule!r}" for rule in read if rule not in old.read]
-        missing += [f"write permission {rule!r}" for rule in write if rule not in old.write]
-        if change.admin and not old.admin:
-            missing.append("permission admin")
-        if change.metrics and not old.metrics:
-            missing.append("permission metrics")
-        if change.backup and not old.backup:
-            missing.append("permission backup")
-        if subject and not old.subject:
-            missing.append("subject")
-        if token_id and tokens == old.token_rows:
-            missing.append(f"token {token_id.hex()}")
-
+        missing = _not_granted(old, change)
         if missing:
             raise CommandRefused(
                 Status.NOT_GRANTED, f"{name} has no {missing[0]}; `raftkv token list` shows what it has"
@@ -180,12 +202,12 @@ class Users:
 
         new = old._replace(
             rights_version=self.number + 1,
-            read=tuple(sorted({*old.read} - {*read})),
-            write=tuple(sorted({*old.write} - {*write})),
+            read=tuple(sorted({*old.read} - {*change.read})),
+            write=tuple(sorted({*old.write} - {*change.write})),
             admin=old.admin and not change.admin,
             metrics=old.metrics and not change.metrics,
-            subject="" if subject else old.subject,
-            token_rows=tokens,
+            subject="" if change.subject else old.subject,
+            token_rows=tuple(row for row in old.token_rows if _token_id(row) != change.token_id),
             backup=old.backup and not change.backup,
         )
         return self.save({name: new.without_stale_logins()})
@@ -235,14 +257,14 @@ class Users:
         """Raise CommandRefused if the user is an admin and no other admin can log in, or if it does not exist."""
         if not self.existing(name).admin:
             return
-        for other, known in self.by_name.items():
-            if other != name and known.admin and known.can_log_in:
+        for other, user in self.by_name.items():
+            if other != name and user.admin and user.can_log_in:
                 return
         raise CommandRefused(
             Status.LAST_ADMIN, f"{name} is the last admin; grant the role root to another user first"
         )
 
-    def _update_holders(
+    def _updated_role_holders(
         self, changes: Mapping[str, User | None], role_changes: Mapping[str, Role | None]
     ) -> dict[str, User]:
         """Return updated records of the users who have a changed role.
@@ -257,15 +279,19 @@ class Users:
             if role is None or not role.includes(self.roles.get(name, Role()))
         }
         holders = {}
-        for name, known in sorted({**self.by_name, **changes}.items()):
-            if known is not None and not changed.isdisjoint(known.roles):
-                kept = tuple(role for role in known.roles if role not in deleted)
-                version = known.rights_version if narrowed.isdisjoint(known.roles) else self.number + 1
-                holders[name] = known._replace(rights_version=version, roles=kept)
+        for name, user in sorted({**self.by_name, **changes}.items()):
+            if user is not None and not changed.isdisjoint(user.roles):
+                kept = tuple(role for role in user.roles if role not in deleted)
+                version = user.rights_version if narrowed.isdisjoint(user.roles) else self.number + 1
+                holders[name] = user._replace(rights_version=version, roles=kept)
 
         return holders
 
     def _has_space(self, row: bytes, users: Mapping[str, User], *, is_login: bool) -> bool:
+        """Return whether the encoded user list fits its size limit.
+
+        From data format version 9 on, space is reserved for logins, so that new users cannot lock existing ones out.
+        """
         free_bytes = USERS_BYTES_MAX - len(row)
         if is_login or self._state.format_version < _RESERVE_FORMAT:
             return free_bytes >= 0
@@ -281,13 +307,12 @@ class Users:
     ) -> int:
         """Store changed users and roles, where None removes one. Returns the new version of the user list.
 
-        Nothing may refuse the command after this. A change that `grows` is refused if there is no space for it. From
-        data format version 9 on, only a login may take the space that logins need, so that new users cannot lock
-        existing users out.
+        This cannot be rolled back, so nothing may refuse the command afterwards. A change that `grows` the list is
+        refused if it exceeds the size limit. `is_login` lets it use the space that is reserved for login tokens.
         """
         if role_changes:
-            changes = {**changes, **self._update_holders(changes, role_changes)}
-        users = {name: known for name, known in {**self.by_name, **changes}.items() if known is not None}
+            changes = {**changes, **self._updated_role_holders(changes, role_changes)}
+        users = {name: user for name, user in {**self.by_name, **changes}.items() if user is not None}
         roles = {name: role for name, role in {**self.roles, **role_changes}.items() if role is not None}
         for name, new in changes.items():
             if new is not None:
@@ -300,11 +325,25 @@ class Users:
                 f"users, permissions and tokens would take over {USERS_BYTES_MAX} bytes; remove some",
             )
 
-        digest = self._state.local_digest + row_hash(USERS_KEY, row)
-        self._state.local_digest = (digest - (row_hash(USERS_KEY, self.row) if self.row else 0)) & DIGEST_MASK
-        self._buffer.put("meta", USERS_KEY, row)
+        self._write_row(row)
+        self._update_caches(changes, roles)
+        self.number += 1
+        self.by_name = users
+        self.roles = roles
+        return self.number
 
-        # Update the caches that are derived from the users.
+    def _write_row(self, row: bytes) -> None:
+        """Replace the stored user list, and its hash in the store's digest."""
+        old_hash = row_hash(USERS_KEY, self.row) if self.row else 0
+        self._state.local_digest = (self._state.local_digest + row_hash(USERS_KEY, row) - old_hash) & DIGEST_MASK
+        self._buffer.put("meta", USERS_KEY, row)
+        self.row = row
+
+    def _update_caches(self, changes: Mapping[str, User | None], roles: Mapping[str, Role]) -> None:
+        """Update the lookup tables of principals, token expiries and limits. None in `changes` removes a user.
+
+        `by_name` must still hold the old users.
+        """
         for name, new in changes.items():
             if name in self.by_name:
                 del self.principals[encode_principal(name, self.by_name[name].rights_version)]
@@ -315,9 +354,3 @@ class Users:
                 self._expiring.update(_first_expiries({name: new}))
                 if new.limits:
                     self.limits[name] = new.limits
-
-        self.row = row
-        self.number += 1
-        self.by_name = users
-        self.roles = roles
-        return self.number

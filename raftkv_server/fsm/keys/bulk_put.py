@@ -7,7 +7,7 @@ of the cluster.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, repeat
 from operator import add
 from typing import Final
@@ -33,7 +33,7 @@ from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FOR
 from raftkv_server.fsm.keys.put_fast_path import POINTER_BYTES, remove_tombstone
 from raftkv_server.fsm.leases import Leases
 from raftkv_server.fsm.quotas import Quotas
-from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, WriteBuffer
+from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, Layer, WriteBuffer
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
 
 __all__ = ["bulk_put"]
@@ -51,91 +51,125 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     quotas: Quotas,
     tag: bytes,
 ) -> bool:
-    """Execute the puts of a transaction.
+    """Fast path: execute all puts of a transaction at once, in the next revision, which the caller then advances to.
 
-    The caller advances the revision. Returns False without doing anything if a put may have to be refused, and raises
-    CommandRefused for a quota. `tag` is the encoded writer attribute of the sending user, or b"".
+    Returns False without doing anything if the puts need the general path. Raises CommandRefused for a quota.
+    `tag` is the encoded attribute that names the sending user in each record, or b"".
     """
     count = len(keys)
-    if count > COMMAND_KEYS_MAX or len(set(keys)) < count:
+    if count > COMMAND_KEYS_MAX:
+        return False
+    has_duplicate_keys = len(set(keys)) < count
+    if has_duplicate_keys:
         return False
 
-    tkeys = [KEY_PREFIX + key for key in keys]
-    replaced = buffer.get_many("kv", tkeys)
+    table_keys = [KEY_PREFIX + key for key in keys]
+    replaced = buffer.get_many("kv", table_keys)
     replaced_bytes = sum(map(len, replaced.values()))
     if replaced_bytes > COMMAND_REPLACED_BYTES_MAX:
         return False
 
     if quotas.prefixes:
-        _charge_quotas(quotas, keys, map(replaced.get, tkeys), values)  # now, as the rows below cannot be undone
+        # Quotas are checked first, because the writes below cannot be undone.
+        _charge_quotas(quotas, keys, map(replaced.get, table_keys), values)
 
-    layer = buffer.layer_for(tkeys)
-    revision = state.revision + 1
-    sub_revisions = _SUB_REVISIONS[:count]
-    revision_prefix = CHANGE_KEY.pack(revision, 0)[:-4]
-    record_flags = HAS_ATTRIBUTES if tag else 0
+    layer = buffer.layer_for(table_keys)
+    record_flags = 0
     if tag:
+        record_flags = HAS_ATTRIBUTES
         values = [tag + value for value in values]
 
-    # Assume that every key is new; then correct the entries of keys that exist, or that have a tombstone.
-    heads = _heads_of_new_keys(record_flags, revision, sub_revisions)
-    change_flags = [0] * count
-    change_bodies = [*keys]
-    previous_revisions, previous_subs = ([each] * count for each in NO_CHANGE)
-    if replaced or not buffer.is_empty("tombstones"):
-        for number, tkey in enumerate(tkeys):
-            old = replaced.get(tkey)
-            if old is None:
-                mod, sub = remove_tombstone(buffer, tkey, state.compacted)
-            else:
-                _form, _flags, create, mod, version, lease, sub = RECORD_HEAD.unpack_from(old)
-                heads[number] = RECORD_HEAD.pack(FORMAT, record_flags, create, revision, version + 1, 0, number)
-                change_flags[number], change_bodies[number] = HAS_PREIMAGE, keys[number] + old
-                state.kv_digest -= row_hash(keys[number], old)
-                if lease:
-                    leases.detach(lease, keys[number])
+    # Treating every key as new first saves a loop in Python when a store is loaded with new keys.
+    batch = _Batch(keys, table_keys, state.revision + 1, record_flags)
+    may_have_earlier_versions = bool(replaced) or not buffer.is_empty("tombstones")
+    if may_have_earlier_versions:
+        batch.link_earlier_versions(replaced, buffer, layer, state, leases)
+    added_bytes = batch.write(values, layer, state)
 
-            previous_revisions[number] = mod
-            previous_subs[number] = sub
-            if mod > state.compacted:
-                layer.tables["next"][CHANGE_KEY.pack(mod, sub)] = POINTER.pack(FORMAT, 0, revision, number)
-                layer.pending_bytes += POINTER_BYTES
-
-    # Build and write all records and history rows at once.
-    rows = [*map(add, heads, values)]
-    lengths = [*map(len, keys)]
-    state.kv_digest = (state.kv_digest + _sum_of_hashes(keys, lengths, rows)) & DIGEST_MASK
-
-    fixed_bytes = CHANGE_OVERHEAD + CHANGE_HEAD.size
-    history_totals = [*accumulate([fixed_bytes + len(each) for each in change_bodies], initial=state.history_total)]
-    change_heads = map(
-        CHANGE_HEAD.pack,
-        repeat(FORMAT),
-        change_flags,
-        repeat(CHANGE_PUT),
-        lengths,
-        previous_revisions,
-        previous_subs,
-        history_totals,
-    )
-    layer.tables["kv"].update(zip(tkeys, rows, strict=True))
-    layer.tables["changes"].update(
-        zip(map(add, repeat(revision_prefix), sub_revisions), map(add, change_heads, change_bodies), strict=True)
-    )
-
-    tkeys_bytes = sum(map(len, tkeys))
-    rows_bytes = sum(map(len, rows))
-    layer.pending_bytes += (
-        tkeys_bytes
-        + rows_bytes
-        + history_totals[-1]
-        - history_totals[0]
-        + (2 * ROW_COST_BYTES - ROW_OVERHEAD) * count
-    )
-    state.history_total = history_totals[-1]
-    state.live_bytes += tkeys_bytes - sum(map(len, replaced)) + rows_bytes - replaced_bytes
+    state.live_bytes += added_bytes - sum(map(len, replaced)) - replaced_bytes
     state.keys += count - len(replaced)
     return True
+
+
+class _Batch:
+    """The parts of the records and history rows of many puts, in lists that are indexed by sub-revision.
+
+    At first, the lists describe every key as new.
+    """
+
+    def __init__(self, keys: Sequence[bytes], table_keys: list[bytes], revision: int, record_flags: int) -> None:
+        count = len(keys)
+        self._keys = keys
+        self._table_keys = table_keys
+        self._revision = revision
+        self._record_flags = record_flags
+        self._sub_revisions = _SUB_REVISIONS[:count]
+        self._record_heads = _heads_of_new_keys(record_flags, revision, self._sub_revisions)
+        self._change_flags = [0] * count
+        self._change_bodies = [*keys]
+        self._previous_revisions, self._previous_subs = ([each] * count for each in NO_CHANGE)
+
+    def link_earlier_versions(
+        self, replaced: Mapping[bytes, bytes], buffer: WriteBuffer, layer: Layer, state: State, leases: Leases
+    ) -> None:
+        """Link each put to its key's previous change: the record that it replaces, or the key's deletion.
+
+        `replaced` has the current records by table key. Their hashes and lease attachments are removed.
+        """
+        revision = self._revision
+        for sub_revision, tkey in enumerate(self._table_keys):
+            old_record = replaced.get(tkey)
+            if old_record is None:
+                old_revision, old_sub = remove_tombstone(buffer, tkey, state.compacted)
+            else:
+                key = self._keys[sub_revision]
+                _form, _flags, created, old_revision, version, lease, old_sub = RECORD_HEAD.unpack_from(old_record)
+                self._record_heads[sub_revision] = RECORD_HEAD.pack(
+                    FORMAT, self._record_flags, created, revision, version + 1, 0, sub_revision
+                )
+                self._change_flags[sub_revision] = HAS_PREIMAGE
+                self._change_bodies[sub_revision] = key + old_record
+                state.kv_digest -= row_hash(key, old_record)
+                if lease:
+                    leases.detach(lease, key)
+
+            self._previous_revisions[sub_revision] = old_revision
+            self._previous_subs[sub_revision] = old_sub
+            is_old_change_in_history = old_revision > state.compacted
+            if is_old_change_in_history:
+                forward_pointer = POINTER.pack(FORMAT, 0, revision, sub_revision)
+                layer.tables["next"][CHANGE_KEY.pack(old_revision, old_sub)] = forward_pointer
+                layer.pending_bytes += POINTER_BYTES
+
+    def write(self, values: Sequence[bytes], layer: Layer, state: State) -> int:
+        """Write all records and history rows to `layer`, and return the size of the records with their keys."""
+        records = [*map(add, self._record_heads, values)]
+        key_lengths = [*map(len, self._keys)]
+        state.kv_digest = (state.kv_digest + _sum_of_hashes(self._keys, key_lengths, records)) & DIGEST_MASK
+
+        fixed_bytes = CHANGE_OVERHEAD + CHANGE_HEAD.size
+        change_sizes = [fixed_bytes + len(body) for body in self._change_bodies]
+        history_totals = [*accumulate(change_sizes, initial=state.history_total)]
+        change_heads = map(
+            CHANGE_HEAD.pack,
+            repeat(FORMAT),
+            self._change_flags,
+            repeat(CHANGE_PUT),
+            key_lengths,
+            self._previous_revisions,
+            self._previous_subs,
+            history_totals,
+        )
+        revision_prefix = CHANGE_KEY.pack(self._revision, 0)[:-4]
+        change_keys = map(add, repeat(revision_prefix), self._sub_revisions)
+        layer.tables["kv"].update(zip(self._table_keys, records, strict=True))
+        layer.tables["changes"].update(zip(change_keys, map(add, change_heads, self._change_bodies), strict=True))
+
+        records_bytes = sum(map(len, self._table_keys)) + sum(map(len, records))
+        history_bytes = history_totals[-1] - history_totals[0]
+        layer.pending_bytes += records_bytes + history_bytes + (2 * ROW_COST_BYTES - ROW_OVERHEAD) * len(records)
+        state.history_total = history_totals[-1]
+        return records_bytes
 
 
 def _heads_of_new_keys(flags: int, revision: int, sub_revisions: Sequence[bytes]) -> list[bytes]:

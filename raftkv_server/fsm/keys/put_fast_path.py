@@ -77,8 +77,8 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
     puts. `idempotency` is None if the entry's data format version predates sequence numbers, and `principals` is
     empty if that version predates users.
     """
-    conditional: list[int] = []
-    puts = _plain_puts(commands, start, buffer, state, settings, idempotency, principals, conditional)
+    swap_revisions: list[int] = []
+    puts = _plain_puts(commands, start, buffer, state, settings, idempotency, principals, swap_revisions)
     put = next(puts, None)
     if put is None:
         return []
@@ -86,7 +86,8 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
     first = state.revision + 1
     _put_keys(chain((put,), puts), buffer, state, leases, bound, settings, quotas)
     outcomes = [new(Outcome, (_OK, revision, None, False)) for revision in range(first, state.revision + 1)]
-    for revision in conditional:  # a compare-and-swap gets the result of a transaction that succeeded
+    # A compare-and-swap gets the result of a transaction that succeeded.
+    for revision in swap_revisions:
         outcomes[revision - first] = new(Outcome, (_OK, revision, [True, [None]], False))
     return outcomes
 
@@ -99,43 +100,52 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
     settings: dict[str, int],
     idempotency: IdempotencyTable | None,
     principals: Mapping[bytes, Principal],
-    conditional: list[int],
+    swap_revisions: list[int],
 ) -> Iterator[tuple[bytes, bytes, bytes]]:
-    """Decode consecutive simple puts, yielding key, value and the encoded writer attribute of each.
+    """Yield (key, value, attribute naming the writer) for consecutive simple puts; stop at any other command.
 
-    A put counts as executed once the caller requests the next. The revision of each compare-and-swap is then appended
-    to `conditional`.
+    The caller executes each put before it requests the next, so the code after a `yield` runs only for an applied
+    put. A compare-and-swap whose condition holds counts as a put; its revision is appended to `swap_revisions`.
     """
     for index in range(start, len(commands)):
         data = commands[index]
-        scope = tag = b""
-        # Unwrap a user's command. Byte 3 is the length of the sender's id.
+        idempotency_scope = writer_attribute = b""
+        # A command with a sender is wrapped: three bytes of header, the length of the sender's id, and that id.
         if data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
             inner_offset = PRINCIPAL_OFFSET + data[3]
             sender = data[PRINCIPAL_OFFSET:inner_offset]
             principal = principals.get(sender) or principals.get(split_principal(data[:inner_offset])[0])
             if principal:
-                scope = principal.scope
-                tag = principal.tag
+                idempotency_scope = principal.scope
+                writer_attribute = principal.tag
             elif not (state.format_version >= LABELS_FORMAT and is_label(sender)):
-                return  # the general path handles an unknown user
+                # The general path handles an unknown user. A label is no user: it names an admin for the audit log.
+                return
             data = data[inner_offset:]
 
         if data[:INNER_OFFSET] == SEQUENCED_HEAD and idempotency is not None:
-            sequenced = idempotency.next_put(data, state.revision + 1, settings, scope)
+            # The client numbers its writes, so that retries can be detected. Only a new number yields a put here.
+            sequenced = idempotency.next_put(data, state.revision + 1, settings, idempotency_scope)
             if sequenced is None:
                 return
             key, value, client_id, last_write = sequenced
-            yield key, value, tag
+            yield key, value, writer_attribute
             idempotency.sequences[client_id] = last_write
-        elif (put := decode_put(data)) is not None:
-            yield put[0], put[1], tag
-        elif (swap := decode_conditional_put(data)) is not None and _mod_revision_of(buffer, swap[0]) == swap[2]:
-            # `swap` is the key, the value and the expected mod revision.
-            yield swap[0], swap[1], tag
-            conditional.append(state.revision)
-        else:
+            continue
+
+        put = decode_put(data)
+        if put is not None:
+            yield put[0], put[1], writer_attribute
+            continue
+
+        swap = decode_conditional_put(data)
+        if swap is None:
             return
+        key, value, expected_mod_revision = swap
+        if _mod_revision_of(buffer, key) != expected_mod_revision:
+            return
+        yield key, value, writer_attribute
+        swap_revisions.append(state.revision)
 
 
 def _mod_revision_of(buffer: WriteBuffer, key: bytes) -> int:
@@ -153,59 +163,69 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
     settings: dict[str, int],
     quotas: Quotas,
 ) -> None:
-    """Put each key in its own revision, and update the compacted revision. Stops at a put that a quota refuses."""
+    """Apply each put in its own revision: write its record and its history row, and update the store's counters.
+
+    Stops at a put that a quota refuses. This runs for nearly every write, so all steps are inlined.
+    """
     layer = buffer.layer_for(())
     kv = layer.tables["kv"]
     changes = layer.tables["changes"]
     next_pointers = layer.tables["next"]
-    history_revisions = settings["history_revisions"]
-    history_bytes = settings["history_bytes"]
-    admit = quotas.admit_put if quotas.prefixes else None
-    created = []
+    history_revisions_max = settings["history_revisions"]
+    history_bytes_max = settings["history_bytes"]
+    charge_quotas = quotas.admit_put if quotas.prefixes else None
+    created_keys = []
     pending_bytes = 0
-    for revision, (key, value, tag) in enumerate(puts, state.revision + 1):
-        tkey = KEY_PREFIX + key
+    for revision, (key, value, writer_attribute) in enumerate(puts, state.revision + 1):
+        table_key = KEY_PREFIX + key
         hash_prefix = _pack_length(len(key)) + key
-        old = buffer.get("kv", tkey)
-        if admit is not None and not admit(key, old, len(value)):
+        old_record = buffer.get("kv", table_key)
+        if charge_quotas is not None and not charge_quotas(key, old_record, len(value)):
             break
 
-        record_flags, tail = (HAS_ATTRIBUTES, tag + value) if tag else (0, value)
-        if old is None:
+        record_flags, body = (HAS_ATTRIBUTES, writer_attribute + value) if writer_attribute else (0, value)
+        # A record's header is: format, flags, create revision, mod revision, version, lease, sub-revision.
+        if old_record is None:
             change_flags = 0
             change_body = key
-            row = _pack_record(FORMAT, record_flags, revision, revision, 1, 0, 0) + tail
-            created.append(tkey)
-            mod, sub = remove_tombstone(buffer, tkey, state.compacted)
+            record = _pack_record(FORMAT, record_flags, revision, revision, 1, 0, 0) + body
+            created_keys.append(table_key)
+            old_revision, old_sub = remove_tombstone(buffer, table_key, state.compacted)
             state.keys += 1
-            state.live_bytes += len(tkey) + len(row)
+            state.live_bytes += len(table_key) + len(record)
         else:
             change_flags = HAS_PREIMAGE
-            change_body = key + old
-            _form, _flags, create, mod, version, lease, sub = _unpack_record(old)
-            row = _pack_record(FORMAT, record_flags, create, revision, version + 1, 0, 0) + tail
-            state.kv_digest -= _hash(hash_prefix + old)
-            state.live_bytes += len(row) - len(old)
-            if lease:
-                leases.detach(lease, key)
+            change_body = key + old_record
+            _form, _flags, create_revision, old_revision, version, old_lease, old_sub = _unpack_record(old_record)
+            record = _pack_record(FORMAT, record_flags, create_revision, revision, version + 1, 0, 0) + body
+            state.kv_digest -= _hash(hash_prefix + old_record)
+            state.live_bytes += len(record) - len(old_record)
+            if old_lease:
+                leases.detach(old_lease, key)
 
-        state.kv_digest = (state.kv_digest + _hash(hash_prefix + row)) & DIGEST_MASK
-        kv[tkey] = row
-        change = _pack_change(FORMAT, change_flags, CHANGE_PUT, len(key), mod, sub, state.history_total) + change_body
+        state.kv_digest = (state.kv_digest + _hash(hash_prefix + record)) & DIGEST_MASK
+        kv[table_key] = record
+        change = (
+            _pack_change(FORMAT, change_flags, CHANGE_PUT, len(key), old_revision, old_sub, state.history_total)
+            + change_body
+        )
         changes[_pack_change_key(revision, 0)] = change
-        if mod > state.compacted:
-            next_pointers[_pack_change_key(mod, sub)] = _pack_pointer(FORMAT, 0, revision, 0)
+        if old_revision > state.compacted:
+            # The key's previous change is still in the history, so it needs a link to this one.
+            next_pointers[_pack_change_key(old_revision, old_sub)] = _pack_pointer(FORMAT, 0, revision, 0)
             pending_bytes += POINTER_BYTES
 
         state.history_total += CHANGE_OVERHEAD + len(change)
-        pending_bytes += _FIXED_BYTES + len(tkey) + len(row) + len(change)
+        pending_bytes += _FIXED_BYTES + len(table_key) + len(record) + len(change)
         state.revision = revision
-        if state.history_total - bound.floor > history_bytes:
+        # Compact the oldest revisions if the history has outgrown its limit in bytes or in revisions.
+        # `bound.floor` is a cached count of the history bytes that were compacted already.
+        if state.history_total - bound.floor > history_bytes_max:
             state.compacted = bound.compacted(state, settings)
-        elif revision - history_revisions > state.compacted:
-            state.compacted = revision - history_revisions
+        elif revision - history_revisions_max > state.compacted:
+            state.compacted = revision - history_revisions_max
 
-    buffer.layer_for(created).pending_bytes += pending_bytes
+    buffer.layer_for(created_keys).pending_bytes += pending_bytes
 
 
 def remove_tombstone(buffer: WriteBuffer, tkey: bytes, compacted: int) -> tuple[int, int]:

@@ -9,7 +9,7 @@ All compares, including nested ones, are evaluated before the first operation ru
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from itertools import islice
 from operator import eq, gt, lt, ne
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
@@ -119,7 +119,7 @@ class WideExecutor:
         """
         self._examined_rows = self._examined_bytes = 0
         self._is_strict = isinstance(txn, StrictTxn)
-        plan = yield from self._decide(txn)
+        plan = yield from self._make_plan(txn)
         return (yield from self._execute_plan(keys, plan, execute_write))
 
     def roll_back(self) -> Steps[None]:
@@ -135,7 +135,7 @@ class WideExecutor:
         self.work = 0
         return True
 
-    def _examine(self, row: bytes) -> None:
+    def _count_examined(self, row: bytes) -> None:
         """Count a row against what one transaction may examine. Raises CommandRefused."""
         self._examined_rows += 1
         self._examined_bytes += len(row)
@@ -148,17 +148,25 @@ class WideExecutor:
 
     # ---------------------------------------------------------------- compares
 
-    def _decide(self, txn: Transaction) -> Steps[_Plan]:
+    def _make_plan(self, txn: Transaction) -> Steps[_Plan]:
         """Evaluate the compares of a transaction and of its nested ones, and return the operations to execute."""
-        succeeded = True
-        for compare in txn.compares:
-            succeeded = yield from self._holds(compare)
-            if not succeeded:
-                break
+        succeeded = yield from self._all_hold(txn.compares)
+        branch = txn.then if succeeded else txn.otherwise
         steps: list[KeyOperation | _Plan] = []
-        for part in txn.then if succeeded else txn.otherwise:
-            steps.append((yield from self._decide(part)) if isinstance(part, Transaction) else part)
+        for operation in branch:
+            if isinstance(operation, Transaction):
+                nested_plan = yield from self._make_plan(operation)
+                steps.append(nested_plan)
+            else:
+                steps.append(operation)
         return _Plan(succeeded, steps)
+
+    def _all_hold(self, compares: Iterable[TypedCompare]) -> Steps[bool]:
+        """Return whether all compares hold, stopping at the first that fails."""
+        for compare in compares:
+            if not (yield from self._holds(compare)):
+                return False
+        return True
 
     def _holds(self, compare: TypedCompare) -> Steps[bool]:
         """Return whether a compare holds for every key in its range.
@@ -181,26 +189,28 @@ class WideExecutor:
         return result
 
     def _deletions_hold(self, compare: TypedCompare) -> Steps[bool]:
-        """Evaluate a mod-revision compare against the tombstones in its range.
+        """Return whether a mod-revision compare holds for the revision of every deletion (tombstone) in its range.
 
-        Some members have already removed the tombstones at or below the compacted revision. So the compare is
-        evaluated against the compacted revision in place of those tombstones.
+        Some members have already removed the tombstones at or below the compacted revision. All members must agree,
+        so the compacted revision stands in for those tombstones. Yields regularly to let the event loop run.
         """
-        fits = _OPERATORS[compare.operator]
+        operator = _OPERATORS[compare.operator]
         operand = compare.operand
         compacted = self._state.compacted
-        if not fits(compacted, operand):
+        if not operator(compacted, operand):
             return False
 
-        at, stop = _bounds(compare.key, compare.end)
-        while at < stop:
-            rows = list(islice(self._buffer.scan("tombstones", at, stop), STEP_ROWS))
-            if not rows:
+        start, stop = _bounds(compare.key, compare.end)
+        while start < stop:
+            tombstones = list(islice(self._buffer.scan("tombstones", start, stop), STEP_ROWS))
+            if not tombstones:
                 break
-            if not all(fits(max(compacted, decode_pointer(row)[0]), operand) for _tkey, row in rows):
+            deletion_revisions = (decode_pointer(row)[0] for _tkey, row in tombstones)
+            if not all(operator(max(compacted, revision), operand) for revision in deletion_revisions):
                 return False
-            at = rows[-1][0] + b"\0"
-            if self._should_yield(len(rows) * ROW_BYTES):
+            last_key, _row = tombstones[-1]
+            start = last_key + b"\0"
+            if self._should_yield(len(tombstones) * ROW_BYTES):
                 yield
 
         return True
@@ -208,7 +218,10 @@ class WideExecutor:
     # ---------------------------------------------------------------- operations
 
     def _execute_plan(self, keys: Keys, plan: _Plan, execute_write: ExecuteWrite) -> Steps[Any]:
-        """Execute the operations of the chosen branch, and return whether it succeeded, with their results."""
+        """Execute the operations of a transaction's chosen branch, yielding regularly to let the event loop run.
+
+        Returns [whether the compares held, the result of each operation].
+        """
         payloads = []
         for step in plan.steps:
             if isinstance(step, _Plan):
@@ -218,8 +231,10 @@ class WideExecutor:
             elif isinstance(step, GetRange):
                 payload = yield from self._range(keys, step)
             elif isinstance(step, Get):
-                whole = GetRange(step.key, step.end, 0, step.limit or None, False, False)
-                payload, _more, _count = yield from self._range(keys, whole)
+                read = GetRange(
+                    step.key, step.end, revision=0, limit=step.limit or None, keys_only=False, count=False
+                )
+                payload, _has_more, _count = yield from self._range(keys, read)
             else:
                 payload = execute_write(step)
 
@@ -230,15 +245,19 @@ class WideExecutor:
         return [plan.succeeded, payloads]
 
     def _delete(self, keys: Keys, delete: KeyDelete) -> Steps[Any]:
-        """Delete a key or range. Returns the count, and the previous rows if they are wanted."""
+        """Delete a key or range, yielding regularly to let the event loop run.
+
+        Returns [number of deleted keys, their previous records or None if not requested].
+        """
         rows: list[_Row] = []
 
-        def visit(tkey: bytes, row: bytes) -> bool:
+        def collect(tkey: bytes, row: bytes) -> bool:
             keys.touch(len(tkey) + len(row))
             rows.append((tkey, row))
             return True
 
-        yield from self._scan(delete.key, delete.end, 0, visit)
+        # The rows are collected first, because the buffer must not change during a scan.
+        yield from self._scan(delete.key, delete.end, revision=0, visit=collect)
         previous: list[list[bytes]] = []
         for tkey, row in rows:
             keys.remove(tkey, row)
@@ -248,11 +267,16 @@ class WideExecutor:
                 yield
 
         if len(rows) > 1:
-            self._buffer.emptied(rows[0][0], rows[-1][0] + b"\0")
+            # Later scans can then jump over the range, instead of visiting each deleted key.
+            first_key, last_key = rows[0][0], rows[-1][0]
+            self._buffer.emptied(first_key, last_key + b"\0")
         return [len(rows), previous if delete.want_previous else None]
 
     def _range(self, keys: Keys, read: GetRange) -> Steps[Any]:
-        """Read a range. Returns its rows, whether there are more, and their total if it is wanted."""
+        """Read a range at `read.revision` (0: now), yielding regularly to let the event loop run.
+
+        Returns [rows, whether the limit left some out, the total number of keys or None if not requested].
+        """
         state = self._state
         revision = read.revision
         limit = read.limit
@@ -268,7 +292,8 @@ class WideExecutor:
             nonlocal total
             total += 1
             if limit is not None and total > limit:
-                return read.count  # beyond the limit, continue only to count
+                # Beyond the limit, the scan continues only if the total was requested.
+                return read.count
             if read.keys_only:
                 row = without_value(row)
             keys.touch(len(tkey) + len(row))
@@ -285,26 +310,28 @@ class WideExecutor:
     ) -> Steps[None]:
         """Pass the rows of a range at `revision` (0: now) to `visit`, in order, until it returns False.
 
-        A storage scan must not be continued after a pause. So the inner loop is left to pause, and the outer loop
-        opens a new scan after the last key.
+        Yields regularly to let the event loop run. A storage scan must not continue after such a pause, so the outer
+        loop then opens a new one.
         """
-        at, stop = _bounds(key, end)
-        while at < stop:
-            for tkey, newest, is_live in self._buffer.keys(at, stop, with_deleted=revision > 0):
+        start, stop = _bounds(key, end)
+        is_past_read = revision > 0
+        while start < stop:
+            for tkey, newest, is_live in self._buffer.keys(start, stop, with_deleted=is_past_read):
                 row: bytes | None = newest
                 must_pause = self._should_yield(len(newest))
                 if is_live:
-                    self._examine(newest)
+                    self._count_examined(newest)
 
-                if revision:
-                    row, paused = yield from self._row_at(newest, revision, is_live=is_live)
-                    must_pause = must_pause or paused
+                if is_past_read:
+                    row, has_paused = yield from self._row_at(newest, revision, is_live=is_live)
+                    must_pause = must_pause or has_paused
 
                 if row is not None and not visit(tkey, row):
-                    at = stop
+                    # This ends the outer loop too, after a pause that may be due.
+                    start = stop
                     break
                 if must_pause:
-                    at = tkey + b"\0"
+                    start = tkey + b"\0"
                     break
             else:
                 return
@@ -313,30 +340,31 @@ class WideExecutor:
                 yield
 
     def _row_at(self, newest: bytes, revision: int, *, is_live: bool) -> Steps[tuple[bytes | None, bool]]:
-        """Walk a key's history back from its record or tombstone to `revision`.
+        """Walk back through a key's history to find its record at `revision`; None if it did not exist then.
 
-        Returns the row at that revision, and whether the generator yielded on the way.
+        `newest` is the key's current record if `is_live`, else its tombstone. Also returns whether this generator
+        yielded to the event loop on the way.
         """
-        row: bytes | None = None
+        record: bytes | None = None
         if is_live:
-            head = RECORD_HEAD.unpack_from(newest)
-            row = newest
-            at = (head[3], head[6])  # the revision and sub-revision of the change that wrote it
+            record = newest
+            _form, _flags, _create, change_revision, _version, _lease, sub_revision = RECORD_HEAD.unpack_from(newest)
         else:
-            at = decode_pointer(newest)
-            if at[0] > self._state.compacted:  # older tombstones are gone on some members, so they must not count
-                self._examine(newest)
+            change_revision, sub_revision = decode_pointer(newest)
+            if change_revision > self._state.compacted:
+                # Some members have removed older tombstones, so counting those would make members disagree.
+                self._count_examined(newest)
 
-        paused = False
-        while at[0] > revision:
-            encoded = self._buffer.get("changes", change_key(*at))
+        has_paused = False
+        while change_revision > revision:
+            encoded = self._buffer.get("changes", change_key(change_revision, sub_revision))
             assert encoded is not None, "changes above the compacted revision are kept"
-            self._examine(encoded)
+            self._count_examined(encoded)
             change = decode_change(encoded)
-            row = change.preimage
-            at = change.prev
+            record = change.preimage
+            change_revision, sub_revision = change.prev
             if self._should_yield(len(encoded)):
-                paused = True
+                has_paused = True
                 yield
 
-        return row, paused
+        return record, has_paused

@@ -30,7 +30,7 @@ from raftkv_server.fsm.storage.meta import read_state
 
 __all__ = ["Query", "only_reads"]
 
-_READS: Final = frozenset(op for op, kind in TYPES.items() if issubclass(kind, KeyRead))
+_READ_OPCODES: Final = frozenset(op for op, kind in TYPES.items() if issubclass(kind, KeyRead))
 
 
 def only_reads(command: bytes) -> bool:
@@ -53,11 +53,12 @@ def _are_reads(encoded: Sequence[Any]) -> bool:
     This runs for every transaction, so it looks only at the opcodes and does not parse the operations.
     """
     for op, *arguments in encoded:
-        if op == Op.TXN_WIDE:
+        is_nested_transaction = op == Op.TXN_WIDE
+        if is_nested_transaction:
             _compares, *branches = arguments
             if not all(map(_are_reads, branches)):
                 return False
-        elif op not in _READS:
+        elif op not in _READ_OPCODES:
             return False
     return True
 
@@ -95,7 +96,7 @@ class Query:
         wide.work = STEP_ROWS - first_rows
         try:
             payload = yield from wide.execute(
-                _Budget(is_wide=isinstance(self._txn, WideTxn)), self._txn, _refuse_write
+                _ReadLimits(is_wide=isinstance(self._txn, WideTxn)), self._txn, _refuse_write
             )
         except CommandRefused as refusal:
             yield Outcome(refusal.status, state.revision, str(refusal))
@@ -117,14 +118,15 @@ def _refuse_write(*_write: Any) -> NoReturn:
     raise AssertionError("internal error: a read-only transaction tried to write")
 
 
-class _Budget:
+class _ReadLimits:
     """Enforces a read-only transaction's limits on the keys and bytes returned. Implements `range_txn.Keys`."""
 
     def __init__(self, *, is_wide: bool) -> None:
         self._keys_max = limits.WIDE_KEYS_MAX if is_wide else limits.COMMAND_KEYS_MAX
         self._bytes_max = limits.WIDE_BYTES_MAX if is_wide else limits.COMMAND_REPLACED_BYTES_MAX
         self._keys = self._bytes = 0
-        if not is_wide:  # only wide transactions count the bytes of keys
+        # The limit of an ordinary transaction excludes the bytes of keys, so it gets an allowance for them.
+        if not is_wide:
             self._bytes -= limits.COMMAND_KEYS_MAX * limits.TABLE_KEY_BYTES_MAX
 
     def touch(self, size: int) -> None:

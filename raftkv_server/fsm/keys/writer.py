@@ -81,57 +81,69 @@ class KeyWriter:
         attributes: Mapping[str, str] | None,
         lifetime: tuple[int, int] | None = None,
     ) -> bytes | None:
-        """Write a new version of the key, and return the encoded record that it replaces.
+        """Write a new version of the key, and return the encoded record that it replaces, if any.
 
         The key is attached to `lease`, which the sender must be allowed to use. 0 means no lease, and None keeps the
         key's present one. A `lifetime` (time to live and tick, in ms) creates that lease for this key alone.
         """
-        buffer = self._buffer
-        state = self._state
         if lease and lifetime:
             self._leases.own(lease, key, *lifetime)
         elif lease:
             self._leases.attach(lease, key)
-
         if len(value) > VALUE_BYTES_MAX:
-            bytes_max = largest(state.sizes)["value_bytes"]
-            if len(value) > bytes_max:
-                message = f"the value would have {len(value)} bytes; the limit is {bytes_max}"
-                raise CommandRefused(Status.TOO_LARGE, message)
+            self._check_raised_value_limit(value)
 
-        tkey = KEY_PREFIX + key
-        old = buffer.get("kv", tkey)
-        revision = self.revision
-        sub = self.changes
-        if self.principal is not None:
-            attributes = {**(attributes or {}), WRITER: self.principal.name}
-        elif attributes and self._users.number:  # once there are users, a client must not forge the writer
-            attributes = {name: text for name, text in attributes.items() if name != WRITER}
-
-        self.touch(0 if old is None else len(old))
+        old_record = self._buffer.get("kv", KEY_PREFIX + key)
+        attributes = self._with_writer_attribute(attributes)
+        self.touch(0 if old_record is None else len(old_record))
         if self._quotas.prefixes:
-            self._quotas.note(key, old, value)
+            self._quotas.note(key, old_record, value)
+        self._write_record(key, value, lease, attributes, old_record)
+        return old_record
 
+    def _check_raised_value_limit(self, value: bytes) -> None:
+        """Raise CommandRefused unless the store's limit on values was raised enough for `value`."""
+        bytes_max = largest(self._state.sizes)["value_bytes"]
+        if len(value) > bytes_max:
+            message = f"the value would have {len(value)} bytes; the limit is {bytes_max}"
+            raise CommandRefused(Status.TOO_LARGE, message)
+
+    def _with_writer_attribute(self, attributes: Mapping[str, str] | None) -> Mapping[str, str] | None:
+        """Return the attributes to store, in which `WRITER` names the user that sent the command."""
+        if self.principal is not None:
+            return {**(attributes or {}), WRITER: self.principal.name}
+        if attributes and self._users.number:
+            # Once there are users, a client must not be able to forge the writer.
+            return {name: text for name, text in attributes.items() if name != WRITER}
+        return attributes
+
+    def _write_record(
+        self, key: bytes, value: bytes, lease: int | None, attributes: Mapping[str, str] | None, old: bytes | None
+    ) -> None:
+        """Replace the record `old`, and update the history and counters. If `lease` is None, the lease stays."""
+        state = self._state
+        tkey = KEY_PREFIX + key
+        revision = self.revision
+        sub_revision = self.changes
         if old is not None:
-            _form, _flags, create, mod, version, old_lease, old_sub = RECORD_HEAD.unpack_from(old)
+            _form, _flags, create_revision, old_revision, version, old_lease, old_sub = RECORD_HEAD.unpack_from(old)
             if lease is None:
                 lease = old_lease
-            row = encode_record(create, revision, version + 1, lease, sub, value, attributes)
-            prev = (mod, old_sub)
+            record = encode_record(create_revision, revision, version + 1, lease, sub_revision, value, attributes)
+            previous_change = (old_revision, old_sub)
             state.kv_digest -= row_hash(key, old)
-            state.live_bytes += len(row) - len(old)
+            state.live_bytes += len(record) - len(old)
             if old_lease and old_lease != lease:
                 self._leases.detach(old_lease, key)
         else:
-            row = encode_record(revision, revision, 1, lease or 0, sub, value, attributes)
-            prev = remove_tombstone(buffer, tkey, state.compacted)
+            record = encode_record(revision, revision, 1, lease or 0, sub_revision, value, attributes)
+            previous_change = remove_tombstone(self._buffer, tkey, state.compacted)
             state.keys += 1
-            state.live_bytes += len(tkey) + len(row)
+            state.live_bytes += len(tkey) + len(record)
 
-        state.kv_digest = (state.kv_digest + row_hash(key, row)) & DIGEST_MASK
-        buffer.put("kv", tkey, row)
-        self._record_change(CHANGE_PUT, key, prev, old)
-        return old
+        state.kv_digest = (state.kv_digest + row_hash(key, record)) & DIGEST_MASK
+        self._buffer.put("kv", tkey, record)
+        self._record_change(CHANGE_PUT, key, previous_change, old)
 
     def remove(self, tkey: bytes, old: bytes) -> None:
         """Delete the key with table key `tkey` and current record `old`. Call `touch` first."""

@@ -23,7 +23,8 @@ from raftkv_server.fsm.operations.handler_registry import HANDLERS, PAUSING
 
 __all__ = ["HANDLERS", "PAUSING"]
 
-if _missing := TYPES.keys() - HANDLERS.keys() - {Op.RANGE, Op.DELETE_RANGE}:  # `keys/range_txn.py` executes these two
+# RANGE and DELETE_RANGE need no handler, because `keys/range_txn.py` executes them.
+if _missing := TYPES.keys() - HANDLERS.keys() - {Op.RANGE, Op.DELETE_RANGE}:
     raise TypeError(
         f"no handler for {TYPES[min(_missing)].__name__}; mark a function in fsm/operations with @applies"
     )

@@ -38,7 +38,8 @@ def _genesis(context: ApplyContext, genesis: cluster.Genesis) -> None:
     if state.leases:
         state.lease_grace_ms = state.clock_ms
 
-    state.history_total = 0  # `base` does not contain the old total, but every later history row depends on it
+    # Every later history row depends on this total. `base` does not contain it, so all members restart it at 0.
+    state.history_total = 0
     context.history_bound = HistoryBound(context.buffer.get, state)
 
 

@@ -96,7 +96,8 @@ def _advertise(context: ApplyContext, advertise: cluster.Advertise) -> None:
 
 def _set_member(context: ApplyContext, node_id: str, report: MemberReport) -> None:
     context.members[node_id] = report
-    fields = report if report.urls else report[:2]  # older releases read exactly two
+    # Older releases can read only a report of exactly two fields.
+    fields = report if report.urls else report[:2]
     context.aux.put("members", node_id.encode(), bytes((FORMAT, 0)) + msgpack.packb(fields))
 
 

@@ -64,7 +64,7 @@ def _add(context: ApplyContext, add: keys.Add) -> int:
 
 @applies(keys.Delete)
 def _delete(context: ApplyContext, delete: keys.Delete) -> Any:
-    rows = _rows(context, delete.key, delete.end)
+    rows = _read_rows(context, delete.key, delete.end)
     for tkey, row in rows:
         context.keys.touch(len(row))
         context.keys.remove(tkey, row)
@@ -73,32 +73,33 @@ def _delete(context: ApplyContext, delete: keys.Delete) -> Any:
 
 @applies(keys.Get)
 def _get(context: ApplyContext, get: keys.Get) -> Any:
-    rows = _rows(context, get.key, get.end, get.limit or COMMAND_KEYS_MAX + 1)
+    rows = _read_rows(context, get.key, get.end, get.limit or COMMAND_KEYS_MAX + 1)
     for _tkey, row in rows:
         context.keys.touch(len(row))
     return [[user_key(tkey), row] for tkey, row in rows]
 
 
-def _rows(
+def _read_rows(
     context: ApplyContext, start: bytes, end: bytes | None, limit: int = COMMAND_KEYS_MAX + 1
 ) -> list[tuple[bytes, bytes]]:
-    """Return up to `limit` (storage key, encoded record) pairs for the key `start`, or the range up to `end`.
+    """Return up to `limit` (storage key, encoded record) pairs of the range from `start` to `end`.
 
-    Raises CommandRefused as soon as a range exceeds the keys or bytes that one command may touch.
+    An `end` of None means only the key `start`, and b"" means no upper bound. Raises CommandRefused as soon as a
+    range exceeds the keys or bytes that one command may touch.
     """
     if end is None:
-        found = context.buffer.get("kv", table_key(start))
-        return [] if found is None else [(table_key(start), found)]
+        record = context.buffer.get("kv", table_key(start))
+        return [] if record is None else [(table_key(start), record)]
 
     rows: list[tuple[bytes, bytes]] = []
-    size = context.keys.touched_bytes
+    touched_bytes = context.keys.touched_bytes
     stop = table_key(end) if end else KEYS_END
     for tkey, row in context.buffer.scan("kv", table_key(start), stop):
         if len(rows) >= limit:
             break
         rows.append((tkey, row))
-        size += len(row)
-        if size > COMMAND_REPLACED_BYTES_MAX or len(rows) > COMMAND_KEYS_MAX:
+        touched_bytes += len(row)
+        if touched_bytes > COMMAND_REPLACED_BYTES_MAX or len(rows) > COMMAND_KEYS_MAX:
             raise CommandRefused(
                 Status.TOO_LARGE,
                 f"the range has more than {COMMAND_KEYS_MAX} keys or {COMMAND_REPLACED_BYTES_MAX} bytes; "

@@ -49,21 +49,24 @@ def _expire(context: ApplyContext, expire: leases.Expire) -> Steps[int]:
 
 
 def _remove_lease(context: ApplyContext, lease: int, part_keys: int | None = None) -> Steps[int]:
-    """Remove the lease and its keys, up to `part_keys` and the limits of a command.
+    """Delete a lease and its keys, yielding regularly to the event loop. Returns the number of keys deleted.
 
-    Returns the number of keys deleted.
+    Stops after `part_keys` keys, if given, or at the limits of one command. The lease is then marked as expired, and
+    later commands delete the rest.
     """
-    keys_max = COMMAND_KEYS_MAX
-    bytes_left = COMMAND_REPLACED_BYTES_MAX
-    if context.state.format_version >= LEASE_RULES_FORMAT:
-        keys_max = WIDE_KEYS_MAX
-        bytes_left = WIDE_BYTES_MAX
+    has_wide_limits = context.state.format_version >= LEASE_RULES_FORMAT
+    keys_max = WIDE_KEYS_MAX if has_wide_limits else COMMAND_KEYS_MAX
+    bytes_left = WIDE_BYTES_MAX if has_wide_limits else COMMAND_REPLACED_BYTES_MAX
+    store_allows_long_keys = context.state.sizes & LONG_KEYS
 
-    for removed, (tkey, row) in enumerate(context.leases.records(lease)):
-        bytes_left -= len(row) + (len(tkey) if context.state.sizes & LONG_KEYS else 0)
-        if removed in (keys_max, part_keys) or bytes_left < 0:
+    for deleted_count, (tkey, row) in enumerate(context.leases.records(lease)):
+        bytes_left -= len(row)
+        if store_allows_long_keys:
+            bytes_left -= len(tkey)
+        is_limit_reached = deleted_count in (keys_max, part_keys) or bytes_left < 0
+        if is_limit_reached:
             context.leases.end(lease)
-            return removed
+            return deleted_count
         context.keys.remove(tkey, row)
         context.work += LEASED_KEY_ROWS + len(row) // ROW_BYTES
         if context.is_pause_due():

@@ -27,28 +27,35 @@ def _plan_roles(users: Users, move: migration.MoveNames) -> dict[str, Role | Non
         known = users.roles.get(each.name)
         if known is None or known.is_moved:
             changes[each.name] = Role(tuple(each.permissions), is_moved=True)
-        elif each.name != ROOT_ROLE:  # that role means the same in both stores
+        elif each.name != ROOT_ROLE:
+            # The root role is exempt, because it means the same in both stores.
             message = f"the role {safe_repr(each.name)} exists here already; remove it first"
             raise CommandRefused(Status.INVALID, message)
     return changes
 
 
 def _plan_users(users: Users, move: migration.MoveNames) -> dict[str, User | None]:
-    """Return the user changes that a migration command implies. Tokens and limits granted locally are kept."""
-    moved = {name: known for name, known in users.by_name.items() if known.is_moved}
-    subjects = {known.subject: name for name, known in users.by_name.items() if name not in moved}
+    """Return the changes that replace all users imported from etcd by those in `move`. None deletes a user.
+
+    Raises CommandRefused for a conflict over a name or a certificate subject. Tokens and limits set locally are kept.
+    """
+    imported = {name: user for name, user in users.by_name.items() if user.is_moved}
+    subject_owners = {user.subject: name for name, user in users.by_name.items() if name not in imported}
     roles_of = _roles_by_holder(move)
-    changes: dict[str, User | None] = dict.fromkeys(moved)
+    changes: dict[str, User | None] = dict.fromkeys(imported)
     for each in move.moved_names():
-        if each.name in users.by_name and each.name not in moved:
+        is_local_user = each.name in users.by_name and each.name not in imported
+        if is_local_user:
             raise CommandRefused(Status.INVALID, f"the user {each.name} exists here already; remove it first")
-        owner = subjects.setdefault(each.subject, each.name) if each.subject else each.name
-        if owner != each.name:
-            raise CommandRefused(Status.INVALID, f"the subject {each.subject!r} belongs to {owner}; remove it there")
+        if each.subject:
+            owner = subject_owners.setdefault(each.subject, each.name)
+            if owner != each.name:
+                message = f"the subject {each.subject!r} belongs to {owner}; remove it there"
+                raise CommandRefused(Status.INVALID, message)
         if len(each.read) + len(each.write) > RULES_MAX:
             raise CommandRefused(Status.TOO_LARGE, f"{each.name} would have more than {RULES_MAX} rules")
 
-        old = moved.get(each.name, User(0))
+        old = imported.get(each.name, User(rights_version=0))
         new = old.with_password(each.name, each.password_hash, move.created_s)._replace(
             read=tuple(sorted({*each.read})),
             write=tuple(sorted({*each.write})),
@@ -56,6 +63,7 @@ def _plan_users(users: Users, move: migration.MoveNames) -> dict[str, User | Non
             subject=each.subject,
             roles=tuple(sorted(roles_of.get(each.name, ()))),
         )
+        # A new permissions version invalidates the user's commands in flight, so an unchanged user keeps its own.
         changes[each.name] = old if new == old else new._replace(rights_version=users.number + 1)
 
     return changes

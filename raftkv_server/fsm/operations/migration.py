@@ -14,7 +14,7 @@ from raftkv_server.fsm.keys.put_fast_path import remove_tombstone
 from raftkv_server.fsm.operations.handler_registry import applies
 from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.storage.compaction import HistoryBound
-from raftkv_server.fsm.storage.meta import DIGEST_MASK, MoveState
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, MoveState, State
 
 __all__ = ["conflicts_with_move", "current_move"]
 
@@ -34,24 +34,27 @@ def current_move(context: ApplyContext, command: migration.Move) -> MoveState:
 
 @applies(migration.MoveCopy)
 def _copy(context: ApplyContext, copy: migration.MoveCopy) -> None:
-    """Copy a batch of etcd's keys. A repeat after the copy is complete changes nothing."""
+    """Write one batch of the initial copy from etcd. After the last batch, the store mirrors etcd's changes."""
     state = context.state
-    if context.identity.move is None:
+    is_first_batch = context.identity.move is None
+    if is_first_batch:
         if state.keys or state.revision > copy.revision:
             raise CommandRefused(
                 Status.INVALID, "cannot move from etcd into a store with keys or later revisions; use a new one"
             )
     else:
         move = current_move(context, copy)
-        if move.phase == "following" and copy.revision <= state.revision:
+        is_repeat_of_finished_copy = move.phase == "following" and copy.revision <= state.revision
+        if is_repeat_of_finished_copy:
             return
         if copy.revision < move.revision:
             message = f"etcd is already being copied at the later revision {move.revision}"
             raise CommandRefused(Status.INVALID, message)
 
-    for each in copy.moved_keys():
-        _copy_key(context, each)
+    for moved_key in copy.moved_keys():
+        _copy_key(context, moved_key)
     context.quotas.commit_usage()
+    # The copied keys have no history, so all earlier revisions count as compacted.
     state.revision = state.compacted = max(state.revision, copy.newest_change)
     context.history_bound = HistoryBound(context.buffer.get, state)
     move = MoveState(copy.source, "following" if copy.is_last else "copying", copy.revision)
@@ -59,35 +62,41 @@ def _copy(context: ApplyContext, copy: migration.MoveCopy) -> None:
 
 
 def _copy_key(context: ApplyContext, moved: migration.MovedKey) -> None:
-    """Write or delete a migrated key without adding to the history, as a restore would."""
+    """Write a key from etcd with its original revisions, or delete it if its value is None. Adds no history."""
     state = context.state
     key = moved.key
-    tkey = table_key(moved.key)
-    old = context.buffer.get("kv", tkey)
-    new = None
-    context.keys.touch(0 if old is None else len(old))
-    if context.quotas.prefixes and (old, moved.value) != (None, None):
-        context.quotas.note(key, old, moved.value)
-    if old is not None:
-        _format, _flags, _create, _mod, _version, old_lease, _sub = RECORD_HEAD.unpack_from(old)
+    tkey = table_key(key)
+    old_record = context.buffer.get("kv", tkey)
+    context.keys.touch(0 if old_record is None else len(old_record))
+    deletes_missing_key = old_record is None and moved.value is None
+    if context.quotas.prefixes and not deletes_missing_key:
+        context.quotas.note(key, old_record, moved.value)
+
+    if old_record is not None:
+        _format, _flags, _create, _mod, _version, old_lease, _sub = RECORD_HEAD.unpack_from(old_record)
         if old_lease:
             context.leases.detach(old_lease, key)
+        _count_record(state, key, old_record, sign=-1)
 
+    new_record = None
     if moved.value is not None:
         if moved.lease:
             _adopt_lease(context, moved.lease)
             context.leases.attach(moved.lease, key)
         remove_tombstone(context.buffer, tkey, state.compacted)
-        numbers = moved.create_revision, moved.mod_revision, moved.version, moved.lease
-        new = encode_record(*numbers, 0, moved.value, None)
+        new_record = encode_record(
+            moved.create_revision, moved.mod_revision, moved.version, moved.lease, 0, moved.value, None
+        )
+        _count_record(state, key, new_record, sign=1)
 
-    for sign, row in ((-1, old), (1, new)):
-        if row is not None:
-            state.keys += sign
-            state.live_bytes += sign * (len(tkey) + len(row))
-            state.kv_digest = (state.kv_digest + sign * row_hash(key, row)) & DIGEST_MASK
+    context.buffer.put("kv", tkey, new_record)
 
-    context.buffer.put("kv", tkey, new)
+
+def _count_record(state: State, key: bytes, record: bytes, *, sign: int) -> None:
+    """Add a record to the store's key count, size and digest (`sign` 1), or subtract it (-1)."""
+    state.keys += sign
+    state.live_bytes += sign * (len(table_key(key)) + len(record))
+    state.kv_digest = (state.kv_digest + sign * row_hash(key, record)) & DIGEST_MASK
 
 
 def _adopt_lease(context: ApplyContext, lease: int) -> None:
@@ -97,22 +106,25 @@ def _adopt_lease(context: ApplyContext, lease: int) -> None:
 
 @applies(migration.MoveReplay)
 def _replay(context: ApplyContext, replay: migration.MoveReplay) -> None:
-    """Apply the changes of etcd's next revision, if each gives the revisions that etcd has."""
-    if current_move(context, replay).phase == "copying" or replay.revision > context.keys.revision:
+    """Mirror the changes of etcd's next revision. Raises CommandRefused if this store has diverged from etcd."""
+    next_revision = context.keys.revision
+    if current_move(context, replay).phase == "copying" or replay.revision > next_revision:
         raise CommandRefused(Status.FUTURE_REVISION, f"cannot replay etcd: missing revision {replay.revision - 1}")
-    if replay.revision != context.keys.revision:  # a repeat
+    is_already_applied = replay.revision < next_revision
+    if is_already_applied:
         return
 
-    for each in replay.moved_keys():
-        tkey = table_key(each.key)
-        old = context.buffer.get("kv", tkey)
-        revisions_in_etcd = each[3:]  # create revision, mod revision and version
-        if each.value is None and old is not None:
-            context.keys.touch(len(old))
-            context.keys.remove(tkey, old)
-        elif each.value is not None and _revisions_after_put(old, context.keys.revision) == revisions_in_etcd:
-            _adopt_lease(context, each.lease)
-            context.keys.set(each.key, each.value, each.lease, None)
+    for change in replay.moved_keys():
+        tkey = table_key(change.key)
+        old_record = context.buffer.get("kv", tkey)
+        revisions_in_etcd = (change.create_revision, change.mod_revision, change.version)
+        if change.value is None and old_record is not None:
+            # A change without a value is a delete.
+            context.keys.touch(len(old_record))
+            context.keys.remove(tkey, old_record)
+        elif change.value is not None and _revisions_after_put(old_record, next_revision) == revisions_in_etcd:
+            _adopt_lease(context, change.lease)
+            context.keys.set(change.key, change.value, change.lease, attributes=None)
         else:
             raise CommandRefused(
                 Status.INVALID,

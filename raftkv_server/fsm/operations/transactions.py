@@ -19,16 +19,25 @@ from raftkv_server.fsm.storage.buffer import CommandRefused
 
 @applies(Txn, LeasedTxn)
 def _txn(context: ApplyContext, txn: Txn) -> Any:
-    """Evaluate the compares and execute the chosen branch; a branch of plain puts takes the bulk fast path."""
+    """Execute a transaction. Returns [whether its compares held, the result of each operation of that branch]."""
     succeeded = _all_hold(context, txn.compares)
     branch = txn.then if succeeded else txn.otherwise
     if isinstance(branch, PlainPuts):
         principal = context.keys.principal
-        tag = principal.tag if principal else b""
-        if bulk_put(branch.keys, branch.values, context.buffer, context.state, context.leases, context.quotas, tag):
+        writer_attribute = principal.tag if principal else b""
+        took_fast_path = bulk_put(
+            branch.keys,
+            branch.values,
+            context.buffer,
+            context.state,
+            context.leases,
+            context.quotas,
+            writer_attribute,
+        )
+        if took_fast_path:
             context.keys.changes = len(branch)
             return [succeeded, [None] * len(branch)]
-    return [succeeded, [HANDLERS[each.op](context, each) for each in branch]]
+    return [succeeded, [HANDLERS[operation.op](context, operation) for operation in branch]]
 
 
 @applies(WideTxn, StrictTxn)
@@ -42,7 +51,9 @@ def _all_hold(context: ApplyContext, compares: Sequence[TypedCompare]) -> bool:
     for compare in compares:
         row = context.buffer.get("kv", table_key(compare.key))
         if row is not None:
-            context.keys.compared_bytes += len(row)  # storage reads the whole record, whatever part is compared
+            # Storage reads the whole record, whatever part of it is compared.
+            context.keys.compared_bytes += len(row)
+            # The first release had no such limit, and its log entries must replay with the same result.
             if context.keys.compared_bytes > COMMAND_REPLACED_BYTES_MAX and not context.is_format_1:
                 raise CommandRefused(
                     Status.TOO_LARGE, f"the command compares more than {COMMAND_REPLACED_BYTES_MAX} bytes of records"

@@ -60,7 +60,8 @@ def _set_password(context: ApplyContext, change: users.PasswordSet) -> int:
     name = change.name
     password_hash = change.password_hash or None
     old = context.users.existing(name)
-    if old.password_hash in ("", password_hash):  # as in etcd, a user that was added without a password gains none
+    # As in etcd, a user that was added without a password cannot be given one.
+    if old.password_hash in ("", password_hash):
         return context.users.number
     new = old.with_password(name, password_hash, change.created_s)
     if not new.can_log_in:

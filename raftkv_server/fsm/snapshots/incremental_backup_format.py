@@ -87,7 +87,7 @@ def encode_frame(frame: Begin | Rows | End) -> bytes:
 
 def read_frames(chunks: Iterable[bytes]) -> Iterator[Begin | Rows | End]:
     """Yield the frames of an incremental backup, from chunks of any length. Raises StreamInvalid."""
-    source = _Source(chunks)
+    source = _ChunkReader(chunks)
     magic, format_version = _HEAD.unpack(source.take(_HEAD.size))
     if magic != _MAGIC:
         raise StreamInvalid("not a RaftKV incremental backup: its first bytes are wrong")
@@ -100,15 +100,17 @@ def read_frames(chunks: Iterable[bytes]) -> Iterator[Begin | Rows | End]:
     while not isinstance(frame, End):
         is_first = frame is None
         frame = _read_frame(source)
-        if isinstance(frame, Begin) != is_first:
+        is_begin = isinstance(frame, Begin)
+        if is_begin != is_first:
             raise StreamInvalid("the file is damaged: its frames are out of order")
         yield frame
 
-    if source.fill(1):
+    has_trailing_bytes = source.fill(1)
+    if has_trailing_bytes:
         raise StreamInvalid("the file is damaged: more bytes follow its end")
 
 
-def _read_frame(source: _Source) -> Begin | Rows | End:
+def _read_frame(source: _ChunkReader) -> Begin | Rows | End:
     length, checksum = _FRAME.unpack(source.take(_FRAME.size))
     content = source.take(length) if length <= FRAME_BYTES_MAX else None
     if content is None or xxhash.xxh3_64_intdigest(content) != checksum:
@@ -119,7 +121,7 @@ def _read_frame(source: _Source) -> Begin | Rows | End:
         raise StreamInvalid("the backup has a frame that this release cannot read: upgrade raftkv") from error
 
 
-class _Source:
+class _ChunkReader:
     """Reads exact numbers of bytes from chunks."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:

@@ -109,119 +109,165 @@ def contents_of(meta: Meta) -> list[int]:
 
 
 def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
-    """Read and encode the next `Page` of an incremental backup. May be slow, so run it in a thread."""
+    """Read and encode the next `Page` of an incremental backup. May be slow, so run it in a thread.
+
+    A request may instead ask for only the keys' digest at a past revision, or for only the store's current position.
+    """
     meta = read_meta(txn)
     if not meta.identity.history_id:
         raise Unavailable("this node has none of the cluster's data yet; retry later", code="no_data")
 
     page = Page(meta.identity.history_id.hex(), meta.state.compacted, contents_of(meta))
     page.is_moving = meta.identity.move is not None and meta.identity.move.phase != "ended"
-    unreadable_up_to = page.compacted + 1 if _is_copying(meta) else page.compacted
     if request.digest_at is not None:
-        if page.compacted <= request.digest_at <= meta.state.revision:
+        is_in_history = page.compacted <= request.digest_at <= meta.state.revision
+        if is_in_history:
             page.keys_digest = _keys_digest_at(txn, meta, request.digest_at)
     elif request.cursor is None:
-        page.end = End(position_of(meta, add_ids(map(row_id, read_unversioned(txn)))), [])
-    elif page.epoch == request.epoch and CHANGE_KEY.unpack(request.cursor)[0] > unreadable_up_to:
-        rows = Rows()
-        rest = _add_keys(txn, meta.state, request.cursor, rows)
-        page.has_more = rest is not None
-        page.cursor = rest or max(request.cursor, change_key(meta.state.revision + 1, 0))
-        if request.cut and not page.has_more:
-            page.end = _add_unversioned(txn, meta, request, rows)
-            page.added = [*rows.added]
-            page.removed = rows.removed
-            page.has_more = page.end is None
-        if rows != Rows():
-            page.frame = encode_frame(rows)
+        position = position_of(meta, add_ids(map(row_id, read_unversioned(txn))))
+        page.end = End(position, [])
+    elif _can_continue(meta, request.epoch, request.cursor):
+        _fill_page(txn, meta, request, request.cursor, page)
 
     return msgspec.msgpack.encode(page)
 
 
+def _can_continue(meta: Meta, epoch: str, cursor: bytes) -> bool:
+    """Return whether the store still has the Raft log `epoch`, and the history from `cursor` on."""
+    unreadable_up_to = meta.state.compacted + 1 if _is_copying(meta) else meta.state.compacted
+    return meta.identity.history_id.hex() == epoch and CHANGE_KEY.unpack(cursor)[0] > unreadable_up_to
+
+
+def _fill_page(txn: ReadTransaction, meta: Meta, request: PageRequest, cursor: bytes, page: Page) -> None:
+    """Fill `page` with the keys changed from `cursor` on, and end the increment if that is requested and possible."""
+    rows = Rows()
+    next_cursor = _add_keys(txn, meta.state, cursor, rows)
+    page.has_more = next_cursor is not None
+    page.cursor = next_cursor or max(cursor, change_key(meta.state.revision + 1, 0))
+    if request.cut and not page.has_more:
+        page.end = _add_unversioned(txn, meta, request, rows)
+        page.added = [*rows.added]
+        page.removed = rows.removed
+        page.has_more = page.end is None
+    if rows != Rows():
+        page.frame = encode_frame(rows)
+
+
 def _keys_digest_at(txn: ReadTransaction, meta: Meta, revision: int) -> str:
-    """Return the hash of all keys at a past revision. The hash is a sum, so later changes can be subtracted."""
+    """Return the hash of all keys at a past revision.
+
+    The hash is a sum over records, so each key that changed since has its current record replaced by the old one.
+    """
     digest = meta.state.kv_digest
     for _revision, _sub, change in scan_changes(txn, meta.state, revision + 1):
-        if change.prev[0] <= revision:  # the key's first change since then
-            current = txn.get("kv", KEY_PREFIX + change.key)
-            if change.preimage:
-                digest += row_hash(change.key, change.preimage)
-            if current:
-                digest -= row_hash(change.key, current)
+        previous_revision, _previous_sub = change.prev
+        is_first_change_of_key = previous_revision <= revision
+        if is_first_change_of_key:
+            old_record = change.preimage
+            current_record = txn.get("kv", KEY_PREFIX + change.key)
+            if old_record:
+                digest += row_hash(change.key, old_record)
+            if current_record:
+                digest -= row_hash(change.key, current_record)
     return f"{digest & DIGEST_MASK:016x}"
 
 
 def _add_keys(txn: ReadTransaction, state: State, cursor: bytes, rows: Rows) -> bytes | None:
-    """Add to `rows` the keys that changed from the history position `cursor` on.
+    """Add to `rows` the current records, or the deletions, of the keys changed from history position `cursor` on.
 
-    Returns the position of the first change that did not fit, or None if all changes fit.
+    Returns the position of the first change that did not fit in the page, or None if all changes fit.
     """
-    changes = txn.scan_heads("changes", cursor, _CHANGES_END, CHANGE_HEAD.size + LONG_KEY_BYTES_MAX)
-    changed = [(KEY_PREFIX + changed_key(head), at) for at, head in islice(changes, PAGE_CHANGES)]
-    rest = next((at for at, _head in changes), None)
+    heads = txn.scan_heads("changes", cursor, _CHANGES_END, CHANGE_HEAD.size + LONG_KEY_BYTES_MAX)
+    changes = [(KEY_PREFIX + changed_key(head), position) for position, head in islice(heads, PAGE_CHANGES)]
+    next_cursor = next((position for position, _head in heads), None)
 
-    keys = [*dict(changed)]  # in the order of their first changes
+    keys_by_first_change = [*dict(changes)]
+    fitting_count = _add_records(txn, keys_by_first_change, rows)
+    if fitting_count < len(keys_by_first_change):
+        first_omitted_key = keys_by_first_change[fitting_count]
+        next_cursor = next(position for key, position in changes if key == first_omitted_key)
+
+    _verify_changes(txn, state, cursor, next_cursor)
+    _add_deletions(txn, keys_by_first_change[:fitting_count], rows)
+    _add_own_leases(txn, rows)
+    return next_cursor
+
+
+def _add_records(txn: ReadTransaction, keys: list[bytes], rows: Rows) -> int:
+    """Add the records of `keys` to `rows` until the page is full, and return how many keys were looked up."""
     size = 0
     for first in range(0, len(keys), ROWS_AT_ONCE):
         if size >= PAGE_BYTES:
-            rest = next(at for key, at in changed if key == keys[first])
-            del keys[first:]
-            break
-        found = txn.get_many("kv", keys[first : first + ROWS_AT_ONCE])
-        rows.records.update(found)
-        size += sum(map(len, found.values()))
+            return first
+        records = txn.get_many("kv", keys[first : first + ROWS_AT_ONCE])
+        rows.records.update(records)
+        size += sum(map(len, records.values()))
+    return len(keys)
 
-    # `scan_heads` verifies nothing, so read the same changes again: this raises for a gap or a bad checksum.
-    for revision, sub, _change in scan_changes(txn, state, *CHANGE_KEY.unpack(cursor)):
-        if change_key(revision, sub) == rest:
+
+def _verify_changes(txn: ReadTransaction, state: State, start: bytes, stop: bytes | None) -> None:
+    """Read the history from `start` to `stop`, which raises for a gap or a bad checksum. `scan_heads` does not."""
+    for revision, sub, _change in scan_changes(txn, state, *CHANGE_KEY.unpack(start)):
+        if change_key(revision, sub) == stop:
             break
 
+
+def _add_deletions(txn: ReadTransaction, keys: list[bytes], rows: Rows) -> None:
+    """List as deleted those `keys` that have no record in `rows`. Raises StorageDamaged if one has no tombstone."""
     if len(rows.records) < len(keys):
         rows.deleted = [key for key in keys if key not in rows.records]
         if len(txn.get_many("tombstones", rows.deleted)) < len(rows.deleted):
             raise StorageDamaged("the store is inconsistent: a key is missing although it was not deleted")
 
+
+def _add_own_leases(txn: ReadTransaction, rows: Rows) -> None:
+    """Add to `rows` the leases that exist only for the TTL of one of its records."""
     lease_ids = {key: record[LEASE_OF_RECORD] for key, record in rows.records.items()}
     leased = {key: lease for key, lease in lease_ids.items() if lease != NO_LEASE}
     leases = txn.get_many("lease", [*set(leased.values())])
     rows.own_leases = {key: leases[lease] for key, lease in leased.items() if is_own(leases[lease])}
-    return rest
 
 
 def _add_unversioned(txn: ReadTransaction, meta: Meta, request: PageRequest, rows: Rows) -> End | None:
     """Add the changed users, leases, settings and quotas to `rows`, and list the removed ones.
 
-    Returns the increment's final frame, or None if some rows did not fit.
+    Such rows have no history, so their ids are compared with those that the backup has (`request.known`).
+    Returns the increment's final frame, or None if some rows did not fit in this page.
     """
-    ids: set[bytes] = set()
-    added: dict[bytes, TableRow] = {}
-    size = 0
-    for row in read_unversioned(txn):
-        each = row_id(row)
-        ids.add(each)
-        if size < PAGE_BYTES and each not in request.known:
-            added[each] = row
-            size += len(each) + sum(map(len, row))
-
-    position = position_of(meta, add_ids(ids))
+    current_ids, added = _read_new_unversioned(txn, request.known)
+    position = position_of(meta, add_ids(current_ids))
     members = [("members", key, row) for key, row in txn.scan("members")]
     has_same_members = request.members in (None, [key for _table, key, _row in members])
     has_changed_keys = rows.records or rows.deleted
-    is_idle = position.rows_digest == request.idle_digest and has_same_members and not has_changed_keys
-    if is_idle:
+    is_unchanged = position.rows_digest == request.idle_digest and has_same_members and not has_changed_keys
+    if is_unchanged:
         return End(position, [])
 
     rows.is_reset = not request.known
     rows.added = added
-    rows.removed = [*request.known - ids]
+    rows.removed = [*request.known - current_ids]
     rows_in_backup = len(request.known) + len(added) - len(rows.removed)
-    if rows_in_backup < len(ids):
+    if rows_in_backup < len(current_ids):
         return None
 
-    own = txn.get_many("meta", [ENGINE_KEY, STATE_KEY]).items()
-    first_time = TIMES_START + request.times_from.to_bytes(8, "big")
-    times = txn.scan("meta", first_time, TIMES_END, reverse=True, limit=TIMES_MAX)
-    return End(position, [("meta", key, row) for key, row in (*own, *times)] + members)
+    state_rows = txn.get_many("meta", [ENGINE_KEY, STATE_KEY]).items()
+    first_time_key = TIMES_START + request.times_from.to_bytes(8, "big")
+    timestamp_rows = txn.scan("meta", first_time_key, TIMES_END, reverse=True, limit=TIMES_MAX)
+    return End(position, [("meta", key, row) for key, row in (*state_rows, *timestamp_rows)] + members)
+
+
+def _read_new_unversioned(txn: ReadTransaction, known_ids: set[bytes]) -> tuple[set[bytes], dict[bytes, TableRow]]:
+    """Return the ids of all unversioned rows, and up to a page of the rows whose ids are not in `known_ids`."""
+    all_ids: set[bytes] = set()
+    new_rows: dict[bytes, TableRow] = {}
+    size = 0
+    for row in read_unversioned(txn):
+        each_id = row_id(row)
+        all_ids.add(each_id)
+        if size < PAGE_BYTES and each_id not in known_ids:
+            new_rows[each_id] = row
+            size += len(each_id) + sum(map(len, row))
+    return all_ids, new_rows
 
 
 def _is_copying(meta: Meta) -> bool:

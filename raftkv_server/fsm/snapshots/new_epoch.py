@@ -26,6 +26,7 @@ from raftkv_server.fsm.storage.meta import (
     SEAL_KEY,
     STATE_KEY,
     EpochIdentity,
+    State,
     read_meta,
 )
 
@@ -69,7 +70,8 @@ def base_revision(revision: int, identity: EpochIdentity, now_s: float) -> int:
     """
     if not revision:
         return 0
-    if identity.base_revision:  # `--short-revisions` has set this upper limit
+    # Only `--short-revisions` sets this upper limit.
+    if identity.base_revision:
         by_now = min(int(now_s) * SHORT_REVISIONS_PER_S, identity.base_revision)
     else:
         by_now = int(now_s) * REVISIONS_PER_S
@@ -79,30 +81,26 @@ def base_revision(revision: int, identity: EpochIdentity, now_s: float) -> int:
 def begin_new_epoch(
     txn: WriteTransaction, min_revision: int = 0, *, short: bool = False, succeeds: bool = False
 ) -> None:
-    """Detach the store from its old Raft log: reset position, ids and members in `txn`, which the caller commits.
+    """Detach restored or recovered data from its old Raft log (epoch). The caller commits `txn`.
 
-    Revisions in the new log (epoch) begin above `min_revision`, which must be the same on every member. With `short`,
-    they begin no higher than `SHORT_BASE_MAX`, provided that this member proposes the log's first command, `genesis`.
-    With `succeeds`, the store records the old epoch as abandoned. A restore does not pass `succeeds`, because it may
-    be only a drill.
+    New revisions begin above `min_revision`, which must be the same on every member. `short` starts them no higher
+    than `SHORT_BASE_MAX`, if this member bootstraps the new log. `succeeds` records the old epoch as abandoned; a
+    restore does not pass it, because it may be only a drill.
     """
     meta = read_meta(txn)
     state = meta.state
-    for key, row in list(txn.scan("members")):
-        txn.delete("members", key)
-        state.aux_rows -= 1
-        state.aux_bytes -= ROW_OVERHEAD + len(key) + len(row)
-        state.local_digest = (state.local_digest - row_hash(key, row)) % (1 << 64)
-
+    _delete_member_reports(txn, state)
     state.index = state.term = state.sealed_index = state.sealed_term = 0
     state.compacted = state.revision = max(state.revision, min_revision)
-    if not state.revision:  # members may then begin with a new store instead of this one
+    if not state.revision:
+        # Other members may start with a new store instead of this empty one, so the size limits must be the defaults.
         state.sizes = 0
 
     txn.put("meta", STATE_KEY, state.encode())
-    former = meta.identity.history_id if succeeds and state.format_version >= _SUCCESSION_FORMAT else b""
-    if short or former:
-        identity = EpochIdentity(base_revision=SHORT_BASE_MAX if short else 0, succeeds=former)
+    records_old_epoch = succeeds and state.format_version >= _SUCCESSION_FORMAT
+    abandoned_epoch = meta.identity.history_id if records_old_epoch else b""
+    if short or abandoned_epoch:
+        identity = EpochIdentity(base_revision=SHORT_BASE_MAX if short else 0, succeeds=abandoned_epoch)
         txn.put("meta", IDENTITY_KEY, identity.encode())
     else:
         txn.delete("meta", IDENTITY_KEY)
@@ -110,6 +108,15 @@ def begin_new_epoch(
     txn.delete("meta", ENGINE_KEY)
     txn.delete("meta", SEAL_KEY)
     txn.delete("meta", LABEL_KEY)
+
+
+def _delete_member_reports(txn: WriteTransaction, state: State) -> None:
+    """Delete all rows of the table `members`, and subtract them from the counters and the digest in `state`."""
+    for key, row in list(txn.scan("members")):
+        txn.delete("members", key)
+        state.aux_rows -= 1
+        state.aux_bytes -= ROW_OVERHEAD + len(key) + len(row)
+        state.local_digest = (state.local_digest - row_hash(key, row)) % (1 << 64)
 
 
 def continue_after_seal(txn: WriteTransaction) -> None:

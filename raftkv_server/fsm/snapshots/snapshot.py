@@ -76,6 +76,9 @@ TABLES: Final = ("meta", "members", "dedupe", "kv", "changes", "lease", "lease_k
 """In snapshot order. The number of a table is its position here."""
 
 _NO_ID: Final = bytes(16)
+_FORMAT_AND_FLAGS: Final = slice(0, 2)
+_EXPIRY: Final = slice(10, 18)
+"""The position of the expiry time in the row of an idempotency key."""
 
 _Rows = list[tuple[bytes, bytes]]
 
@@ -97,7 +100,8 @@ class SnapshotSource:
         self._meta = meta = read_meta(txn)
         self.label: Position = meta.state.position
         state = meta.state
-        uncounted = txn.scan("meta", b"", TIMES_START)  # times are part of `aux_bytes`
+        # The later rows of `meta`, such as revision times, are already counted in `aux_bytes`.
+        uncounted = txn.scan("meta", b"", TIMES_START)
         meta_bytes = sum(ROW_OVERHEAD + len(key) + len(row) for key, row in uncounted)
         kept = state.history_total - total_before(txn.get, state, state.compacted + 1)
         self.length_bytes: int = (
@@ -105,56 +109,63 @@ class SnapshotSource:
         )
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the snapshot in chunks of about 256 KiB.
+        """Yield the snapshot in chunks of about 256 KiB: its header, the rows of each table, and a checksum.
 
         A row is never split. Raises StorageDamaged if the receiver would reject the snapshot as corrupt; the last
         chunk is then never yielded.
         """
         checksum = xxhash.xxh3_64()
         recount = Recount()
-        piece = [encode_header(self._meta, self.length_bytes)]
-        size = HEAD.size
+        chunk_parts = [encode_header(self._meta, self.length_bytes)]
+        chunk_bytes = HEAD.size
         sent_bytes = 0
-        pack = ROW.pack
-        for number, table in enumerate(TABLES):
-            start = change_key(self._meta.state.compacted + 1, 0) if table == "changes" else b""
-            rows: _Rows = []
+        pack_row_header = ROW.pack
+        for table_number, table in enumerate(TABLES):
+            unverified_rows: _Rows = []
             last_key = b""
-            for pair in self._txn.scan(table, start):
-                key, row = pair
+            for key_and_row in self._scan(table):
+                key, row = key_and_row
                 if key <= last_key:
                     raise StorageDamaged(f"the keys of table {table} are out of order")
 
-                rows.append(pair)
+                unverified_rows.append(key_and_row)
                 last_key = key
                 key_length = len(key)
                 row_length = len(row)
-                piece += pack(number, key_length, row_length), key, row
-                size += ROW_OVERHEAD + key_length + row_length
-                if size >= CHUNK_BYTES:
-                    self._check(table, rows, recount)
-                    chunk = b"".join(piece)
+                chunk_parts += pack_row_header(table_number, key_length, row_length), key, row
+                chunk_bytes += ROW_OVERHEAD + key_length + row_length
+                if chunk_bytes >= CHUNK_BYTES:
+                    self._verify_rows(table, unverified_rows, recount)
+                    chunk = b"".join(chunk_parts)
                     checksum.update(chunk)
                     yield chunk
 
-                    sent_bytes += size
-                    piece = []
-                    rows = []
-                    size = 0
+                    sent_bytes += chunk_bytes
+                    chunk_parts = []
+                    unverified_rows = []
+                    chunk_bytes = 0
 
-            self._check(table, rows, recount)
+            self._verify_rows(table, unverified_rows, recount)
 
-        difference = next(recount.differences(self._meta.state), None)
-        if difference:
-            raise StorageDamaged(f"the store is damaged: {difference}")
-        if sent_bytes + size + END.size != self.length_bytes:
-            raise StorageDamaged("the store is damaged: its history size does not match its metadata")
-
-        chunk = b"".join(piece)
+        self._verify_totals(recount, total_bytes=sent_bytes + chunk_bytes + END.size)
+        chunk = b"".join(chunk_parts)
         checksum.update(chunk)
         yield chunk + END.pack(END_MARK, checksum.intdigest())
 
-    def _check(self, table: str, rows: _Rows, recount: Recount) -> None:
+    def _scan(self, table: str) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the rows of `table` that belong in the snapshot, which excludes compacted history."""
+        start = change_key(self._meta.state.compacted + 1, 0) if table == "changes" else b""
+        return self._txn.scan(table, start)
+
+    def _verify_totals(self, recount: Recount, total_bytes: int) -> None:
+        """Raise StorageDamaged unless the rows add up to the store's counters, and to the announced length."""
+        difference = next(recount.differences(self._meta.state), None)
+        if difference:
+            raise StorageDamaged(f"the store is damaged: {difference}")
+        if total_bytes != self.length_bytes:
+            raise StorageDamaged("the store is damaged: its history size does not match its metadata")
+
+    def _verify_rows(self, table: str, rows: _Rows, recount: Recount) -> None:
         """Add `rows` to the recount. History rows are not counted: raise StorageDamaged unless they decode."""
         if table != "changes":
             recount.add(table, rows)
@@ -184,16 +195,19 @@ def read_header(data: bytes) -> SnapshotHeader:
     """Read the header from a snapshot's first bytes. Raises StreamInvalid."""
     if len(data) < HEAD.size or not data.startswith(_MAGIC):
         raise StreamInvalid("not a RaftKV snapshot or backup: its first bytes are wrong")
-    _magic, format_version, flags, cluster, history, index, term, revision, compacted, length = HEAD.unpack_from(data)
+    _magic, format_version, flags, cluster_id, history_id, index, term, revision, compacted, length = (
+        HEAD.unpack_from(data)
+    )
     if format_version != SNAPSHOT_FORMAT or flags:
         raise StreamInvalid(
             f"snapshot format {format_version}, flags {flags:#x}; this release reads {SNAPSHOT_FORMAT}: upgrade "
             "raftkv"
         )
 
+    # A store has no ids before its cluster is bootstrapped. The header then holds zero bytes instead.
     return SnapshotHeader(
-        b"" if cluster == _NO_ID else cluster,
-        b"" if history == _NO_ID else history,
+        b"" if cluster_id == _NO_ID else cluster_id,
+        b"" if history_id == _NO_ID else history_id,
         Position(index, term),
         revision,
         compacted,
@@ -268,7 +282,8 @@ class SnapshotInstaller:
         size_bytes = len(chunk)
         for table, rows in reader.rows(chunk):
             self._writer.add(table, rows, size_bytes)
-            size_bytes = 0  # count the chunk only once
+            # A chunk with rows of several tables must be counted only once.
+            size_bytes = 0
         if self._progress is not None and reader.header is not None:
             length = reader.header.length_bytes
             self._progress(min(reader.fed_bytes, length), length)
@@ -301,70 +316,82 @@ class SnapshotReader:
     def __init__(self) -> None:
         self.header: SnapshotHeader | None = None
         self.fed_bytes = 0
-        self._rest = b""
-        self._taken = 0
-        self._last = 0, b""
-        self._ended = False
+        self._unparsed = b""
+        self._parsed_bytes = 0
+        self._last_row = 0, b""
+        self._has_ended = False
         self._checksum = xxhash.xxh3_64()
 
     def rows(self, chunk: bytes) -> Iterator[tuple[str, _Rows]]:
-        """Feed the next chunk, and yield the rows that it completes, grouped by table."""
-        if self._ended and chunk:
+        """Feed the next chunk of a snapshot, and yield the rows that it completes, grouped by table.
+
+        A snapshot is a header, rows, and an end marker with a checksum. Incomplete parts wait for the next chunk.
+        """
+        if self._has_ended and chunk:
             raise self._wrong_length()
         self.fed_bytes += len(chunk)
-        data = self._rest = self._rest + chunk
-        at = 0
+        self._unparsed += chunk
+        data = self._unparsed
+        offset = 0
         if self.header is None:
             if len(data) < HEAD.size:
                 return
             self.header = read_header(data)
-            at = HEAD.size
+            offset = HEAD.size
 
-        size = len(data)
-        while size - at >= ROW.size and data[at] != END_MARK:
-            number, key_length, row_length = ROW.unpack_from(data, at)
-            if (
-                number >= len(TABLES)
-                or not 1 <= key_length <= LONG_TABLE_KEY_BYTES_MAX
-                or row_length > LARGE_ROW_BYTES_MAX
-            ):
-                raise self._damaged(at, "invalid row header")
-            if size < at + ROW.size + key_length + row_length:
-                break
+        while self._has_complete_row(data, offset):
+            table, rows, offset = self._parse_rows_of_table(data, offset)
+            yield table, rows
 
-            table, last_key = self._last
-            rows, end = _split_rows(data, at, last_key if number == table else b"")
-            if number < table or not rows:
-                raise self._damaged(at, f"rows of {TABLES[number]} are out of order")
+        self._checksum.update(memoryview(data)[:offset])
+        has_end_marker = len(data) - offset >= END.size and data[offset] == END_MARK
+        if has_end_marker:
+            self._verify_end(*END.unpack_from(data, offset))
+            offset += END.size
 
-            self._last = (number, rows[-1][0])
-            at = end
-            yield TABLES[number], rows
-
-        self._checksum.update(memoryview(data)[:at])
-        if size - at >= END.size and data[at] == END_MARK:
-            self._end(*END.unpack_from(data, at))
-            at += END.size
-
-        self._taken += at
-        self._rest = data[at:]
-        if self._ended and self._rest:
+        self._parsed_bytes += offset
+        self._unparsed = data[offset:]
+        if self._has_ended and self._unparsed:
             raise self._wrong_length()
 
-    def _end(self, _mark: int, checksum: int) -> None:
+    def _has_complete_row(self, data: bytes, offset: int) -> bool:
+        """Return whether a whole row starts at `offset`. Raises StreamInvalid if its header is invalid."""
+        if len(data) - offset < ROW.size or data[offset] == END_MARK:
+            return False
+        table_number, key_length, row_length = ROW.unpack_from(data, offset)
+        if (
+            table_number >= len(TABLES)
+            or not 1 <= key_length <= LONG_TABLE_KEY_BYTES_MAX
+            or row_length > LARGE_ROW_BYTES_MAX
+        ):
+            raise self._damaged(offset, "invalid row header")
+        row_end: int = offset + ROW.size + key_length + row_length
+        return row_end <= len(data)
+
+    def _parse_rows_of_table(self, data: bytes, offset: int) -> tuple[str, _Rows, int]:
+        """Parse the consecutive rows of one table from `offset` on. Returns table, rows, and the next offset."""
+        table_number = data[offset]
+        last_table_number, last_key = self._last_row
+        rows, end = _split_rows(data, offset, last_key if table_number == last_table_number else b"")
+        if table_number < last_table_number or not rows:
+            raise self._damaged(offset, f"rows of {TABLES[table_number]} are out of order")
+        self._last_row = (table_number, rows[-1][0])
+        return TABLES[table_number], rows, end
+
+    def _verify_end(self, _mark: int, checksum: int) -> None:
         if checksum != self._checksum.intdigest():
             raise StreamInvalid("the snapshot's checksum does not match: it is damaged")
-        self._ended = True
+        self._has_ended = True
 
     def finish(self) -> SnapshotHeader:
-        if self.header is None or not self._ended:
+        if self.header is None or not self._has_ended:
             raise StreamInvalid(f"the snapshot is truncated after {self.fed_bytes} bytes")
-        if self._taken != self.header.length_bytes:
+        if self._parsed_bytes != self.header.length_bytes:
             raise self._wrong_length()
         return self.header
 
     def _damaged(self, at: int, why: str) -> StreamInvalid:
-        return StreamInvalid(f"the snapshot is damaged at byte {self._taken + at}: {why}")
+        return StreamInvalid(f"the snapshot is damaged at byte {self._parsed_bytes + at}: {why}")
 
     def _wrong_length(self) -> StreamInvalid:
         stated = 0 if self.header is None else self.header.length_bytes
@@ -414,23 +441,18 @@ class _RowWriter:
         self._has_tombstones = False
 
     def add(self, table: str, rows: _Rows, size_bytes: int) -> None:
-        """Write the next batch of a table's rows. `size_bytes` is their approximate size."""
+        """Write the next batch of a snapshot's rows to the new store. `size_bytes` is their approximate size."""
         if table != "meta" and self._meta is None:
+            # The table `meta` comes first in a snapshot, so it is complete now.
             self._meta = self._read_meta()
-        if table != "changes":
+
+        is_history = table == "changes"
+        if not is_history:
             self._txn.put_many(table, rows)
+            self._recount.add(table, rows)
+            self._index_expiries(table, rows)
         elif self._with_changes:
             self._add_changes(rows)
-
-        if table != "changes":
-            self._recount.add(table, rows)
-        if table == "dedupe":
-            # Rebuild the expiry index. A row starts with its format and flags; `row[10:18]` is its expiry.
-            if any(len(key) > IDEMPOTENCY_KEY_BYTES_MAX + SCOPE_BYTES_MAX or len(row) < 18 for key, row in rows):
-                raise _unreadable(table)
-            self._txn.put_many("dedupe_expiry", [(row[10:18] + key, row[:2]) for key, row in rows])
-        elif table == "lease":
-            self._txn.put_many("lease_expiry", [(_lease_expiry(row) + key, row[:2]) for key, row in rows])
 
         self._batch_bytes += size_bytes
         if self._batch_bytes >= BATCH_BYTES:
@@ -438,46 +460,61 @@ class _RowWriter:
             self._txn = self._restore.write()
             self._batch_bytes = 0
 
-    def _add_changes(self, rows: _Rows) -> None:
-        """Write a snapshot's history rows to the new store, and rebuild the indexes derived from them.
+    def _index_expiries(self, table: str, rows: _Rows) -> None:
+        """Rebuild the expiry index for rows of idempotency keys or leases. Other tables have no such index."""
+        if table == "dedupe":
+            key_bytes_max = IDEMPOTENCY_KEY_BYTES_MAX + SCOPE_BYTES_MAX
+            if any(len(key) > key_bytes_max or len(row) < _EXPIRY.stop for key, row in rows):
+                raise _unreadable(table)
+            self._txn.put_many("dedupe_expiry", [(row[_EXPIRY] + key, row[_FORMAT_AND_FLAGS]) for key, row in rows])
+        elif table == "lease":
+            self._txn.put_many(
+                "lease_expiry", [(_lease_expiry(row) + key, row[_FORMAT_AND_FLAGS]) for key, row in rows]
+            )
 
-        These are the table `next`, which links each change to its key's next change, and the tombstones of keys whose
-        last change is a deletion.
+    def _add_changes(self, rows: _Rows) -> None:
+        """Write a snapshot's history rows to the new store, and rebuild the two indexes derived from them.
+
+        The table `next` links each change to its key's next change. A tombstone marks a key that was last deleted.
         """
         assert self._meta is not None
         compacted = self._meta.state.compacted
         key_bytes_max = largest(self._meta.state.sizes)["key_bytes"]
-        deletions: dict[bytes, bytes | None] = {}
+        tombstones: dict[bytes, bytes | None] = {}
         next_pointers: _Rows = []
-        has_tombstones = self._has_tombstones
-        for key, row in rows:
+        has_seen_delete = self._has_tombstones
+        for position, row in rows:
             try:
                 format_version, flags, op, key_length, prev_revision, prev_sub, _total = CHANGE_HEAD.unpack_from(row)
                 if flags or format_version != FORMAT or len(row) < CHANGE_HEAD.size + key_length:
-                    key_length = len(decode_change(row).key)  # checks the rest
-                revision, sub = CHANGE_KEY.unpack(key)
+                    # The header alone cannot show that this row is valid. Decoding all of it raises if it is not.
+                    key_length = len(decode_change(row).key)
+                revision, sub = CHANGE_KEY.unpack(position)
             except (StorageError, StructError) as error:
                 raise _unreadable("changes") from error
-
             if not 1 <= key_length <= key_bytes_max:
                 raise _unreadable("changes")
-            has_tombstones = has_tombstones or op == CHANGE_DELETE
-            if has_tombstones:  # after the first delete, any put may have to remove a tombstone
-                tombstone = encode_pointer(revision, sub) if op == CHANGE_DELETE else None
-                deletions[table_key(changed_key(row))] = tombstone
+
+            if op == CHANGE_DELETE:
+                has_seen_delete = True
+                tombstones[table_key(changed_key(row))] = encode_pointer(revision, sub)
+            elif has_seen_delete:
+                # This put may recreate a deleted key, whose tombstone must then be removed.
+                tombstones[table_key(changed_key(row))] = None
 
             if prev_revision > compacted:
                 next_pointers.append((change_key(prev_revision, prev_sub), encode_pointer(revision, sub)))
 
-        self._has_tombstones = has_tombstones
-        txn = self._txn
-        txn.put_many("changes", rows)
-        txn.put_many("next", next_pointers)
-        if deletions:
-            txn.put_many(
-                "tombstones", [(key, tombstone) for key, tombstone in deletions.items() if tombstone is not None]
-            )
-            txn.delete_many("tombstones", [key for key, tombstone in deletions.items() if tombstone is None])
+        self._has_tombstones = has_seen_delete
+        self._txn.put_many("changes", rows)
+        self._txn.put_many("next", next_pointers)
+        self._write_tombstones(tombstones)
+
+    def _write_tombstones(self, tombstones: dict[bytes, bytes | None]) -> None:
+        """Write the given tombstones, and remove those that are None."""
+        if tombstones:
+            self._txn.put_many("tombstones", [(key, row) for key, row in tombstones.items() if row is not None])
+            self._txn.delete_many("tombstones", [key for key, row in tombstones.items() if row is None])
 
     def _read_meta(self) -> Meta:
         try:

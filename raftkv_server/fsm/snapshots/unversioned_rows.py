@@ -43,8 +43,10 @@ NAMES: Final = "names"
 """Pseudo table name for the rows of individual users."""
 
 _EXCLUDED_KEYS: Final = (LABEL_KEY, ENGINE_KEY, STATE_KEY)
+_FIXED_EXPIRY_MS: Final = 1
+"""Replaces a lease's expiry. It is not 0, which would mean that the lease is being removed."""
 _EXPIRY: Final = slice(10, 18)
-_OWN: Final = 18
+_IS_KEY_TTL: Final = 18
 """Offsets in a lease row."""
 
 
@@ -55,14 +57,19 @@ def read_unversioned(txn: ReadTransaction) -> Iterator[TableRow]:
 
 
 def unversioned_in(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[TableRow]:
-    """Extract the rows without revision history (users, leases, settings, quotas) from one table's rows."""
+    """Extract the rows without revision history (users, leases, settings, quotas) from one table's rows.
+
+    Incremental backups compare these rows to find changes, so anything that changes all the time is left out.
+    """
     if table == "lease":
-        yield from ((table, key, with_expiry(row, 1)) for key, row in rows if not row[_OWN])
+        # Each keep-alive changes the expiry. A lease that serves as one key's TTL is backed up with that key.
+        yield from ((table, key, with_expiry(row, _FIXED_EXPIRY_MS)) for key, row in rows if not row[_IS_KEY_TTL])
     elif table == "meta":
         for key, row in rows:
+            is_revision_time = TIMES_START <= key < TIMES_END
             if key == USERS_KEY:
                 yield from _split_users(row)
-            elif key not in _EXCLUDED_KEYS and not TIMES_START <= key < TIMES_END:
+            elif key not in _EXCLUDED_KEYS and not is_revision_time:
                 yield table, key, row
 
 
@@ -93,7 +100,7 @@ def position_of(meta: Meta, ids_sum: int | None, complete_s: float = 0.0) -> Bac
 
 def is_own(lease: bytes) -> bool:
     """Return whether a lease row is dedicated to one key, having been created by a put with a TTL."""
-    return bool(lease[_OWN])
+    return bool(lease[_IS_KEY_TTL])
 
 
 def with_expiry(lease: bytes, expiry_ms: int) -> bytes:

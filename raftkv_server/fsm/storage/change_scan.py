@@ -29,22 +29,26 @@ def scan_changes(
     """
     if revision > state.revision:
         return
-    total = None
+    # Each change records the total size of all earlier ones, so a missing change makes the totals disagree.
+    total_bytes = None
     for key, row in txn.scan("changes", change_key(revision, sub)):
-        at = CHANGE_KEY.unpack(key)
+        position = CHANGE_KEY.unpack(key)
         change = decode_change(row)
-        if total is None:
-            follows = at == (revision, sub)
+        is_first = total_bytes is None
+        if is_first:
+            is_contiguous = position == (revision, sub)
         else:
-            follows = change.total_before == total and at in ((revision + 1, 0), (revision, sub + 1))
+            is_next_position = position in ((revision + 1, 0), (revision, sub + 1))
+            is_contiguous = is_next_position and change.total_before == total_bytes
 
-        if not follows:
+        if not is_contiguous:
             raise history_gap(revision)
-        revision, sub = at
-        total = change.total_before + CHANGE_OVERHEAD + len(row)
+        revision, sub = position
+        total_bytes = change.total_before + CHANGE_OVERHEAD + len(row)
         yield revision, sub, change
 
-    if (revision, total) != (state.revision, state.history_total):
+    has_reached_newest_change = revision == state.revision and total_bytes == state.history_total
+    if not has_reached_newest_change:
         raise history_gap(revision)
 
 

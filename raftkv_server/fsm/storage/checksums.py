@@ -26,7 +26,7 @@ __all__ = ["CheckedRead", "CheckedReader", "CheckedStorage", "has_checksum", "ve
 
 CHECKSUMS_FORMAT: Final = format_of(Op.FORMAT_7)
 _MARK: Final = bytes((CHECKSUM_MARK,))
-_FORMATS: Final = range(1, 0x70)
+_FORMATS_WITHOUT_CHECKSUM: Final = range(1, 0x70)
 """The valid values of the first byte of a row that has no checksum.
 
 No single bit flip turns `CHECKSUM_MARK` into one of them, so such a flip cannot disable a row's check.
@@ -39,23 +39,24 @@ OnDamage = Callable[[StorageDamaged], None]
 
 
 def verify_row(table: str, key: bytes, stored: bytes) -> bytes:
-    """Return a stored row without its checksum.
+    """Verify a stored row, and return it without its checksum. Raises StorageDamaged.
 
-    Raises StorageDamaged, which does not name the key: the message may reach users who are not allowed to read that
-    key.
+    A row is either `CHECKSUM_MARK`, a hash of key and content, and the content; or, if it is older, only content that
+    begins with its format number. The error omits the key, because it may reach users who may not read that key.
     """
     if stored:
         if stored[0] == CHECKSUM_MARK:
             row = stored[CHECKSUM_BYTES:]
             if xxh3_64_digest(key + row) == stored[1:CHECKSUM_BYTES]:
                 return row
-        elif stored[0] in _FORMATS:
+        elif stored[0] in _FORMATS_WITHOUT_CHECKSUM:
             return stored
     raise StorageDamaged(f"a row of table {table} does not match its checksum")
 
 
 def has_checksum(stored: bytes) -> bool:
-    return stored >= _MARK  # the highest byte, so this needs no slice
+    # The mark is the highest byte value, so a comparison tests the first byte without a slice.
+    return stored >= _MARK
 
 
 def _ignore(_error: StorageDamaged) -> None:
@@ -187,17 +188,23 @@ class _CheckedWrite(CheckedRead, WriteTransaction):
         self.put_many(table, ((key, value),))
 
     def put_many(self, table: str, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        """Write rows, with checksums if the store's format has them or these rows raise it that far."""
+        """Write rows, each with a checksum if the store's data format version, kept in its state row, has them."""
         if self._adds_checksums is None:
+            # This is the transaction's first write.
             self._adds_checksums = _wants_checksums(self.get("meta", STATE_KEY))
         if table == "meta" and not self._adds_checksums:
-            given = dict(rows)
-            self._adds_checksums = _wants_checksums(given.get(STATE_KEY))
-            # Identity, settings and users may never be written again, so they get their checksums now.
-            rows = [*(self.scan("meta", b"", TIMES_START) if self._adds_checksums else ()), *given.items()]
+            rows = self._start_checksums_on_upgrade(dict(rows))
         if self._adds_checksums:
             rows = [(key, _MARK + xxh3_64_digest(key + row) + row) for key, row in rows]
         self._txn.put_many(table, rows)
+
+    def _start_checksums_on_upgrade(self, meta_rows: dict[bytes, bytes]) -> list[tuple[bytes, bytes]]:
+        """Turn checksums on if `meta_rows` upgrade the store to a format that has them. Returns the rows to write."""
+        self._adds_checksums = _wants_checksums(meta_rows.get(STATE_KEY))
+        if not self._adds_checksums:
+            return [*meta_rows.items()]
+        # Identity, settings and users may never be written again, so they are rewritten now to get checksums.
+        return [*self.scan("meta", b"", TIMES_START), *meta_rows.items()]
 
     def delete(self, table: str, key: bytes) -> bool:
         return self._txn.delete(table, key)

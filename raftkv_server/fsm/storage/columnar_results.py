@@ -17,6 +17,7 @@ from raftkv_core.values import Record
 
 __all__ = ["Columns"]
 
+_FLAGS_OFFSET: Final = 1
 _NUMBERS: Final = 4
 _HEAD_BYTES: Final = 2 + 8 * _NUMBERS
 """Format, flags and the numbers of `RECORD_HEAD`."""
@@ -54,34 +55,39 @@ class Columns(Sequence[_Row]):
 
     @classmethod
     def from_stored(cls, rows: Iterable[tuple[bytes, bytes]], keys_only: bool, bytes_left: int) -> Columns:
-        """Decode rows of the table `kv`, up to the one that uses up `bytes_left`. Raises StorageDamaged."""
+        """Decode stored records into columns, up to the one that uses up `bytes_left`. Raises StorageDamaged.
+
+        A record is a fixed header, then optional attributes behind their 16-bit length, and then the value.
+        """
         keys = []
-        heads = bytearray()
+        headers = bytearray()
         values = []
         packed_attributes = []
-        plain_offset = RECORD_HEAD.size
-        attributes_offset = RECORD_HEAD.size + KEY_LENGTH.size
-        for tkey, row in rows:
-            key = tkey[1:]
+        header_end = RECORD_HEAD.size
+        attributes_start = header_end + KEY_LENGTH.size
+        for prefixed_key, row in rows:
+            key = prefixed_key[1:]
             keys.append(key)
-            heads += row[:_HEAD_BYTES]
+            headers += row[:_HEAD_BYTES]
             bytes_left -= len(key)
             if not keys_only:
-                if len(row) > attributes_offset and row[1]:
-                    # The row has attributes, which follow their 16-bit length.
-                    value_offset = attributes_offset + (row[plain_offset] << 8 | row[plain_offset + 1])
-                    packed_attributes.append(row[attributes_offset:value_offset])
-                    value = row[value_offset:]
+                has_attributes = len(row) > attributes_start and row[_FLAGS_OFFSET]
+                if has_attributes:
+                    attributes_length = row[header_end] << 8 | row[header_end + 1]
+                    value_start = attributes_start + attributes_length
+                    packed_attributes.append(row[attributes_start:value_start])
+                    value = row[value_start:]
                 else:
                     packed_attributes.append(b"")
-                    value = row[plain_offset:]
+                    value = row[header_end:]
                 values.append(value)
                 bytes_left -= len(value)
             if bytes_left <= 0:
                 break
 
-        numbers = _decode_heads(heads, len(keys))
-        return cls(keys, numbers, values or [b""] * len(keys), _decode_attributes(packed_attributes))
+        if keys_only:
+            values = [b""] * len(keys)
+        return cls(keys, _decode_heads(headers, len(keys)), values, _decode_attributes(packed_attributes))
 
     def __len__(self) -> int:
         return len(self.keys)
@@ -108,17 +114,23 @@ def _decode_attributes(packed_attributes: list[bytes]) -> list[_Attributes] | No
 
 
 def _decode_heads(heads: bytearray, count: int) -> list[array[int]]:
-    """Check `count` concatenated record headers, and return one array for each of their numbers."""
+    """Check `count` concatenated record headers, and return one array for each of their numeric fields.
+
+    A header is a format byte, a flags byte, and `_NUMBERS` big-endian 64-bit integers. This modifies `heads`.
+    """
     if len(heads) != count * _HEAD_BYTES:
         raise StorageDamaged("the store is damaged: a record is too short")
     format_versions = heads[::_HEAD_BYTES]
-    flags = heads[1::_HEAD_BYTES]
-    if format_versions.count(FORMAT) != count or flags.count(0) + flags.count(HAS_ATTRIBUTES) != count:
+    flags = heads[_FLAGS_OFFSET::_HEAD_BYTES]
+    are_all_valid = format_versions.count(FORMAT) == count and flags.count(0) + flags.count(HAS_ATTRIBUTES) == count
+    if not are_all_valid:
+        # `check_head` raises the exact error for the first invalid header.
         for format_version, flag in zip(format_versions, flags, strict=True):
             check_head("record", bytes((format_version, flag & ~HAS_ATTRIBUTES)))
 
-    del heads[::_HEAD_BYTES]  # the format bytes
-    del heads[:: _HEAD_BYTES - 1]  # the flags, which leaves only the numbers
+    # Delete the first byte of each header twice, so that only the integers remain.
+    del heads[::_HEAD_BYTES]
+    del heads[:: _HEAD_BYTES - 1]
     numbers = array("Q", heads)
     if sys.byteorder == "little":
         numbers.byteswap()

@@ -77,34 +77,36 @@ class HistoryBound:
         self.floor = total_before(get, state, state.compacted + 1)
 
     def compacted(self, state: State, settings: dict[str, int]) -> int:
-        """Return the new compacted revision after a command: between `state.compacted` and the current revision."""
+        """Return the revision up to which the history must be compacted to fit its limits in revisions and bytes."""
         lowest = max(state.compacted, state.revision - settings["history_revisions"])
         bytes_max = settings["history_bytes"]
+        # `floor` is a cached count of the compacted bytes. It may be too low, so it is refreshed if the check fails.
         if state.history_total - self.floor <= bytes_max:
             return lowest
-
         self.floor = total_before(self._get, state, lowest + 1)
         if state.history_total - self.floor <= bytes_max:
             return lowest
 
-        # The bytes above `low` are too many, those above `high` are not. Most commands push out one or two revisions.
-        # So search in growing steps, then bisect the last one.
-        low = lowest
+        compacted = self._first_fitting_revision(state, lowest, bytes_max)
+        self.floor = total_before(self._get, state, compacted + 1)
+        return compacted
+
+    def _first_fitting_revision(self, state: State, too_low: int, bytes_max: int) -> int:
+        """Return the lowest revision above `too_low` that, if compacted, leaves at most `bytes_max` of history."""
+        # The result is usually near `too_low`, so search in doubling steps first, and then bisect the last step.
         step = 1
-        while low + step < state.revision and self._retained_bytes(state, low + step) > bytes_max:
-            low = low + step
-            step = 2 * step
+        while too_low + step < state.revision and self._retained_bytes(state, too_low + step) > bytes_max:
+            too_low += step
+            step *= 2
 
-        high = min(low + step, state.revision)
-        while high - low > 1:
-            middle = (low + high) // 2
+        fitting = min(too_low + step, state.revision)
+        while fitting - too_low > 1:
+            middle = (too_low + fitting) // 2
             if self._retained_bytes(state, middle) > bytes_max:
-                low = middle
+                too_low = middle
             else:
-                high = middle
-
-        self.floor = total_before(self._get, state, high + 1)
-        return high
+                fitting = middle
+        return fitting
 
     def _retained_bytes(self, state: State, compacted: int) -> int:
         return state.history_total - total_before(self._get, state, compacted + 1)
@@ -130,38 +132,52 @@ def _without_preimage(row: bytes) -> bytes:
 def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
     """Delete up to `rows_max` compacted changes with their index rows; return whether more may be left.
 
-    The changes of revision `compacted` itself are reduced to stubs without values. They are deleted instead if one of
-    them is corrupt, or if an older release has removed the first of them, which makes the rest useless.
+    The changes of revision `compacted` itself are kept as *stubs*, with the key but no value, because a watch from
+    that revision must still report them.
     """
-    stubs_start = change_key(compacted, 0)
-    rows = _heads_below(txn, stubs_start, rows_max)
-    if len(rows) < rows_max:
-        stub_rows = _heads_for_stubs(txn, compacted, rows_max - len(rows))
-        if stub_rows is None:
-            stubs_start = change_key(compacted + 1, 0)
-            rows = _heads_below(txn, stubs_start, rows_max)
-        else:
-            rows += stub_rows
+    rows, stubs_start = _select_rows_to_trim(txn, compacted, rows_max)
+    stubs = [(position, _stub_of(row)) for position, row in rows if position >= stubs_start]
+    tombstones = _tombstones_of(txn, rows)
 
-    stubs: list[tuple[bytes, bytes]] = []
-    tombstones: list[bytes] = []
-    for key, row in rows:
-        if key < stubs_start and row[_OP_OFFSET] != CHANGE_DELETE:  # an old put needs neither a stub nor decoding
-            continue
-        change = decode_change(row)
-        if key >= stubs_start:
-            stubs.append((key, encode_change(change.op, change.key, NO_CHANGE, _STUB, None)))
-        if change.op == CHANGE_DELETE:
-            tombstone = txn.get("tombstones", table_key(change.key))
-            if tombstone is not None and decode_pointer(tombstone) == CHANGE_KEY.unpack(key):
-                tombstones.append(table_key(change.key))
-
-    changes = [key for key, _row in rows]
-    txn.delete_many("changes", changes[: len(changes) - len(stubs)])
+    txn.delete_many("changes", [position for position, _row in rows if position < stubs_start])
     txn.put_many("changes", stubs)
-    txn.delete_many("next", changes)
+    txn.delete_many("next", [position for position, _row in rows])
     txn.delete_many("tombstones", tombstones)
     return len(rows) == rows_max
+
+
+def _select_rows_to_trim(
+    txn: WriteTransaction, compacted: int, rows_max: int
+) -> tuple[list[tuple[bytes, bytes]], bytes]:
+    """Return up to `rows_max` compacted history rows, and the position from which they must become stubs."""
+    stubs_start = change_key(compacted, 0)
+    rows = _heads_below(txn, stubs_start, rows_max)
+    if len(rows) >= rows_max:
+        return rows, stubs_start
+
+    stub_rows = _heads_for_stubs(txn, compacted, rows_max - len(rows))
+    if stub_rows is not None:
+        return rows + stub_rows, stubs_start
+    # One of these changes is corrupt, or an older release has removed the first. That makes all of them useless.
+    stubs_start = change_key(compacted + 1, 0)
+    return _heads_below(txn, stubs_start, rows_max), stubs_start
+
+
+def _stub_of(row: bytes) -> bytes:
+    change = decode_change(row)
+    return encode_change(change.op, change.key, NO_CHANGE, _STUB, None)
+
+
+def _tombstones_of(txn: WriteTransaction, rows: list[tuple[bytes, bytes]]) -> list[bytes]:
+    """Return the table keys of the tombstones that point to one of these history rows."""
+    keys = []
+    for position, row in rows:
+        if row[_OP_OFFSET] == CHANGE_DELETE:
+            key = table_key(decode_change(row).key)
+            tombstone = txn.get("tombstones", key)
+            if tombstone is not None and decode_pointer(tombstone) == CHANGE_KEY.unpack(position):
+                keys.append(key)
+    return keys
 
 
 def _heads_below(txn: WriteTransaction, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
@@ -179,7 +195,8 @@ def _heads_for_stubs(txn: WriteTransaction, revision: int, limit: int) -> list[t
             return None
         first = change_key(revision, _count_stubs(txn, revision))
         return _heads(txn.scan("changes", first, change_key(revision + 1, 0), limit=limit))
-    except StorageDamaged:  # storage has reported it to the scrub
+    except StorageDamaged:
+        # Storage has already reported the corruption to the integrity check.
         return None
 
 

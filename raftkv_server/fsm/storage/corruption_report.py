@@ -3,8 +3,8 @@
 The regular integrity check (`Scrub`) stops at the first corrupt row; this scan continues.
 
 A *bad* row fails each read that meets it. A *hidden* row is not met at all, so a reader would take it for missing.
-Use a `Census` like a `Scrub`, but on the storage engine's raw read transactions, in which rows still have their
-checksums.
+Use a `CorruptionScan` like a `Scrub`, but on the storage engine's raw read transactions, in which rows still have
+their checksums.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raftkv_server.fsm.storage.checksums import CheckedRead, verify_row
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.fsm.storage.scrub import read_step
 
-__all__ = ["Census"]
+__all__ = ["CorruptionScan"]
 
 _TABLES: Final = ("kv", "tombstones", "lease", "lease_keys")
 """The tables that clients can list. Gaps in the history are detected on read (`change_scan.py`)."""
@@ -27,7 +27,7 @@ HASHED_BYTES_MAX: Final = 64 << 20
 """The most bytes to hash when recovering a corrupt key by trying every single-bit flip against its checksum."""
 
 
-class Census:
+class CorruptionScan:
     """An incremental scan of a corrupt store that finds the unreadable keys and the tables with lost rows."""
 
     def __init__(self) -> None:
@@ -35,42 +35,44 @@ class Census:
         """The tables in which corruption hides rows, or that cannot be read to their end."""
         self.bad_keys: list[bytes] = []
         """The table keys of the first bad records and tombstones."""
-        self._tables = [*_TABLES]
+        self._remaining_tables = [*_TABLES]
         self._cursor = b""
-        self._count = 0
+        self._row_count = 0
 
     @property
     def is_done(self) -> bool:
-        return not self._tables
+        return not self._remaining_tables
 
     def step(self, txn: ReadTransaction) -> None:
-        """Verify the checksums of the next few rows."""
-        table = self._tables[0]
+        """Verify the checksums of the next few rows. At the end of a table, check that no rows were lost."""
+        table = self._remaining_tables[0]
         try:
             rows = read_step(txn, table, self._cursor)
             if not rows:
                 state = read_state(CheckedRead(txn))
-                expected = {"kv": state.keys, "lease": state.leases}.get(table, 0)
-                self._end_table(is_unreadable=self._count < expected)
+                # The store counts the rows of only these two tables.
+                expected_count = {"kv": state.keys, "lease": state.leases}.get(table, 0)
+                self._end_table(is_unreadable=self._row_count < expected_count)
         except StorageDamaged:
             self._end_table(is_unreadable=True)
             return
 
         for key, stored in rows:
             self._cursor = key + b"\0"
-            self._count += 1
-            if not _matches(table, key, stored):
+            self._row_count += 1
+            if not _matches_checksum(table, key, stored):
                 self._record_bad_row(table, key, stored)
-                return  # that may have taken a step's time
+                # Analyzing a bad row is slow, so the remaining rows are left for the next step.
+                return
 
     def follow_commit(self, txn: ReadTransaction, written: Rows) -> None:
         """Adjust the running row count for a commit that is about to change rows already scanned."""
         if self.is_done:
             return
-        table = self._tables[0]
+        table = self._remaining_tables[0]
         passed = {key: row is not None for key, row in written[table].items() if key < self._cursor}
         try:
-            self._count += sum(passed.values()) - len(txn.get_many(table, [*passed]))
+            self._row_count += sum(passed.values()) - len(txn.get_many(table, [*passed]))
         except StorageDamaged:
             self._end_table(is_unreadable=True)
 
@@ -83,7 +85,7 @@ class Census:
         number = int.from_bytes(key, "big")
         if 8 * size * (size + len(stored)) <= HASHED_BYTES_MAX:
             similar = ((number ^ 1 << bit).to_bytes(size, "big") for bit in range(8 * size))
-            true_key = next((each for each in similar if _matches(table, each, stored)), b"")
+            true_key = next((each for each in similar if _matches_checksum(table, each, stored)), b"")
             if true_key:
                 self.unreadable_tables.add(table)
                 key = true_key
@@ -91,14 +93,14 @@ class Census:
             self.bad_keys.append(key)
 
     def _end_table(self, *, is_unreadable: bool) -> None:
-        table = self._tables.pop(0)
+        table = self._remaining_tables.pop(0)
         self._cursor = b""
-        self._count = 0
+        self._row_count = 0
         if is_unreadable:
             self.unreadable_tables.add(table)
 
 
-def _matches(table: str, key: bytes, stored: bytes) -> bool:
+def _matches_checksum(table: str, key: bytes, stored: bytes) -> bool:
     try:
         verify_row(table, key, stored)
     except StorageDamaged:

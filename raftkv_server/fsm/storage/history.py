@@ -9,6 +9,7 @@ from typing import Final
 from raftkv_core.commands.row_encoding import (
     NO_CHANGE,
     RECORD_HEAD,
+    ChangeRow,
     change_key,
     decode_change,
     decode_pointer,
@@ -37,50 +38,61 @@ _SEARCHED_MAX: Final = 256
 
 
 def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: int) -> History:
-    """Return up to `limit` versions of a key below revision `before`, newest first. See `Store.history`."""
+    """Return up to `limit` versions of a key below revision `before` (None: any), newest first.
+
+    A deletion is a version without a record. The result also says whether there are more versions.
+    """
     compacted = read_state(txn).compacted
     if is_key_too_long(txn, key):
         return History([], False, compacted)
 
     versions: list[Version] = []
-    size = 0
-    for revision, row, deleter in _walk_back(txn, key, before, compacted):
+    page_bytes = 0
+    for revision, row, deleted_by in _walk_back(txn, key, before, compacted):
         if before is not None and revision >= before:
             continue
-        if len(versions) >= limit or size >= _PAGE_BYTES:
+        if len(versions) >= limit or page_bytes >= _PAGE_BYTES:
             return History(versions, True, compacted)
         record = None if row is None else decode_record(row)
-        writer = deleter if record is None else record.writer
+        writer = deleted_by if record is None else record.writer
         versions.append(Version(revision, record, writer, time_of(txn, revision)))
-        size += len(row or b"")
-        before = revision  # of several changes in one transaction, readers only ever saw the last
+        page_bytes += len(row or b"")
+        # This skips the key's earlier changes in the same transaction, which no reader ever saw.
+        before = revision
 
     return History(versions, False, compacted)
 
 
-def _first_step(
+def _start_of_walk(
     txn: ReadTransaction, key: bytes, before: int | None, compacted: int
 ) -> tuple[bytes | None, tuple[int, int]]:
-    """Find where to start walking a key's history: a record (None if deleted) and the change that wrote it.
+    """Return where a walk back through a key's history starts: a record (None if deleted) and its change's position.
 
-    The walk starts at the key's newest version, unless the key changed at revision `before` or soon after. So paging
-    through a busy key does not step over all later versions.
+    Starting near revision `before` saves stepping over all later versions of a busy key.
     """
     if before is not None:
-        first = max(before, compacted + 1)
-        for searched, (revision, _sub, change) in enumerate(scan_changes(txn, read_state(txn), first)):
-            if searched >= _SEARCHED_MAX and revision > first:
-                break
-            if change.key == key:
-                return change.preimage, change.prev
+        next_change = _find_change_soon_after(txn, key, max(before, compacted + 1))
+        if next_change is not None:
+            return next_change.preimage, next_change.prev
 
     row = txn.get("kv", table_key(key))
     if row is not None:
-        _format, _flags, _create, mod, _version, _lease, sub = RECORD_HEAD.unpack_from(row)
-        return row, (mod, sub)
+        _format, _flags, _create, mod_revision, _version, _lease, sub_revision = RECORD_HEAD.unpack_from(row)
+        return row, (mod_revision, sub_revision)
 
     tombstone = txn.get("tombstones", table_key(key))
-    return None, NO_CHANGE if tombstone is None else decode_pointer(tombstone)
+    deletion = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
+    return None, deletion
+
+
+def _find_change_soon_after(txn: ReadTransaction, key: bytes, first_revision: int) -> ChangeRow | None:
+    """Return the key's first change at or after `first_revision`; None if a short search finds none."""
+    for searched, (revision, _sub, change) in enumerate(scan_changes(txn, read_state(txn), first_revision)):
+        if searched >= _SEARCHED_MAX and revision > first_revision:
+            break
+        if change.key == key:
+            return change
+    return None
 
 
 def _walk_back(
@@ -91,7 +103,7 @@ def _walk_back(
     For a put, `record` is the encoded record that was written. For a delete, `record` is None and `user` names who
     deleted the key.
     """
-    row, at = _first_step(txn, key, before, compacted)
+    row, at = _start_of_walk(txn, key, before, compacted)
     while at[0] > compacted:
         encoded = txn.get("changes", change_key(*at))
         if encoded is None:
@@ -117,7 +129,10 @@ def history_room(txn: ReadTransaction, revision: int) -> tuple[int, int]:
 
 
 def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool = False) -> int:
-    """Return the revision that the store had at `time_ms`. See `Store.revision_at`."""
+    """Return the revision that the store had at the Unix time `time_ms`. `now_ms` is this node's clock.
+
+    With `strict`, raises Refused if a wrong clock has made the recorded times ambiguous around that time.
+    """
     state = read_state(txn)
     if state.format_version < TIMES_FORMAT:
         raise Refused(
@@ -125,19 +140,22 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool
             "an admin can turn them on with `raftkv finish-upgrade`",
             code="no_times",
         )
-    if time_ms >= now_ms and not _is_clock_behind(txn, time_ms, now_ms):
+    is_past = time_ms < now_ms
+    if not is_past and not _is_clock_behind(txn, time_ms, now_ms):
         return state.revision
 
-    found = find_point_in_time(read_times(txn), time_ms, now_ms if time_ms < now_ms else inf)
-    if found is None or found.position < state.compacted:
+    # If the time still seems to be in the future, this node's clock is behind and must not limit the search.
+    trusted_now_ms = now_ms if is_past else inf
+    point = find_point_in_time(read_times(txn), time_ms, trusted_now_ms)
+    if point is None or point.position < state.compacted:
         raise _compacted(
             "the requested time is older than the retained history; give a later time, or a revision from "
             f"{state.compacted} on. Older data is only in backups",
             state.compacted,
         )
-    if strict and found.is_ambiguous:
+    if strict and point.is_ambiguous:
         raise Refused("a leader's clock was wrong around the requested time; use a revision", code="ambiguous_time")
-    return found.position
+    return point.position
 
 
 def _is_clock_behind(txn: ReadTransaction, time_ms: int, now_ms: int) -> bool:

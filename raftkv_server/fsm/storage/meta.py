@@ -46,7 +46,7 @@ QUOTAS_END: Final = b"usage0"
 
 DIGEST_MASK: Final = (1 << 64) - 1
 _SIZES_FORMAT: Final = format_of(Op.RAISE_LIMITS)
-_SIZES_MAX: Final = 3
+_SIZES_MASK_MAX: Final = 3
 
 
 @dataclass(slots=True)
@@ -118,7 +118,7 @@ class State:
             setattr(self, name, value)
 
     def encode(self) -> bytes:
-        row, names = _ROWS[self.format_version]
+        row, names = _STATE_LAYOUTS[self.format_version]
         return row.pack(self.format_version, self.sizes, *(getattr(self, name) for name in names))
 
 
@@ -131,7 +131,7 @@ def _row(missing: set[str]) -> tuple[Struct, list[str]]:
     return Struct(">BB" + "Q" * len(names)), names
 
 
-_ROWS: Final = {
+_STATE_LAYOUTS: Final = {
     2: _row({"format_version", "lease_grace_ms"}),
     **dict.fromkeys((3, 4, 5, 6, 7, 8, 9, 10), _row({"format_version"})),
 }
@@ -249,29 +249,33 @@ def stored_digest(state: State, settings: Mapping[str, int]) -> int:
 
 
 def read_state(txn: ReadTransaction) -> State:
-    """Read only the state row, which every read needs. In a new store all numbers are zero."""
+    """Read the store's counters from the state row. In a new store, all are zero.
+
+    The row is the data format version (byte 0), a bit mask of raised size limits (byte 1), and the counters.
+    """
     row = txn.get("meta", STATE_KEY)
     if row is None:
         return State()
 
     format_version = row[0]
     if format_version == FORMAT and len(row) == _FORMAT_1_STATE.size:
+        # The first release wrote this row, with fewer counters.
         return _read_format_1_state(row, txn)
-    # Byte 1 holds the mask of raised size limits, which older formats do not have.
-    if format_version not in _ROWS or row[1] > (_SIZES_MAX if format_version >= _SIZES_FORMAT else 0):
+    # Formats from before size limits could be raised must have an empty mask.
+    if format_version not in _STATE_LAYOUTS or row[1] > (_SIZES_MASK_MAX if format_version >= _SIZES_FORMAT else 0):
         raise StorageError(
             f"the store's metadata has format {format_version}, flags {row[1]:#x}, unknown to this release: upgrade "
             "raftkv"
         )
 
-    packed = _ROWS[format_version][0]
-    if len(row) != packed.size:
+    layout = _STATE_LAYOUTS[format_version][0]
+    if len(row) != layout.size:
         raise StorageError(
-            f"the store's metadata has {len(row)} bytes where this release expects {packed.size}: an unreleased "
+            f"the store's metadata has {len(row)} bytes where this release expects {layout.size}: an unreleased "
             "build wrote it; start with an empty data directory"
         )
 
-    state = State(*packed.unpack(row)[2:])
+    state = State(*layout.unpack(row)[2:])
     state.format_version = format_version
     state.sizes = row[1]
     return state
@@ -290,17 +294,22 @@ def _read_format_1_state(row: bytes, txn: ReadTransaction) -> State:
 
 
 def read_meta(txn: ReadTransaction) -> Meta:
-    identity = txn.get("meta", IDENTITY_KEY)
-    settings = txn.get("meta", SETTINGS_KEY)
-    engine = txn.get("meta", ENGINE_KEY)
-    if engine is not None:
-        check_head("engine's state", engine)
-
-    seal = txn.get("meta", SEAL_KEY)
+    """Read the store's metadata. Each row that does not exist yet gets its default."""
+    identity_row = txn.get("meta", IDENTITY_KEY)
+    settings_row = txn.get("meta", SETTINGS_KEY)
+    engine_row = txn.get("meta", ENGINE_KEY)
+    engine_state = b"" if engine_row is None else _decode_engine_state(engine_row)
+    # Only a store that was made read-only for a change of consensus engine has this row.
+    seal_row = txn.get("meta", SEAL_KEY)
     return Meta(
-        read_state(txn),
-        EpochIdentity() if identity is None else EpochIdentity.decode(identity),
-        dict(DEFAULTS) if settings is None else decode_settings(settings),
-        b"" if engine is None else engine[2:],
-        b"" if seal is None else decode_seal(seal),
+        state=read_state(txn),
+        identity=EpochIdentity() if identity_row is None else EpochIdentity.decode(identity_row),
+        settings=dict(DEFAULTS) if settings_row is None else decode_settings(settings_row),
+        engine_state=engine_state,
+        next_history_id=b"" if seal_row is None else decode_seal(seal_row),
     )
+
+
+def _decode_engine_state(row: bytes) -> bytes:
+    check_head("engine's state", row)
+    return row[2:]

@@ -27,7 +27,8 @@ def read_usage(
     if after is not None:
         start = max(start, KEY_PREFIX + after + b"\0")
 
-    sums: dict[bytes, list[int]] = {}  # keys and bytes, by folder
+    # This maps each folder to its number of keys and its bytes.
+    sums: dict[bytes, list[int]] = {}
     last = None
     rows = txn.scan_sizes("kv", start, end, RECORD_HEAD.size + KEY_LENGTH.size)
     for number, (tkey, head, row_bytes) in enumerate(rows, 1):

@@ -40,46 +40,51 @@ class RangeCounter:
     """Counts keys in ranges, caching large counts. Threads may share it, with snapshots of any age."""
 
     def __init__(self) -> None:
-        self._by_end: dict[bytes, _Count] = {}
+        self._cache_by_end: dict[bytes, _Count] = {}
 
     def count(self, txn: ReadTransaction, start: bytes, end: bytes) -> int:
-        """Return the number of keys with start <= key < end at the revision of `txn`."""
+        """Return the number of keys with start <= key < end at the revision of `txn`, and cache it if it is large."""
         state = read_state(txn)
-        if (start, end) == (KEY_PREFIX, KEYS_END):
+        is_whole_store = (start, end) == (KEY_PREFIX, KEYS_END)
+        if is_whole_store:
             return state.keys
         if start >= end:
             return 0
 
-        keys = self._derive(txn, state, start, end)
+        keys = self._count_from_cache(txn, state, start, end)
         if keys is None:
             keys = _scan_count(txn, start, end)
 
         if keys < CACHED_KEYS_MIN:
-            self._by_end.pop(end, None)  # or each count of this small range would try the large one first
+            # Otherwise each count of this small range would first try a cached large range with the same end.
+            self._cache_by_end.pop(end, None)
         else:
-            if len(self._by_end) >= CACHED_RANGES_MAX:
-                self._by_end.clear()
-            self._by_end[end] = _Count(start, state.revision, keys)
+            if len(self._cache_by_end) >= CACHED_RANGES_MAX:
+                self._cache_by_end.clear()
+            self._cache_by_end[end] = _Count(start, state.revision, keys)
 
         return keys
 
-    def _derive(self, txn: ReadTransaction, state: State, start: bytes, end: bytes) -> int | None:
-        """Compute a range's key count from a cached count and the changes since then.
+    def _count_from_cache(self, txn: ReadTransaction, state: State, start: bytes, end: bytes) -> int | None:
+        """Compute a range's key count from the cached count of a range with the same end, and the changes since.
 
         Returns None if no usable count is cached, or if a scan is likely quicker.
         """
-        known = self._by_end.get(end)
-        if known is None or not state.compacted <= known.revision <= state.revision:
+        cached = self._cache_by_end.get(end)
+        if cached is None or not state.compacted <= cached.revision <= state.revision:
             return None
-        added = keys_added(txn, known.revision, known.start, end, changes_max=known.keys // CHANGE_COST_KEYS)
+        changes_as_costly_as_scan = cached.keys // CHANGE_COST_KEYS
+        added = keys_added(txn, cached.revision, cached.start, end, changes_max=changes_as_costly_as_scan)
         if added is None:
             return None
-        if start <= known.start:
-            return known.keys + added + _scan_count(txn, start, known.start)
+        keys_in_cached_range = cached.keys + added
+        if start <= cached.start:
+            return keys_in_cached_range + _scan_count(txn, start, cached.start)
 
-        # Subtract the keys before `start`, unless they are so many that counting the rest is quicker.
-        passed = _scan_count(txn, known.start, start, enough=known.keys / 2)
-        return known.keys + added - passed if passed < known.keys / 2 else None
+        # Subtract the keys before `start`. If they are half of the range, scanning the other half is quicker.
+        half = cached.keys / 2
+        keys_before_start = _scan_count(txn, cached.start, start, enough=half)
+        return keys_in_cached_range - keys_before_start if keys_before_start < half else None
 
 
 def keys_added(txn: ReadTransaction, after: int, start: bytes, end: bytes, *, changes_max: int) -> int | None:
@@ -91,7 +96,8 @@ def keys_added(txn: ReadTransaction, after: int, start: bytes, end: bytes, *, ch
     state = read_state(txn)
     if state.revision - after > changes_max:
         return None
-    if state.history_total - total_before(txn.get, state, after + 1) > changes_max * CHANGE_COST_BYTES:
+    history_bytes_to_read = state.history_total - total_before(txn.get, state, after + 1)
+    if history_bytes_to_read > changes_max * CHANGE_COST_BYTES:
         return None
 
     added = 0
@@ -102,6 +108,7 @@ def keys_added(txn: ReadTransaction, after: int, start: bytes, end: bytes, *, ch
             if change.op == CHANGE_DELETE:
                 added -= 1
             elif change.preimage is None:
+                # A put that replaces no record creates its key.
                 added += 1
 
     return added

@@ -35,12 +35,12 @@ from raftkv_core.errors import Compacted, InvalidRequest, StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import COMMAND_KEYS_MAX, FORMAT, KEY_BYTES_MAX
 from raftkv_core.values import Change, ChangesPage, Lease, Record, new
-from raftkv_server.fsm.leases import ANYONE, ID_BYTES, decode_lease, lease_key
+from raftkv_server.fsm.leases import ANYONE, ID_BYTES, LeaseRow, decode_lease, lease_key
 from raftkv_server.fsm.size_limits import is_key_too_long
 from raftkv_server.fsm.storage.change_scan import history_gap, scan_changes
 from raftkv_server.fsm.storage.columnar_results import Columns
 from raftkv_server.fsm.storage.compaction import Get
-from raftkv_server.fsm.storage.meta import State, read_meta, read_state
+from raftkv_server.fsm.storage.meta import Meta, State, read_meta, read_state
 from raftkv_server.fsm.storage.range_counts import RangeCounter, keys_added
 
 __all__ = [
@@ -66,37 +66,61 @@ _MOD_REVISION: Final = slice(10, 18)
 
 
 def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record | None:
-    """Return the record of `key`, the newest or that at `revision`. Raises Compacted, or InvalidRequest for a future
-    revision."""
+    """Return the record of `key` at `revision` (None: the newest), or None if the key does not exist.
+
+    Raises Compacted, or InvalidRequest for a future revision.
+    """
     if len(key) > KEY_BYTES_MAX and is_key_too_long(txn, key):
+        # This store cannot hold such a key, but an invalid revision must still raise its error.
         if revision is not None:
             _check_revision(txn, revision)
         return None
-    tkey = KEY_PREFIX + key
-    row = txn.get("kv", tkey)
+    storage_key = KEY_PREFIX + key
+    row = txn.get("kv", storage_key)
     if revision is not None:
-        row = _row_at(txn, tkey, row, revision, _check_revision(txn, revision).compacted)
+        row = _row_at(txn, storage_key, row, revision, _check_revision(txn, revision).compacted)
     return None if row is None else decode_record(row)
 
 
 def leases(txn: ReadTransaction, first: int, limit: int, *, keys: bool, owner: str | None = None) -> list[Lease]:
-    """Return the leases from id `first` on, of all users or of `owner`. With `keys`, return only the lease `first`,
-    with its keys."""
-    meta = read_meta(txn)
-    tick_ms = meta.settings["tick_ms"]
-    found = []
-    stored = txn.scan("lease", lease_key(first), lease_key(first + 1) if keys else None)
-    rows = ((key, decode_lease(packed)) for key, packed in stored)
-    owners = (owner, ANYONE) if keys else (owner,)  # any user who knows the id of a migrated lease may look it up
-    owned = ((key, row) for key, row in rows if owner is None or user_of(row.principal_id) in owners)
-    for key, row in islice(owned, limit):
-        until_ms = row.due_ms(meta.state, tick_ms) - meta.state.clock_ms - tick_ms if row.expiry_ms else 0
-        left_ms = min(row.ttl_ms, max(0, until_ms))
-        lease = int.from_bytes(key, "big")
-        key_rows = txn.scan("lease_keys", key, lease_key(lease + 1), limit=COMMAND_KEYS_MAX) if keys else ()
-        found.append(Lease(lease, row.ttl_ms, left_ms, [name[ID_BYTES:] for name, _row in key_rows]))
+    """Return up to `limit` leases from id `first` on, of all users or of `owner`.
 
-    return found
+    With `keys`, return only the lease `first`, together with its keys.
+    """
+    meta = read_meta(txn)
+    if keys:
+        end = lease_key(first + 1)
+        # A migrated lease belongs to ANYONE. It is not listed, but a user who knows its id may look it up.
+        visible_owners = {owner, ANYONE}
+    else:
+        end = None
+        visible_owners = {owner}
+
+    rows = ((key, decode_lease(packed)) for key, packed in txn.scan("lease", lease_key(first), end))
+    visible_rows = ((key, row) for key, row in rows if owner is None or user_of(row.principal_id) in visible_owners)
+    result = []
+    for key, row in islice(visible_rows, limit):
+        lease = int.from_bytes(key, "big")
+        remaining_ms = _remaining_ms(row, meta)
+        result.append(Lease(lease, row.ttl_ms, remaining_ms, _keys_of_lease(txn, lease) if keys else []))
+    return result
+
+
+def _remaining_ms(lease: LeaseRow, meta: Meta) -> int:
+    """Return how long a lease will live at least, between 0 and its TTL."""
+    is_being_removed = not lease.expiry_ms
+    if is_being_removed:
+        return 0
+    tick_ms = meta.settings["tick_ms"]
+    # The store's clock may be up to one tick behind.
+    until_expiry_ms = lease.due_ms(meta.state, tick_ms) - meta.state.clock_ms - tick_ms
+    return min(lease.ttl_ms, max(0, until_expiry_ms))
+
+
+def _keys_of_lease(txn: ReadTransaction, lease: int) -> list[bytes]:
+    """Return the first `COMMAND_KEYS_MAX` keys that are attached to a lease."""
+    rows = txn.scan("lease_keys", lease_key(lease), lease_key(lease + 1), limit=COMMAND_KEYS_MAX)
+    return [id_and_key[ID_BYTES:] for id_and_key, _row in rows]
 
 
 def newest_rows(txn: ReadTransaction, keys: Iterable[bytes], bytes_max: int) -> list[bytes | None]:
@@ -127,24 +151,18 @@ def range_rows(
     columns: bool = False,
     counter: RangeCounter | None = None,
 ) -> tuple[list[tuple[bytes, Record]], bool, int | None]:
-    """Return the rows with start <= key < end (None: to the last key), whether there are more, and the number of all
-    rows if `count` is set.
+    """Return a page of the rows with start <= key < end, whether there are more, and their total if `count` is set.
 
-    With `keys_only` the values are b"". `Store.range` explains `bytes_max` and `columns`. A `counter` that is kept
-    between calls makes counts quicker. Raises the same errors as `get`.
+    An `end` of None is unbounded, and a `revision` of None is the newest. The page ends after `limit` rows or about
+    `bytes_max` bytes. `keys_only` makes all values b"", and `columns` returns the page as `Columns`. A `counter` that
+    is kept between calls makes counts quicker. Raises Compacted, or InvalidRequest for a future revision.
     """
     bounds = table_key(start), KEYS_END if end is None else table_key(end)
     if revision is not None and revision == _check_revision(txn, revision).revision:
-        revision = None  # the newest revision needs no history
+        # The requested revision is the newest, so the history is not needed.
+        revision = None
 
-    if keys_only:
-        rows = txn.scan_heads("kv", *bounds, _HEAD_BYTES, reverse=reverse)
-    else:
-        rows = txn.scan("kv", *bounds, reverse=reverse)
-
-    if revision is not None:
-        rows = _rows_at(txn, rows, bounds, revision, reverse)
-
+    rows = _scan_range(txn, bounds, revision, keys_only=keys_only, reverse=reverse)
     page_rows = islice(rows, limit)
     bytes_left = sys.maxsize if bytes_max is None else bytes_max
     if columns:
@@ -152,18 +170,39 @@ def range_rows(
     else:
         page = _decode_page(txn, page_rows, keys_only, bytes_left)
 
-    more = next(rows, None) is not None
-    if not count or not more:
-        return page, more, len(page) if count else None
+    has_more = next(rows, None) is not None
+    if not count:
+        return page, has_more, None
+    if not has_more:
+        return page, has_more, len(page)
 
-    # Count at the newest revision, less the keys added since `revision`. If that is slow, count the rest of `rows`.
-    total = (counter or RangeCounter()).count(txn, *bounds)
-    added = 0 if revision is None else keys_added(txn, revision, *bounds, changes_max=total)
-    if added is not None:
-        return page, more, total - added
+    total = _count_quickly(txn, bounds, revision, counter or RangeCounter())
+    if total is None:
+        # One row beyond the page was already taken to find `has_more`.
+        total = len(page) + 1 + sum(1 for _row in rows)
+    return page, has_more, total
 
-    unread = sum(1 for _row in rows)
-    return page, more, len(page) + 1 + unread  # one row was taken to find `more`
+
+def _scan_range(
+    txn: ReadTransaction, bounds: tuple[bytes, bytes], revision: int | None, *, keys_only: bool, reverse: bool
+) -> Iterator[tuple[bytes, bytes]]:
+    """Iterate over the encoded rows of a range at `revision` (None: the newest). `keys_only` may truncate them."""
+    if keys_only:
+        rows = txn.scan_heads("kv", *bounds, _HEAD_BYTES, reverse=reverse)
+    else:
+        rows = txn.scan("kv", *bounds, reverse=reverse)
+    return rows if revision is None else _rows_at(txn, rows, bounds, revision, reverse)
+
+
+def _count_quickly(
+    txn: ReadTransaction, bounds: tuple[bytes, bytes], revision: int | None, counter: RangeCounter
+) -> int | None:
+    """Return a range's key count at `revision` (None: the newest); None if too many changes came after it."""
+    newest_count = counter.count(txn, *bounds)
+    if revision is None:
+        return newest_count
+    added = keys_added(txn, revision, *bounds, changes_max=newest_count)
+    return None if added is None else newest_count - added
 
 
 def _decode_page(
@@ -171,21 +210,22 @@ def _decode_page(
 ) -> list[tuple[bytes, Record]]:
     """Decode stored rows to (key, record) pairs, stopping after the row at which their size reaches `bytes_left`.
 
-    Rows without attributes are decoded inline, because `decode_record` would take a quarter of the time.
+    With `keys_only`, all values are b"".
     """
     page = []
     unpack = RECORD_HEAD.unpack_from
     head_bytes = RECORD_HEAD.size
-    for tkey, row in rows:
-        format_version, flags, create, mod, version, lease, _sub = unpack(row)
+    for prefixed_key, row in rows:
+        format_version, flags, create_revision, mod_revision, version, lease, _sub = unpack(row)
         if format_version == FORMAT and not flags:
+            # This common case, a record without attributes, is decoded inline for speed.
             value = b"" if keys_only else row[head_bytes:]
-            record = new(Record, (create, mod, version, lease, value, None))
+            record = new(Record, (create_revision, mod_revision, version, lease, value, None))
         else:
-            record = decode_record(_without_value(txn, tkey, row) if keys_only else row)
+            record = decode_record(_without_value(txn, prefixed_key, row) if keys_only else row)
             value = record.value
 
-        key = tkey[1:]
+        key = prefixed_key[1:]
         page.append((key, record))
         bytes_left -= len(key) + len(value)
         if bytes_left <= 0:
@@ -209,12 +249,11 @@ def changes(
     *,
     from_compacted: bool = False,
 ) -> ChangesPage:
-    """Return changes with revision > `after` to keys in the range, oldest first. A page always ends with a complete
-    revision.
+    """Return a page of the changes after revision `after` to keys in [start, end), oldest first.
 
-    A page has about `limit` changes at most. It has fewer if they are large or far apart, so that its cost is
-    limited. The page's revision says how far it got. Raises Compacted if changes after `after` have been removed;
-    `Store.changes` explains `from_compacted`. Raises StorageDamaged if a change is missing.
+    A page has about `limit` changes at most, and fewer if they are large or far apart. It always ends with a complete
+    revision, which it names. With `from_compacted`, it may also begin at the compacted revision itself. Raises
+    Compacted if the changes have been removed, and StorageDamaged if one is missing.
     """
     state = read_state(txn)
     if from_compacted and after == state.compacted - 1:
@@ -222,81 +261,94 @@ def changes(
     if after < state.compacted:
         raise _compacted(after, state.compacted)
 
-    found: list[Change] = []
-    covered = after
+    events: list[Change] = []
+    last_revision = after
+    # Changes outside the range cost time too, so the number examined is also limited.
     examined_max = max(limit, _EXAMINED_MAX)
-    size = 0
+    page_bytes = 0
     for examined, (revision, sub, change) in enumerate(scan_changes(txn, state, after + 1)):
-        is_full = len(found) >= limit or examined >= examined_max or size >= _PAGE_BYTES
-        if is_full and revision != covered:
-            return ChangesPage(found, covered)
-        covered = revision
+        is_full = len(events) >= limit or examined >= examined_max or page_bytes >= _PAGE_BYTES
+        if is_full and revision != last_revision:
+            return ChangesPage(events, last_revision)
+        last_revision = revision
         if change.key >= start and (end is None or change.key < end):
-            whole = change_of(txn.get, revision, sub, change)
-            found.append(whole)
-            size += sum(len(record.value) for record in (whole.record, whole.previous) if record is not None)
+            event = change_of(txn.get, revision, sub, change)
+            events.append(event)
+            page_bytes += sum(len(record.value) for record in (event.record, event.previous) if record is not None)
 
-    return ChangesPage(found, max(after, state.revision))
+    # `after` may be ahead of this node, and the reader's position must not move back.
+    return ChangesPage(events, max(after, state.revision))
 
 
 def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> bool:
     """Return whether the changes after revision `after` are cheap to read.
 
-    They are cheap if they span at most `revisions_max` revisions, no revision has many changes, and no large value
-    was replaced. `changes` reads every replaced value in full, even outside the requested range, to verify its
-    checksum.
+    They are cheap if they span at most `revisions_max` revisions, are small in total, and no revision has many.
     """
     state = read_state(txn)
     newest = state.revision
     if newest - after > revisions_max:
         return False
-    if 0 <= after < newest:
-        for _key, head in txn.scan_heads("changes", change_key(after + 1, 0), change_key(after + 1, 1), _HEAD_BYTES):
-            total_before = CHANGE_HEAD.unpack_from(head)[-1]
-            if state.history_total - total_before > _QUICK_HISTORY_BYTES:
-                return False
+    if 0 <= after < newest and _history_bytes_after(txn, state, after) > _QUICK_HISTORY_BYTES:
+        return False
 
-    # A revision has many changes if it has one with the sub-revision `_EXAMINED_MAX`.
-    return not any(
-        txn.get("changes", change_key(revision, _EXAMINED_MAX)) for revision in range(max(after, 0) + 1, newest + 1)
-    )
+    # The changes of a revision are numbered from 0, so one lookup shows whether it has more than `_EXAMINED_MAX`.
+    revisions = range(max(after, 0) + 1, newest + 1)
+    return not any(txn.get("changes", change_key(revision, _EXAMINED_MAX)) for revision in revisions)
+
+
+def _history_bytes_after(txn: ReadTransaction, state: State, revision: int) -> int:
+    """Return the size of the history after `revision`; 0 if the next revision has no row. Reads only a header.
+
+    The size includes replaced values, which `changes` reads in full, even outside its range, to verify checksums.
+    """
+    for _key, head in txn.scan_heads(
+        "changes", change_key(revision + 1, 0), change_key(revision + 1, 1), _HEAD_BYTES
+    ):
+        total_before: int = CHANGE_HEAD.unpack_from(head)[-1]
+        return state.history_total - total_before
+    return 0
 
 
 def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: bytes | None) -> list[Change]:
     """Return the watch events in a key range that happened exactly at the compacted revision.
 
-    They are built from the key-only history rows that compaction keeps for that revision.
-
-    A store that was filled from a snapshot lacks these rows, and older releases deleted them. Those releases deleted
-    a revision's first row first, so if that row exists, all rows do. The revision at which a Raft log (epoch) started
-    has no changes.
+    Compaction keeps that revision's history rows without their values. Raises Compacted if they are gone, as in a
+    store that was filled from a snapshot, or compacted by an older release.
     """
-    has_first = txn.get("changes", change_key(compacted, 0)) is not None
-    if not has_first and compacted != read_meta(txn).identity.base_revision:
+    # Older releases deleted a revision's first row first, so if that row exists, all rows do.
+    has_rows = txn.get("changes", change_key(compacted, 0)) is not None
+    # The base revision, at which the Raft log started, never had any changes.
+    if not has_rows and compacted != read_meta(txn).identity.base_revision:
         raise _compacted(compacted - 1, compacted)
 
-    found = []
-    seen = 0
-    sub = -1
-    for ckey, row in txn.scan("changes", change_key(compacted, 0), change_key(compacted + 1, 0)):
-        _revision, sub = CHANGE_KEY.unpack(ckey)
+    events = []
+    row_count = 0
+    last_sub = -1
+    for position, row in txn.scan("changes", change_key(compacted, 0), change_key(compacted + 1, 0)):
+        _revision, last_sub = CHANGE_KEY.unpack(position)
         change = decode_change(row)
-        seen += 1
-        if change.key < start or (end is not None and change.key >= end):
-            continue
+        row_count += 1
+        if change.key >= start and (end is None or change.key < end):
+            event = _compacted_event(txn, compacted, last_sub, change)
+            if event is not None:
+                events.append(event)
 
-        if change.op == CHANGE_DELETE:
-            found.append(Change(compacted, sub, change.key, None, None))
-            continue
-
-        tkey = table_key(change.key)
-        made = _row_at(txn, tkey, txn.get("kv", tkey), compacted, compacted)
-        if made is not None and change_that_made(made) == (compacted, sub):
-            found.append(Change(compacted, sub, change.key, decode_record(made), None))
-
-    if has_first and (seen != sub + 1 or txn.get("changes", change_key(compacted, seen)) is not None):
+    # Sub-revisions count from 0, so these checks find rows that corruption has hidden from the scan.
+    if has_rows and (row_count != last_sub + 1 or txn.get("changes", change_key(compacted, row_count)) is not None):
         raise history_gap(compacted)
-    return found
+    return events
+
+
+def _compacted_event(txn: ReadTransaction, compacted: int, sub: int, change: ChangeRow) -> Change | None:
+    """Build the event of a change at the compacted revision; None for a put overwritten within that revision."""
+    if change.op == CHANGE_DELETE:
+        return Change(compacted, sub, change.key, None, None)
+    tkey = table_key(change.key)
+    row = _row_at(txn, tkey, txn.get("kv", tkey), compacted, compacted)
+    if row is None or change_that_made(row) != (compacted, sub):
+        return None
+    return Change(compacted, sub, change.key, decode_record(row), None)
 
 
 def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Change:
@@ -307,38 +359,44 @@ def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Chang
 
 
 def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
-    """Return the record that the change (revision, sub) wrote: the key's newest one, or the one that the key's next
-    change replaced."""
-    follower = get_row("next", change_key(revision, sub))
-    if follower is not None:
-        following = get_row("changes", change_key(*decode_pointer(follower)))
-        row = None if following is None else decode_change(following).preimage
+    """Return the record that the put at (`revision`, `sub`) wrote to `key`.
+
+    A history row holds only the record that it replaced (its preimage). So the wanted record is the preimage of the
+    key's next change or, if there is none, the key's current record.
+    """
+    next_change_pointer = get_row("next", change_key(revision, sub))
+    if next_change_pointer is not None:
+        next_change = get_row("changes", change_key(*decode_pointer(next_change_pointer)))
+        row = None if next_change is None else decode_change(next_change).preimage
     else:
         row = get_row("kv", table_key(key))
         if row is None or change_that_made(row) != (revision, sub):
-            row = _replaced_later(get_row, key, revision, sub)
+            # The key has changed again, but a change that was compacted before its commit gets no pointer.
+            row = _search_next_preimage(get_row, key, revision, sub)
 
     if row is None or change_that_made(row) != (revision, sub):
         raise StorageDamaged(f"the store is inconsistent: the record of change {revision}.{sub} is missing")
     return decode_record(row)
 
 
-def _replaced_later(get_row: Get, key: bytes, revision: int, sub: int) -> bytes | None:
+def _search_next_preimage(get_row: Get, key: bytes, revision: int, sub: int) -> bytes | None:
     """Return the record that the next change of `key` after (`revision`, `sub`) replaced; None if there is none.
 
-    This scans the later changes. It is needed for changes that were compacted before their storage commit, because
-    those get no pointer in the table `next`.
+    This steps through all later changes. `sub` numbers the changes of one revision from 0.
     """
+    sub += 1
     while True:
-        sub += 1
         change_row = get_row("changes", change_key(revision, sub))
-        if change_row is None:
-            if sub == 0:  # the revision does not exist: the history ends here
-                return None
-            revision = revision + 1
-            sub = -1
-        elif changed_key(change_row) == key:
-            return decode_change(change_row).preimage
+        if change_row is not None:
+            if changed_key(change_row) == key:
+                return decode_change(change_row).preimage
+            sub += 1
+        elif sub > 0:
+            revision += 1
+            sub = 0
+        else:
+            # Every revision has a first change, so the history ends here.
+            return None
 
 
 def change_that_made(row: bytes) -> tuple[int, int]:
@@ -366,21 +424,25 @@ def _compacted(revision: int, compacted: int) -> Compacted:
 
 
 def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: int, compacted: int) -> bytes | None:
-    """Return the row of a key at `revision`. `newest` is its current row, or None if it has none."""
+    """Return a key's record at `revision`, or None if it did not exist, by undoing its later changes one by one.
+
+    `newest` is the key's current record, or None. Each change holds the record that it replaced (its preimage), and
+    the position of the key's previous change.
+    """
     row = newest
     if row is not None:
-        at = change_that_made(row)
+        change_revision, sub = change_that_made(row)
     else:
         tombstone = txn.get("tombstones", tkey)
-        at = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
+        change_revision, sub = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
 
-    while at[0] > revision and at[0] > compacted:
-        change_row = txn.get("changes", change_key(*at))
+    while change_revision > revision and change_revision > compacted:
+        change_row = txn.get("changes", change_key(change_revision, sub))
         if change_row is None:
-            raise StorageDamaged(f"the store is inconsistent: change {at[0]}.{at[1]} is missing")
+            raise StorageDamaged(f"the store is inconsistent: change {change_revision}.{sub} is missing")
         change = decode_change(change_row)
         row = change.preimage
-        at = change.prev
+        change_revision, sub = change.prev
 
     return row
 

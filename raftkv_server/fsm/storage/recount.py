@@ -37,19 +37,20 @@ class Recount:
         """The counters so far. Its digests are not yet taken modulo 2^64."""
 
     def add(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, sign: int = 1) -> None:
-        """Include `rows` in the recomputed counters and hashes; with a `sign` of -1, subtract them.
+        """Include rows of one of the `COUNTED_TABLES` in the counters and hashes; a `sign` of -1 subtracts them.
 
-        `table` must be one of the `COUNTED_TABLES`.
+        The clients' keys (table `kv`) have their own counters. All other tables share the auxiliary (`aux`) ones.
         """
         counted = self.counted
         if table == "meta":
+            # Of the rows before `TIMES_START`, only the user list is hashed, and none is counted.
             counted.local_digest += sign * sum(row_hash(key, row) for key, row in rows if key == USERS_KEY)
             rows = [(key, row) for key, row in rows if key >= TIMES_START]
 
-        begin = len(table_key(b"")) if table == "kv" else 0  # the digest covers the clients' keys, without the prefix
+        unhashed_prefix_bytes = len(table_key(b"")) if table == "kv" else 0
         count = sign * len(rows)
         size = sign * sum(map(len, chain.from_iterable(rows)))
-        digest = sign * rows_hash(rows, begin)
+        digest = sign * rows_hash(rows, unhashed_prefix_bytes)
         if table == "kv":
             counted.keys += count
             counted.live_bytes += size

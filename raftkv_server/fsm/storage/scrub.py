@@ -45,7 +45,7 @@ UNREADABLE: Final = (struct.error, ValueError, LookupError, TypeError, OverflowE
 """The exceptions that decoding raises for a corrupt row without a checksum."""
 _EXPIRY: Final = slice(10, 18)
 """Offset of the expiry time in the rows of leases and idempotency keys."""
-_ORDER: Final = (*(table for table in TABLES if table not in COUNTED_TABLES), *COUNTED_TABLES)
+_SCAN_ORDER: Final = (*(table for table in TABLES if table not in COUNTED_TABLES), *COUNTED_TABLES)
 """The order in which tables are scanned.
 
 The counted tables come last, because commits cost more while the cursor is past their rows.
@@ -67,12 +67,12 @@ def read_step(txn: ReadTransaction, table: str, start: bytes, end: bytes | None 
     """
     rows = []
     size = 0
-    lowest = start
+    smallest_next_key = start
     for key, row in txn.scan(table, start, end, limit=STEP_ROWS):
-        if key < lowest:
+        if key < smallest_next_key:
             raise StorageDamaged(f"the keys of table {table} are out of order")
         rows.append((key, row))
-        lowest = key + b"\0"
+        smallest_next_key = key + b"\0"
         size = size + len(row)
         if size >= STEP_BYTES:
             break
@@ -101,27 +101,31 @@ class Scrub:
         """Where this pass stops reading the history. Otherwise fast writers could keep it from finishing."""
 
     def step(self, txn: ReadTransaction) -> None:
-        """Verify the next few rows, and advance the scan."""
-        table = _ORDER[self._table_index]
+        """Verify the next few rows of the current table. At the table's end, move to the next table, or finish."""
+        table = _SCAN_ORDER[self._table_index]
         with self._recording_damage(table):
             state = read_state(txn)
-            rows = self._read(txn, table, state)
+            rows = self._read_next_rows(txn, table, state)
             if rows:
-                if table in COUNTED_TABLES:
-                    self._recount.add(table, rows)
-                check = _ROW_CHECKS.get(table)
-                if check and not all(check(txn, state, table, *row) for row in rows):
-                    raise StorageDamaged(f"a row of table {table} is inconsistent with the rest of the store")
-            elif table == _ORDER[-1]:
+                self._verify_rows(txn, state, table, rows)
+            elif table == _SCAN_ORDER[-1]:
                 self._finish(txn)
             else:
-                self._table_index = self._table_index + 1
+                self._table_index += 1
                 self._cursor = b""
+
+    def _verify_rows(self, txn: ReadTransaction, state: State, table: str, rows: list[tuple[bytes, bytes]]) -> None:
+        """Add rows to the recount, and raise StorageDamaged if one contradicts the rest of the store."""
+        if table in COUNTED_TABLES:
+            self._recount.add(table, rows)
+        is_consistent = _ROW_CHECKS.get(table)
+        if is_consistent and not all(is_consistent(txn, state, table, *row) for row in rows):
+            raise StorageDamaged(f"a row of table {table} is inconsistent with the rest of the store")
 
     def follow_commit(self, txn: ReadTransaction, written: Rows) -> None:
         """Adjust the running totals for a commit that is about to change rows already scanned."""
         for table in COUNTED_TABLES:
-            table_index = _ORDER.index(table)
+            table_index = _SCAN_ORDER.index(table)
             if self.is_done or table_index > self._table_index:
                 return
 
@@ -134,7 +138,7 @@ class Scrub:
                 self._recount.add(table, [*txn.get_many(table, [*already_scanned]).items()], sign=-1)
                 self._recount.add(table, [(key, row) for key, row in already_scanned.items() if row is not None])
 
-    def _read(self, txn: ReadTransaction, table: str, state: State) -> list[tuple[bytes, bytes]]:
+    def _read_next_rows(self, txn: ReadTransaction, table: str, state: State) -> list[tuple[bytes, bytes]]:
         self._history_end = self._history_end or change_key(state.revision + 1, 0)
         rows = read_step(txn, table, self._cursor, self._history_end if table in ("changes", "next") else None)
         if rows:
@@ -173,27 +177,39 @@ def _is_linked_to_previous(txn: ReadTransaction, state: State, at: tuple[int, ..
     return is_compacted or txn.get("next", change_key(*change.prev)) == encode_pointer(*at)
 
 
-def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
-    """Return whether a history row agrees with the next row, and with its key's previous and next versions."""
-    at = CHANGE_KEY.unpack(key)
+def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, row_key: bytes, row: bytes) -> bool:
+    """Return whether a row of the change history agrees with the rest of the store. False means corruption."""
+    position = CHANGE_KEY.unpack(row_key)
+    revision, sub_revision = position
     change = decode_change(row)
-    if at[0] <= state.compacted:
+    if revision <= state.compacted:
+        # Compaction deletes rows gradually, so a missing neighbor would be mistaken for corruption.
         return True
 
-    following = txn.get("changes", change_key(at[0], at[1] + 1)) or txn.get("changes", change_key(at[0] + 1, 0))
-    total = state.history_total if following is None else decode_change(following).total_before
-    if change.total_before + change_bytes(row) != total or change.op not in (CHANGE_PUT, CHANGE_DELETE):
+    expected_total = change.total_before + change_bytes(row)
+    sizes_add_up = expected_total == _recorded_total_after(txn, state, revision, sub_revision)
+    if not sizes_add_up or change.op not in (CHANGE_PUT, CHANGE_DELETE):
         return False
-    if not _is_linked_to_previous(txn, state, at, change):
+    if not _is_linked_to_previous(txn, state, position, change):
         return False
 
-    if txn.get("next", key) is not None:
-        return True
+    is_latest_change_of_key = txn.get("next", row_key) is None
+    return not is_latest_change_of_key or _key_points_back(txn, change, position)
+
+
+def _recorded_total_after(txn: ReadTransaction, state: State, revision: int, sub_revision: int) -> int:
+    """Return the history's running byte total after a change, as the following row or the store records it."""
+    next_in_revision = txn.get("changes", change_key(revision, sub_revision + 1))
+    following_row = next_in_revision or txn.get("changes", change_key(revision + 1, 0))
+    return state.history_total if following_row is None else decode_change(following_row).total_before
+
+
+def _key_points_back(txn: ReadTransaction, change: ChangeRow, position: tuple[int, ...]) -> bool:
+    """Return whether the key's tombstone or current record refers to the change at `position`."""
     if change.op == CHANGE_DELETE:
-        return txn.get("tombstones", table_key(change.key)) == encode_pointer(*at)
-
+        return txn.get("tombstones", table_key(change.key)) == encode_pointer(*position)
     record = txn.get("kv", table_key(change.key))
-    return record is not None and change_that_made(record) == at
+    return record is not None and change_that_made(record) == position
 
 
 def _is_next_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:

@@ -16,7 +16,7 @@ from raftkv_core.interfaces.storage import Storage
 from raftkv_core.values import Finding
 from raftkv_server.fsm.storage.buffer import Layer
 from raftkv_server.fsm.storage.checksums import CheckedStorage
-from raftkv_server.fsm.storage.corruption_report import Census
+from raftkv_server.fsm.storage.corruption_report import CorruptionScan
 from raftkv_server.fsm.storage.scrub import Scrub
 from raftkv_server.node.corruption.failure_triage import CRASHED, Triage
 from raftkv_server.node.storage.committer import Committer
@@ -37,7 +37,7 @@ PAUSE_S_MAX: Final = 0.5
 REST_FACTOR: Final = 10
 """After a false alarm, the next urgent scrub waits this many times as long as the last one took."""
 
-PassT = TypeVar("PassT", Scrub, Census)
+PassT = TypeVar("PassT", Scrub, CorruptionScan)
 
 
 class Scrubber:
@@ -66,7 +66,7 @@ class Scrubber:
         self.miscount = ""
         """See `Scrub.miscount`."""
         self.on_damage: Callable[[], None] = lambda: None
-        self.census = Census()
+        self.census = CorruptionScan()
         """The inventory of unreadable rows in a corrupt store that stays in use; otherwise empty."""
         self.on_census: Callable[[], None] = lambda: None
         """Called when `census` was replaced. May raise OSError or RaftkvError."""
@@ -101,13 +101,13 @@ class Scrubber:
         self._is_kept.set()
         self._is_bug = is_bug
         if is_bug:
-            self._set_census(Census())
+            self._set_census(CorruptionScan())
 
     def check_store_replaced(self) -> None:
         """Clear the corruption state if a snapshot has replaced the store."""
         if self.damage and self._generation != self._storage.generation:
             self.damage = self.miscount = ""
-            self._set_census(Census())
+            self._set_census(CorruptionScan())
 
     def poll(self) -> None:
         """Request a scrub if the daily one is due, or if corruption is suspected."""
@@ -194,14 +194,14 @@ class Scrubber:
 
     async def _list_unreadable_rows(self) -> None:
         """List the unreadable rows of a corrupt store that stays in use, and publish the list."""
-        census = Census()
+        census = CorruptionScan()
         if self.damage and not self._triage.scans_crash:
             # Listing the rows may crash the process, so it waits until it is clear that no repair can start.
             await self._is_kept.wait()
-            census = await self._make_pass(Census, self._storage.engine, is_urgent=True)
-        self._set_census(Census() if self._is_bug else census)
+            census = await self._make_pass(CorruptionScan, self._storage.engine, is_urgent=True)
+        self._set_census(CorruptionScan() if self._is_bug else census)
 
-    def _set_census(self, census: Census) -> None:
+    def _set_census(self, census: CorruptionScan) -> None:
         self.census = census
         self.on_census()
 
@@ -228,11 +228,11 @@ class Scrubber:
         finally:
             self._committer.before_commit = None
 
-    def _follow_commit(self, scrub: Scrub | Census, storage: Storage, layer: Layer) -> None:
+    def _follow_commit(self, scrub: Scrub | CorruptionScan, storage: Storage, layer: Layer) -> None:
         with storage.read() as txn:
             scrub.follow_commit(txn, layer.tables)
 
-    def _work(self, scrub: Scrub | Census, storage: Storage) -> float:
+    def _work(self, scrub: Scrub | CorruptionScan, storage: Storage) -> float:
         """Continue the integrity scan `scrub` for about `WORK_S` seconds, and return the elapsed seconds."""
         began = self._clock.monotonic()
         worked_s = 0.0

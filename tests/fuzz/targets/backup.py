@@ -18,7 +18,7 @@ from raftkv_storage_memory.memory_storage import MemoryStorage
 from raftkv_core.errors import ConfigError, StorageError
 from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch
 from raftkv_server.fsm.snapshots.snapshot import END, END_MARK, HEAD, ROW, TABLES, install
-from raftkv_server.fsm.storage.meta import _ROWS, DIGEST_MASK, STATE_KEY
+from raftkv_server.fsm.storage.meta import _STATE_LAYOUTS, DIGEST_MASK, STATE_KEY
 from raftkv_server.fsm.storage.recount import Recount
 from raftkv_server.node.storage.backup import check_backup, read_backup, read_members
 from raftkv_server.node.storage.restore_clock_check import moment
@@ -65,10 +65,10 @@ def _repair(data: bytes) -> bytes:
         if key and table != "changes":
             recount.add(table, [(key, row)])
         at = row_at + row_bytes
-        if (table, key) == ("meta", STATE_KEY) and at <= len(content) and row and row[0] in _ROWS:
-            state_at = row_at if len(row) == _ROWS[row[0]][0].size else 0
+        if (table, key) == ("meta", STATE_KEY) and at <= len(content) and row and row[0] in _STATE_LAYOUTS:
+            state_at = row_at if len(row) == _STATE_LAYOUTS[row[0]][0].size else 0
     if state_at:
-        names = _ROWS[content[state_at]][1]
+        names = _STATE_LAYOUTS[content[state_at]][1]
         for name in _COUNTED.split():
             value = getattr(recount.counted, name) & DIGEST_MASK
             struct.pack_into(">Q", content, state_at + 2 + 8 * names.index(name), value)

@@ -17,7 +17,7 @@ from raftkv_core.commands.decode import decode_command
 from raftkv_core.config import Config, Selected
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Member, Position, SurvivingLog
-from raftkv_server.fsm.storage.corruption_report import Census
+from raftkv_server.fsm.storage.corruption_report import CorruptionScan
 from raftkv_server.fsm.storage.scrub import Scrub
 from raftkv_server.node.corruption.peer_rpc import TIMEOUT_S, Readability
 from raftkv_server.node.corruption.placeholder_fsm import PlaceholderMachine
@@ -61,7 +61,7 @@ async def running(folder, passes, others=(), *, lacking=0, is_repairing=False):
     def count(census, _txn):
         census._end_table(is_unreadable=True)
 
-    with mock.patch.object(Scrub, "step", step), mock.patch.object(Census, "step", count):
+    with mock.patch.object(Scrub, "step", step), mock.patch.object(CorruptionScan, "step", count):
         tasks = [asyncio.ensure_future(each.run()) for each in (repair, scrubber)]
         await asyncio.sleep(60)
         yield repair, tasks[0]

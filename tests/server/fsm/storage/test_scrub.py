@@ -16,7 +16,7 @@ from raftkv_server.fsm.snapshots.incremental_backup_pages import PageRequest, re
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.storage import reads, scrub
 from raftkv_server.fsm.storage.checksums import CheckedStorage, has_checksum
-from raftkv_server.fsm.storage.corruption_report import Census
+from raftkv_server.fsm.storage.corruption_report import CorruptionScan
 from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.range_counts import keys_added
 from raftkv_server.fsm.storage.scrub import Scrub, find_damage
@@ -110,7 +110,7 @@ def test_a_plugin_can_decode_the_records_that_it_stores(storages):
         assert [c.decode_record(row).value for _table, _key, row in stored_rows(node, ["kv"])] == [b"2", b"4"]
 
 
-@pytest.mark.parametrize("kind", [Scrub, Census])
+@pytest.mark.parametrize("kind", [Scrub, CorruptionScan])
 def test_writes_during_a_scrub_are_not_reported_as_corruption(storages, monkeypatch, kind):
     """Puts, deletes, leases and compactions land before and behind its cursor."""
     monkeypatch.setattr(scrub, "STEP_ROWS", 5)
@@ -192,7 +192,7 @@ def test_scrub_distinguishes_corrupt_keys_from_corrupt_values(storages):
     """A flipped bit in a key hides its row, as a loss does. One in the value does not."""
 
     def census_with(*change):
-        census = Census()
+        census = CorruptionScan()
         with replaced(node, "kv", key, *change) as txn:
             while not census.is_done:
                 census.step(txn._txn)
