@@ -88,8 +88,8 @@ class _RealFile:
     def __init__(self, descriptor: int, direct: int) -> None:
         """Wrap an open file. `direct` is a second descriptor opened with O_DIRECT, or -1."""
         self._descriptor = descriptor
-        self._direct = direct
-        self._aligned: mmap.mmap | None = None
+        self._direct_descriptor = direct
+        self._aligned_buffer: mmap.mmap | None = None
         """Page-aligned memory, which direct writes need."""
 
     def size(self) -> int:
@@ -114,30 +114,33 @@ class _RealFile:
         return b"".join(pieces)
 
     def write(self, offset: int, data: bytes | bytearray, *, sync: bool) -> None:
-        """Write all of `data`. A small, aligned, synced write uses O_DIRECT, until the file system rejects that."""
-        # RWF_DSYNC would do both in one call. It was not faster when measured, even with a busy event loop, and not
-        # every file system honours it.
+        """Write all of `data` at `offset`, and with `sync`, make it durable.
+
+        A small, aligned, synced write is faster through the O_DIRECT descriptor, which is -1 if there is none.
+        """
         size = len(data)
         fits_direct_write = (offset | size) % _DIRECT_ALIGN == 0 and size <= _DIRECT_BYTES_MAX
-        if sync and self._direct >= 0 and fits_direct_write:
-            if self._aligned is None:
-                self._aligned = mmap.mmap(-1, _DIRECT_BYTES_MAX)
-            self._aligned[:size] = data
-            descriptor = self._direct
-            view = memoryview(self._aligned)[:size]
+        if sync and self._direct_descriptor >= 0 and fits_direct_write:
+            # O_DIRECT needs page-aligned memory, which an anonymous mapping provides.
+            if self._aligned_buffer is None:
+                self._aligned_buffer = mmap.mmap(-1, _DIRECT_BYTES_MAX)
+            self._aligned_buffer[:size] = data
+            descriptor = self._direct_descriptor
+            view = memoryview(self._aligned_buffer)[:size]
         else:
             descriptor = self._descriptor
             view = memoryview(data)
 
-        done = 0
-        while done < size:
+        written_bytes = 0
+        while written_bytes < size:
             try:
-                done += system.write_at(descriptor, view[done:], offset + done)
+                written_bytes += system.write_at(descriptor, view[written_bytes:], offset + written_bytes)
             except OSError as error:
-                if descriptor != self._direct or error.errno != errno.EINVAL:
+                if descriptor != self._direct_descriptor or error.errno != errno.EINVAL:
                     raise
-                os.close(self._direct)  # this file system opens files for direct writes, but then rejects the writes
-                self._direct = -1
+                # This file system accepts O_DIRECT on open, but rejects the writes. Use ordinary writes from now on.
+                os.close(self._direct_descriptor)
+                self._direct_descriptor = -1
                 descriptor = self._descriptor
 
         if sync:
@@ -150,10 +153,10 @@ class _RealFile:
         system.sync_data(self._descriptor)
 
     def close(self) -> None:
-        for descriptor in (self._descriptor, self._direct):
+        for descriptor in (self._descriptor, self._direct_descriptor):
             if descriptor >= 0:
                 os.close(descriptor)
-        self._descriptor = self._direct = -1
+        self._descriptor = self._direct_descriptor = -1
 
 
 class RealDisk:
@@ -228,7 +231,8 @@ class ThreadExecutor:
         try:
             self._loop.call_soon_threadsafe(callback)
         except RuntimeError:
-            return  # the loop is closed, so nobody waits for the callback
+            # The event loop is closed, so nothing waits for the callback.
+            return
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
         return self._loop.call_later(delay_s, callback)

@@ -54,14 +54,14 @@ VOTE_BYTES_MAX: Final = 254
 _HEADER = struct.Struct("<4sIIIQQIBB2x")
 _BASE = struct.Struct("<QQ")
 _STATE = struct.Struct("<QB")
-_RECORD = struct.Struct("<QBI")
+_ENTRY_HEADER = struct.Struct("<QBI")
 _CRC_END = 8
 """Offset at which the part covered by the header checksum begins."""
 
 HEADER_BYTES: Final = _HEADER.size
 
-_OPENS: Final = 1
-_STATEFUL: Final = 2
+_OPENS_SEGMENT: Final = 1
+_HAS_STATE: Final = 2
 _PRIOR_SYNCED: Final = 4
 _ROOM_AFTER: Final = 8
 
@@ -137,16 +137,20 @@ def encode_frame(
     prior_synced: bool = True,
     room_bytes: int = 0,
 ) -> bytearray:
-    """Encode a frame, with padding. Pass `base` for the first frame of a segment, and only for that.
-    `room_bytes` is the distance from the frame's start to the end of its file."""
+    """Encode log entries as one frame: a header, optional fields, the entries' metadata, their data, and padding.
+
+    `base`, the log position before the first entry, is given only for a segment file's first frame. `state` is Raft's
+    term and vote. `prior_synced` says that all earlier frames are durable. `room_bytes` is the space left in the
+    file. Both checksums start from `seed`.
+    """
     flags = _PRIOR_SYNCED if prior_synced else 0
     parts = [bytes(HEADER_BYTES)]
     if base is not None:
-        flags |= _OPENS
+        flags |= _OPENS_SEGMENT
         parts.append(_BASE.pack(*base))
 
     if state is not None:
-        flags |= _STATEFUL
+        flags |= _HAS_STATE
         vote = b"" if state.vote is None else state.vote.encode()
         # The length plus one, so that 0 can mean that there is no vote.
         parts.append(_STATE.pack(state.term, 0 if state.vote is None else len(vote) + 1))
@@ -154,13 +158,14 @@ def encode_frame(
 
     payloads = []
     for _index, term, kind, data in entries:
-        parts.append(_RECORD.pack(term, kind, len(data)))
+        parts.append(_ENTRY_HEADER.pack(term, kind, len(data)))
         payloads.append(data)
 
     frame = bytearray().join(parts + payloads)
     size = len(frame)
     padding = -size % FRAME_ALIGN
     if prior_synced and size + padding + FRAME_ALIGN <= room_bytes:
+        # This flag lets recovery detect truncation: the file must have space for another frame after this one.
         flags |= _ROOM_AFTER
 
     payload_crc = zlib.crc32(memoryview(frame)[HEADER_BYTES:], seed)
@@ -194,22 +199,23 @@ def decode_content(seed: int, header: Header, payload: bytes) -> Content | None:
     if len(payload) != header.payload_bytes or zlib.crc32(payload, seed) != header.payload_crc:
         return None
     try:
-        base = Position(*_BASE.unpack_from(payload)) if header.flags & _OPENS else None
-        state = _state(header, payload)
-        table = _table(header, payload)
+        base = Position(*_BASE.unpack_from(payload)) if header.flags & _OPENS_SEGMENT else None
+        state = _decode_hard_state(header, payload)
+        entry_headers = _decode_entry_headers(header, payload)
     except struct.error as error:
         raise ValueError("the log frame's payload is too short") from error
 
-    used = _table_offset(header, payload) + header.entry_count * _RECORD.size + sum([size for _, _, size in table])
-    if used != len(payload):
-        raise ValueError(f"the log frame's payload has {len(payload)} bytes, but its fields add up to {used}")
-    return Content(base, state, [term for term, _, _ in table])
+    data_start = _entry_headers_offset(header, payload) + header.entry_count * _ENTRY_HEADER.size
+    data_end = data_start + sum([size for _term, _kind, size in entry_headers])
+    if data_end != len(payload):
+        raise ValueError(f"the log frame's payload has {len(payload)} bytes, but its fields add up to {data_end}")
+    return Content(base, state, [term for term, _kind, _size in entry_headers])
 
 
 def decode_entries(header: Header, payload: bytes) -> list[Entry]:
     """Decode the entries of a payload that `decode_content` accepted."""
-    table = _table(header, payload)
-    offset = _table_offset(header, payload) + header.entry_count * _RECORD.size
+    table = _decode_entry_headers(header, payload)
+    offset = _entry_headers_offset(header, payload) + header.entry_count * _ENTRY_HEADER.size
     entries = []
     for index, (term, kind, size) in enumerate(table, header.first_index):
         entries.append(Entry(index, term, kind, payload[offset : offset + size]))
@@ -218,12 +224,12 @@ def decode_entries(header: Header, payload: bytes) -> list[Entry]:
 
 
 def _state_offset(header: Header) -> int:
-    return _BASE.size if header.flags & _OPENS else 0
+    return _BASE.size if header.flags & _OPENS_SEGMENT else 0
 
 
-def _state(header: Header, payload: bytes) -> Ballot | None:
+def _decode_hard_state(header: Header, payload: bytes) -> Ballot | None:
     """Decode the term and vote in a frame's payload; None if the frame has none."""
-    if not header.flags & _STATEFUL:
+    if not header.flags & _HAS_STATE:
         return None
     offset = _state_offset(header)
     term, length = _STATE.unpack_from(payload, offset)
@@ -233,15 +239,15 @@ def _state(header: Header, payload: bytes) -> Ballot | None:
     return Ballot(term, payload[start : start + length - 1].decode())
 
 
-def _table_offset(header: Header, payload: bytes) -> int:
+def _entry_headers_offset(header: Header, payload: bytes) -> int:
     offset = _state_offset(header)
-    if header.flags & _STATEFUL:
+    if header.flags & _HAS_STATE:
         length = payload[offset + _STATE.size - 1]
         offset += _STATE.size + max(length - 1, 0)
     return offset
 
 
-def _table(header: Header, payload: bytes) -> list[tuple[int, int, int]]:
-    offset = _table_offset(header, payload)
-    end = offset + header.entry_count * _RECORD.size
-    return list(_RECORD.iter_unpack(payload[offset:end]))
+def _decode_entry_headers(header: Header, payload: bytes) -> list[tuple[int, int, int]]:
+    offset = _entry_headers_offset(header, payload)
+    end = offset + header.entry_count * _ENTRY_HEADER.size
+    return list(_ENTRY_HEADER.iter_unpack(payload[offset:end]))

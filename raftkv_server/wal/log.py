@@ -102,21 +102,21 @@ class DurableLog(Contents):
 
         self._recheck_s = min(STALL_RECHECK_S, stall_s / 2)
         self._suspect_s = stall_s - self._recheck_s
-        self._flushed = 0
+        self._durable_ticket = 0
         """The sequence number (ticket) of the newest durable write request."""
         self._progress_at = 0.0
         """When the disk last made progress, or when the pending write was submitted."""
-        self._rechecked = False
-        self._timer: Timer | None = None
+        self._is_stall_rechecked = False
+        self._stall_timer: Timer | None = None
         self._waiters: deque[tuple[int, Callable[[], None], asyncio.Future[None] | None]] = deque()
         """(ticket, callback for when it is durable, future that fails if that will never happen)."""
-        self._resets = 0
+        self._pending_resets = 0
         self.failure: str | None = None
         """The reason passed to `on_failed`."""
         self.full = False
         """Whether the log failed because the disk is full."""
         self._closed = False
-        self._ended: str | None = None
+        self._end_reason: str | None = None
         """Why nothing more will be flushed."""
 
         self._groups = 0
@@ -126,11 +126,12 @@ class DurableLog(Contents):
         self._sync_s_total = 0.0
         self._writer.wake()
 
-    def _stored(self, index: int) -> list[Entry]:
+    def _read_from_disk(self, index: int) -> list[Entry]:
         try:
-            return super()._stored(index)
+            return super()._read_from_disk(index)
         except LogDamaged as error:
-            self._fail(str(error))  # whatever the engine does with the error, this node must not vote or lead
+            # Whatever the consensus engine does with the error, this node must no longer vote or lead.
+            self._fail(str(error))
             raise
 
     # Writing.
@@ -184,14 +185,12 @@ class DurableLog(Contents):
         self._begin(base)
         if history_id is not None:
             self.history_id = history_id
-        self._resets += 1
+        self._pending_resets += 1
         self._start_stall_timer()
         self._writer.reset(base, Ballot(self.term, self.vote), history_id)
 
     def set_history(self, history_id: bytes) -> None:
-        """Record `history_id`, the cluster-wide id of this Raft log (the epoch).
-
-        Blocks until the id is durable, which takes about 1 ms.
+        """Durably record `history_id`, the cluster-wide id of this Raft log (the epoch). Blocks for about 1 ms.
 
         Raises DataDirectoryError if it cannot be written, after calling `on_failed`.
         """
@@ -199,11 +198,11 @@ class DurableLog(Contents):
             return
         if self.failure is not None:
             raise DataDirectoryError(self.failure)
-        if self._resets:
+        if self._pending_resets:
             raise RuntimeError("cannot set the epoch id during a log reset: pass it to `reset`, or flush first")
 
         try:
-            # The entry that begins the epoch must survive if its id does, with or without `sync`.
+            # Sync the entries first, or a crash could keep the id but lose the entry that introduced it.
             for indexed in self._frames.segments:
                 indexed.segment.file.sync()
             self._pointer.update(history_id=history_id)
@@ -217,17 +216,17 @@ class DurableLog(Contents):
     # Durability.
 
     def barrier(self, callback: Callable[[], None]) -> None:
-        if self._flushed == self._writer.ticket:
+        if self._durable_ticket == self._writer.ticket:
             callback()
-        elif self._ended is None:
+        elif self._end_reason is None:
             self._waiters.append((self._writer.ticket, callback, None))
 
     async def wait_flushed(self) -> None:
         """Wait until all writes so far are durable. Raises DataDirectoryError if the log fails or closes."""
-        if self._flushed == self._writer.ticket:
+        if self._durable_ticket == self._writer.ticket:
             return
-        if self._ended is not None:
-            raise DataDirectoryError(self._ended)
+        if self._end_reason is not None:
+            raise DataDirectoryError(self._end_reason)
 
         future = asyncio.get_running_loop().create_future()
 
@@ -240,7 +239,7 @@ class DurableLog(Contents):
 
     @property
     def waiting_s(self) -> float:
-        return 0.0 if self._flushed == self._writer.ticket else self._executor.time() - self._progress_at
+        return 0.0 if self._durable_ticket == self._writer.ticket else self._executor.time() - self._progress_at
 
     # Disk space, metrics and closing.
 
@@ -303,17 +302,18 @@ class DurableLog(Contents):
 
     def _start_stall_timer(self) -> None:
         """Start the timer that detects a hung disk write. Call this before passing work to the writer thread."""
-        if self._flushed == self._writer.ticket:
+        if self._durable_ticket == self._writer.ticket:
             self._progress_at = self._executor.time()
-        if self._timer is None and self._ended is None:
-            self._timer = self._executor.call_later(self._suspect_s, self._check_stall)
+        if self._stall_timer is None and self._end_reason is None:
+            self._stall_timer = self._executor.call_later(self._suspect_s, self._check_stall)
 
     def _on_report(self, report: Report) -> None:
-        """Handle the writer thread's report of a completed write, a reset or a failure, on the event loop.
+        """Handle the writer thread's report of a completed write, a failure or a completed reset, on the event loop.
 
-        After a failure all reports are ignored, even successes.
+        Each request to the writer has a rising number, its ticket. A report says up to which ticket all is durable.
+        After the log has failed or closed, all reports are ignored, even successes.
         """
-        if self._ended is not None:
+        if self._end_reason is not None:
             return
         if isinstance(report, Written):
             self._groups += 1
@@ -322,38 +322,42 @@ class DurableLog(Contents):
             self._sync_s_max = max(self._sync_s_max, report.seconds)
             self._sync_s_total += report.seconds
             self.on_sync_time(report.seconds)
-            if report.reset_count == self._writer.reset_count:  # otherwise a later reset has discarded the frame
-                self._enter(report)
+            # If the counts differ, a later reset has discarded the log that this frame belongs to.
+            if report.reset_count == self._writer.reset_count:
+                self._index_written_frame(report)
         elif isinstance(report, Failed):
             self.full = report.full
             self._fail(report.reason)
             return
-        else:  # a reset has completed
-            self._resets -= 1
+        else:
+            # A reset has completed. Its new segment is used, unless another reset was requested since.
+            self._pending_resets -= 1
             if report.reset_count == self._writer.reset_count:
                 self._frames.open_segment(report.segment, report.base)
 
-        self._rechecked = False
-        self._flushed = max(self._flushed, report.flushed)
-        if self._flushed < self._writer.ticket:
+        # The disk has made progress, so the detection of hung writes starts over.
+        self._is_stall_rechecked = False
+        self._durable_ticket = max(self._durable_ticket, report.flushed)
+        if self._durable_ticket < self._writer.ticket:
             self._progress_at = self._executor.time()
 
         self.on_synced(self.synced_index)
-        while self._waiters and self._waiters[0][0] <= self._flushed:
+        # Each waiter is (ticket, callback, future). Call back those whose ticket is now durable.
+        while self._waiters and self._waiters[0][0] <= self._durable_ticket:
             self._waiters.popleft()[1]()
 
     def _check_stall(self) -> None:
         """Fail the log if a disk write has been pending for too long."""
-        self._timer = None
-        if self._flushed == self._writer.ticket:
+        self._stall_timer = None
+        if self._durable_ticket == self._writer.ticket:
             return
 
         left_s = round(self._suspect_s - self.waiting_s, 3)
         if left_s > 0:
-            self._timer = self._executor.call_later(left_s, self._check_stall)
-        elif not self._rechecked:
-            self._rechecked = True
-            self._timer = self._executor.call_later(self._recheck_s, self._check_stall)
+            self._stall_timer = self._executor.call_later(left_s, self._check_stall)
+        elif not self._is_stall_rechecked:
+            self._is_stall_rechecked = True
+            self._stall_timer = self._executor.call_later(self._recheck_s, self._check_stall)
         else:
             self._fail(f"log write blocked on disk I/O for {self.waiting_s:.1f} s")
 
@@ -366,10 +370,10 @@ class DurableLog(Contents):
 
     def _end(self, reason: str) -> None:
         """Fail all pending flush waiters, because nothing more will be flushed."""
-        self._ended = self._ended or reason
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._end_reason = self._end_reason or reason
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
         waiters = self._waiters
         self._waiters = deque()
         for _, _, future in waiters:

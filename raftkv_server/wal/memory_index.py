@@ -37,7 +37,7 @@ class IndexedSegment:
     segment: Segment
     base: Position
     """The position before the segment's first entry."""
-    can_open: bool = True
+    can_start_log: bool = True
     """Whether the log may begin with this segment. False if the entry at `base` was truncated."""
     extents: list[Extent] = field(default_factory=list)
 
@@ -51,8 +51,8 @@ class FrameIndex:
     def __init__(self) -> None:
         self.segments: list[IndexedSegment] = []
 
-    def open_segment(self, segment: Segment, base: Position, *, can_open: bool = True) -> None:
-        self.segments.append(IndexedSegment(segment, base, can_open))
+    def open_segment(self, segment: Segment, base: Position, *, can_start_log: bool = True) -> None:
+        self.segments.append(IndexedSegment(segment, base, can_start_log))
 
     def add(self, first: int, last: int, offset: int, size: int) -> None:
         """Record that entries `first` to `last` occupy `size` bytes at `offset` in the newest segment file.
@@ -63,14 +63,19 @@ class FrameIndex:
             self.segments[-1].extents.append((first, last, offset, size))
 
     def cut(self, index: int) -> None:
-        """Forget the entries from `index` on."""
+        """Forget the entries from `index` on. An extent records which entries one frame on disk holds."""
         for segment in self.segments:
             if segment.base.index >= index:
-                segment.can_open = False
+                # The entry before this segment is gone, so the log can never be trimmed to start here.
+                segment.can_start_log = False
             extents = segment.extents
-            while extents and extents[-1][1] >= index:
-                first, _, offset, size = extents.pop()
+            while extents:
+                first, last, offset, size = extents[-1]
+                if last < index:
+                    break
+                extents.pop()
                 if first < index:
+                    # The cut falls inside this frame, whose earlier entries stay.
                     extents.append((first, index - 1, offset, size))
 
     def find(self, index: int) -> tuple[Segment, Extent] | None:
@@ -97,7 +102,7 @@ class FrameIndex:
         none was dropped."""
         for place in range(len(self.segments) - 1, 0, -1):
             candidate = self.segments[place]
-            if candidate.can_open and candidate.base.index <= index:
+            if candidate.can_start_log and candidate.base.index <= index:
                 del self.segments[:place]
                 return candidate
         return None
@@ -220,7 +225,10 @@ class Contents:
         return self._terms.last if index >= self._terms.since else self._terms.older(index)
 
     def _extend(self, entries: Sequence[Entry]) -> None:
-        """Append entries. Raises ValueError, and changes nothing, if they do not continue the log."""
+        """Append entries in memory.
+
+        Raises ValueError, and changes nothing, unless their indexes are consecutive and their terms never decrease.
+        """
         index = self.last_index
         term = self._terms.last
         for entry in entries:
@@ -230,6 +238,7 @@ class Contents:
             term = entry.term
 
         if term != self._terms.last:
+            # The term index stores only where a new term begins, so most batches need not touch it.
             for entry in entries:
                 self._terms.append(entry.index, entry.term)
 
@@ -262,14 +271,15 @@ class Contents:
         self._recent.clear()
         self._cuts.clear()
 
-    def _enter(self, written: Written) -> None:
+    def _index_written_frame(self, written: Written) -> None:
         """Index the disk location of a written batch, except for entries truncated meanwhile."""
         last = written.last
-        if self._cuts:  # only truncations that the writer had not seen yet affect this frame
+        # Only truncations that the writer had not seen yet affect this frame.
+        if self._cuts:
             self._cuts = [cut for cut in self._cuts if cut[0] > written.seen]
             last = min([last, *(index - 1 for _, index in self._cuts)])
         if written.opened is not None:
-            self._frames.open_segment(written.segment, written.opened, can_open=written.opened.index <= last)
+            self._frames.open_segment(written.segment, written.opened, can_start_log=written.opened.index <= last)
         self._frames.add(written.first, last, written.offset, written.size)
         self.synced_index = last
         if self._recent.bytes > self._recent.bytes_max:
@@ -280,19 +290,20 @@ class Contents:
         if index <= self.base.index:
             raise LookupError(f"log entry {index} was compacted; the log begins at {self.first_index}")
         entries: list[Entry] = []
-        room = bytes_max
+        bytes_left = bytes_max
         while index <= self.last_index:
-            recent = self._recent.get(index)
-            for entry in self._stored(index) if recent is None else (recent,):
-                room -= len(entry.data)
-                if entries and room < 0:
+            cached = self._recent.get(index)
+            # A disk read returns this entry and all later ones that were written together with it.
+            for entry in self._read_from_disk(index) if cached is None else (cached,):
+                bytes_left -= len(entry.data)
+                if entries and bytes_left < 0:
                     return entries
                 entries.append(entry)
             index = entries[-1].index + 1
 
         return entries
 
-    def _stored(self, index: int) -> list[Entry]:
+    def _read_from_disk(self, index: int) -> list[Entry]:
         """Read log entries from disk: the entry at `index`, and those after it in the same frame."""
         found = self._frames.find(index)
         assert found is not None, "an entry stays in memory until it is on disk"

@@ -71,33 +71,27 @@ def recover(disk: Disk, directory: Path, pointer: Pointer, segment_bytes: int, *
 def _recover(
     disk: Disk, directory: Path, pointer: Pointer, segment_bytes: int, opened: list[Segment], *, sync: bool
 ) -> Recovered:
-    """Read the log up to its last valid frame, and erase what a crash left beyond it."""
-    unread = [segment for segment in opened if segment.number >= pointer.first]
-    present = [segment.number for segment in unread]
-    for expected in range(pointer.first, max(present, default=pointer.first) + 1):
-        if expected not in present:
-            # A segment is created only after the previous one is durably in the directory.
-            raise LogDamaged(
-                f"{directory / segment_name(expected)}, a segment of the log, is missing; put it back, or {REPLACE}"
-            )
+    """Read the log up to its last valid frame, and erase what a crash left beyond it.
 
-    reader = _Reader(unread[0])
+    `opened` has all segment files in order. Those before number `pointer.first` were trimmed, and are only reused.
+    """
+    unread = [segment for segment in opened if segment.number >= pointer.first]
+    _check_none_missing(directory, pointer.first, unread)
+
+    reader = _LogScanner(unread[0])
     while unread and reader.read(unread[0]):
         del unread[0]
 
     strays = _find_strays(reader, unread)
+    _check_strays(reader, strays)
     _check_sizes(reader, strays, unread)
-    retired = [segment for segment in opened if segment.number < pointer.first]
-    files = SegmentFiles(disk, directory, segment_bytes, retired)
+    trimmed = [segment for segment in opened if segment.number < pointer.first]
+    files = SegmentFiles(disk, directory, segment_bytes, trimmed)
     for stray in strays:
+        # A leftover frame could otherwise be mistaken for part of the log after the next crash.
         files.erase(stray.segment, stray.offset)
 
-    # Of the segments after the log's end, keep only the first, as the next segment, and only if it has its full size.
-    while len(unread) > 1 or (unread and unread[0].size < segment_bytes):
-        files.discard(unread.pop())
-        disk.sync_directory(directory)  # synced one by one, so that a crash leaves no gap
-
-    files.next = unread[0] if unread else None
+    files.next = _keep_one_spare(disk, directory, files, unread)
     if sync:
         _make_durable(reader, files.next)
 
@@ -111,13 +105,33 @@ def _recover(
     )
 
 
+def _check_none_missing(directory: Path, first_number: int, segments: list[Segment]) -> None:
+    """Raise LogDamaged unless the segments are numbered consecutively from `first_number`."""
+    present = [segment.number for segment in segments]
+    for expected in range(first_number, max(present, default=first_number) + 1):
+        if expected not in present:
+            # No crash leaves a gap: a segment is created only after the previous one is durably in the directory.
+            raise LogDamaged(
+                f"{directory / segment_name(expected)}, a segment of the log, is missing; put it back, or {REPLACE}"
+            )
+
+
+def _keep_one_spare(disk: Disk, directory: Path, files: SegmentFiles, unused: list[Segment]) -> Segment | None:
+    """Remove the segments after the log's end, but keep and return the first one if it has its full size."""
+    while len(unused) > 1 or (unused and unused[0].size < files.segment_bytes):
+        files.discard(unused.pop())
+        # Each removal is synced by itself, so that a crash leaves no gap in the numbers.
+        disk.sync_directory(directory)
+    return unused[0] if unused else None
+
+
 class _Frame(NamedTuple):
     header: Header
     content: Content
     offset: int
 
 
-class _Reader:
+class _LogScanner:
     """Rebuilds the log's index at startup, by reading frames until their sequence numbers stop being consecutive."""
 
     def __init__(self, first: Segment) -> None:
@@ -136,21 +150,26 @@ class _Reader:
         """Offset in the last segment where the newest accepted frame ends."""
         self.last = opening
         self._base_index = self.last_index
-        self._sequence = opening.header.sequence
+        self._next_sequence = opening.header.sequence
         """The sequence number that the next frame must have."""
 
     def read(self, segment: Segment) -> bool:
         """Read the frames of a segment that continue the log. Returns whether there are any."""
         for frame in _frames(segment):
             opens = frame.content.base is not None
-            is_misplaced = opens != (frame.offset == 0)  # exactly the first frame opens a segment
-            if frame.header.sequence != self._sequence or is_misplaced:
+            # The first frame of a segment must open it, and no other frame may.
+            is_misplaced = opens != (frame.offset == 0)
+            if frame.header.sequence != self._next_sequence or is_misplaced:
                 break
-            self._take(segment, frame)
+            self._add_frame(segment, frame)
         return bool(self.segments) and self.segments[-1] is segment
 
-    def _take(self, segment: Segment, frame: _Frame) -> None:
-        """Add a frame to the index. It replaces the entries from its first index on."""
+    def _add_frame(self, segment: Segment, frame: _Frame) -> None:
+        """Add a frame, a group of log entries written together, to the index of entries and terms.
+
+        A frame may start before the log's end, and then replaces the entries from there on. Raises LogDamaged if it
+        leaves a gap, or starts before the log does.
+        """
         header, content, offset = frame
         if not self._base_index < header.first_index <= self.last_index + 1:
             raise _frame_order_error(segment, offset, f"begins at entry {header.first_index}")
@@ -158,6 +177,7 @@ class _Reader:
         self.index.cut(header.first_index)
         self.terms.cut(header.first_index)
         if content.base is not None:
+            # Only a segment's first frame has a base. It must be the index and term of the preceding entry.
             if content.base != (header.first_index - 1, self.terms.last):
                 raise _frame_order_error(segment, offset, f"continues after entry {content.base.index}")
             self.index.open_segment(segment, content.base)
@@ -169,11 +189,12 @@ class _Reader:
 
         self.last_index = header.last_index
         if content.state is not None:
+            # The frame records a new Raft term or vote.
             self.state = content.state
 
         self.offset = offset + header.size
         self.last = frame
-        self._sequence += 1
+        self._next_sequence += 1
 
 
 def _frame_order_error(segment: Segment, offset: int, what: str) -> LogDamaged:
@@ -182,7 +203,7 @@ def _frame_order_error(segment: Segment, offset: int, what: str) -> LogDamaged:
     )
 
 
-class _Window:
+class _BufferedReader:
     """Reads a file from start to end in large chunks."""
 
     def __init__(self, file: DiskFile) -> None:
@@ -200,17 +221,21 @@ class _Window:
 
 
 def _frames(segment: Segment) -> Iterator[_Frame]:
-    """Yield the valid frames from the segment's start, up to the first gap."""
-    window = _Window(segment.file)
+    """Yield a segment file's frames (groups of log entries), up to the first one that is missing or torn."""
+    reader = _BufferedReader(segment.file)
     offset = 0
-    while (header := decode_header(segment.seed, window.read(offset, HEADER_BYTES))) is not None:
+    while True:
+        header = decode_header(segment.seed, reader.read(offset, HEADER_BYTES))
+        if header is None:
+            return
         if header.format != FORMAT:
             raise DataDirectoryError(
                 f"{segment.path} at offset {offset}: a frame of log format {header.format}, this release reads "
                 f"{FORMAT}; start the release that wrote it"
             )
 
-        payload = window.read(offset + HEADER_BYTES, min(header.payload_bytes, segment.size))
+        # The header may claim more bytes than the file has, and that much memory must not be requested.
+        payload = reader.read(offset + HEADER_BYTES, min(header.payload_bytes, segment.size))
         try:
             content = decode_content(segment.seed, header, payload)
         except ValueError as error:
@@ -219,6 +244,7 @@ def _frames(segment: Segment) -> Iterator[_Frame]:
             ) from error
 
         if content is None:
+            # The payload does not match its checksum, as after a crash in the middle of the write.
             return
         yield _Frame(header, content, offset)
         offset += header.size
@@ -232,55 +258,66 @@ class _Stray(NamedTuple):
     offset: int
 
 
-def _find_strays(reader: _Reader, beyond: list[Segment]) -> list[_Stray]:
-    """Find all frame headers beyond the log's end. Raises LogDamaged if they prove that the log was damaged there."""
-    end = reader.segments[-1]
-    found = []
-    unread = [(end, reader.offset)] + [(segment, 0) for segment in beyond]
-    for segment, start in unread:
-        window = _Window(segment.file)
+def _find_strays(reader: _LogScanner, later_segments: list[Segment]) -> list[_Stray]:
+    """Return all valid frame headers beyond the log's end: in the rest of its last segment, and in later ones."""
+    strays = []
+    regions = [(reader.segments[-1], reader.offset)] + [(segment, 0) for segment in later_segments]
+    for segment, start in regions:
+        file = _BufferedReader(segment.file)
+        # A frame can start only at a multiple of `FRAME_ALIGN`.
         for offset in range(start, segment.size, FRAME_ALIGN):
-            data = window.read(offset, HEADER_BYTES)
+            data = file.read(offset, HEADER_BYTES)
             if not data.startswith(MAGIC):
                 continue
             header = decode_header(segment.seed, data)
             if header is not None:
-                found.append(_Stray(header, segment, offset))
+                strays.append(_Stray(header, segment, offset))
+    return strays
 
-    sequence = reader.last.header.sequence
-    for stray in found:
-        # The frame after the last valid one may have been spoiled by a crash. Any later frame proves that its
-        # predecessor was synced.
-        if stray.header.sequence > sequence + 1 and stray.header.prior_synced:
-            path = end.path
-            offset = reader.offset
-            predecessors_segment = stray.segment.number - 1 if stray.offset == 0 else stray.segment.number
-            if predecessors_segment > end.number and stray.header.sequence == sequence + 2:
-                # Only one frame is missing: the first one of the next segment.
-                path = end.path.with_name(segment_name(end.number + 1))
-                offset = 0
 
+def _check_strays(reader: _LogScanner, strays: list[_Stray]) -> None:
+    """Raise LogDamaged if a frame beyond the log's end proves that the first invalid frame had been synced.
+
+    That frame is then corrupt, and not merely torn by a crash.
+    """
+    invalid_sequence = reader.last.header.sequence + 1
+    for stray in strays:
+        if stray.header.sequence > invalid_sequence and stray.header.prior_synced:
+            path, offset = _locate_damage(reader, stray, invalid_sequence)
             raise LogDamaged(
                 f"{path} at offset {offset}: the frame that was synced here is damaged "
                 f"(a later one is in {stray.segment.path.name} at offset {stray.offset}); {REPLACE}"
             )
 
-    return found
+
+def _locate_damage(reader: _LogScanner, stray: _Stray, invalid_sequence: int) -> tuple[Path, int]:
+    """Return the file and offset of the corrupt frame with `invalid_sequence`, given a later frame `stray`."""
+    last_segment = reader.segments[-1]
+    predecessors_segment = stray.segment.number - 1 if stray.offset == 0 else stray.segment.number
+    if predecessors_segment > last_segment.number and stray.header.sequence == invalid_sequence + 1:
+        # Only one frame is missing: the first one of the next segment.
+        return last_segment.path.with_name(segment_name(last_segment.number + 1)), 0
+    return last_segment.path, reader.offset
 
 
-def _check_sizes(reader: _Reader, strays: list[_Stray], beyond: list[Segment]) -> None:
-    """Raise LogDamaged if a file ends where frames may have been. No crash shortens a segment, because its size is
-    synced before its first frame is written, and before the next segment is created."""
-    minimum_sizes = [(segment, FRAME_ALIGN) for segment in beyond[:-1]]
-    for header, segment, offset in ((reader.last.header, reader.segments[-1], reader.last.offset), *strays):
+def _check_sizes(reader: _LogScanner, strays: list[_Stray], later_segments: list[Segment]) -> None:
+    """Raise LogDamaged if a segment file was truncated, so that frames at the log's end may have been lost.
+
+    `strays` are the frames beyond the log's end. No crash shortens a file: its size is synced before its first frame
+    is written, and before the next file is created. So only the newest file may be still empty.
+    """
+    minimum_sizes = [(segment, FRAME_ALIGN) for segment in later_segments[:-1]]
+    last_frame = (reader.last.header, reader.segments[-1], reader.last.offset)
+    for header, segment, offset in (last_frame, *strays):
         if header.room_after:
+            # The frame's writer recorded that the file had space for another frame behind it.
             minimum_sizes.append((segment, offset + header.size + HEADER_BYTES))
-    for segment, size in minimum_sizes:
-        if segment.size < size:
+    for segment, minimum_size in minimum_sizes:
+        if segment.size < minimum_size:
             raise LogDamaged(f"{segment.path} at offset {segment.size}: the file was truncated; {REPLACE}")
 
 
-def _make_durable(reader: _Reader, next_segment: Segment | None) -> None:
+def _make_durable(reader: _LogScanner, next_segment: Segment | None) -> None:
     """Sync everything that was read, because it may be only in memory: its writer was killed, or its sync failed.
 
     After a failed sync the operating system may consider the pages clean, so that another sync does nothing. Only the

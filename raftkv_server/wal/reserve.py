@@ -27,16 +27,17 @@ class Reserve:
         return self.size - self.held_bytes
 
     def hold(self) -> bool:
-        """Reserve the space, or keep it reserved. Returns whether that succeeded. With a size of 0, nothing is
-        reserved."""
+        """Allocate the file that reserves `size` bytes of disk space. Returns False if the disk is too full."""
         if self.size == 0:
+            # No reserve is wanted, but an earlier run may have left its file.
             self.release()
         if self.held_bytes == self.size:
             return True
 
         try:
-            self._take()
+            self._allocate_file()
         except OSError as error:
+            # A partly allocated file must not take up the remaining space.
             self._disk.remove(self._path)
             if not is_full(error):
                 raise
@@ -45,9 +46,9 @@ class Reserve:
         self.held_bytes = self.size
         return True
 
-    def _take(self) -> None:
-        there = self._path.name in self._disk.names(self._path.parent)
-        file = self._disk.open(self._path, create=not there)
+    def _allocate_file(self) -> None:
+        exists = self._path.name in self._disk.names(self._path.parent)
+        file = self._disk.open(self._path, create=not exists)
         try:
             file.allocate(self.size)
         finally:

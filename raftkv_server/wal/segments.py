@@ -70,7 +70,7 @@ class SegmentFiles:
         """The next segment, empty, created ahead of time."""
         self.prepared = False
         """Whether the next segment has been created and filled, so that no preparation is left."""
-        self._starved = False
+        self._is_out_of_space = False
         """There was no space for the next segment. Creation is retried when it is needed, or after one was
         retired."""
         self._retired: list[Segment] = []
@@ -91,27 +91,31 @@ class SegmentFiles:
         """Return the segment file to write next: the one prepared in advance, or else a new segment `number`."""
         segment = self.next or self.make(number)
         self.next = None
-        self.prepared = self._starved = False
+        self.prepared = self._is_out_of_space = False
         return segment
 
     def prepare(self, last: Segment, offset: int, *, fill: bool) -> bool:
-        """Do one step of preparing the next segment. Returns whether another step is due. With `fill`, blocks are
-        also filled with zeros: first the rest of `last`, which is written up to `offset`, then the next segment."""
-        if self.next is None and not self._starved:
+        """Do one short step of preparing the next segment file. Returns whether to call this again.
+
+        The first step creates the file. With `fill`, later steps write zeros, which makes future syncs cheaper: first
+        to the current segment `last`, from its write position `offset` on, and then to the next segment.
+        """
+        if self.next is None and not self._is_out_of_space:
             try:
                 self.next = self.make(last.number + 1)
             except OSError as error:
                 if not is_full(error):
                     raise
-                self._starved = True
+                # A full disk is no failure yet, because the current segment can still be written.
+                self._is_out_of_space = True
             return True
 
-        has_filled = fill and self.fill(last, offset)
-        if fill and not has_filled and self.next is not None:
-            has_filled = self.fill(self.next, 0)
+        has_written_zeros = fill and self.fill(last, offset)
+        if fill and not has_written_zeros and self.next is not None:
+            has_written_zeros = self.fill(self.next, 0)
 
-        self.prepared = not has_filled and not self._starved
-        return has_filled
+        self.prepared = not has_written_zeros and not self._is_out_of_space
+        return has_written_zeros
 
     def make(self, number: int) -> Segment:
         """Create an empty segment with this number. It is durably in the directory when this returns."""
@@ -122,7 +126,8 @@ class SegmentFiles:
             self._disk.sync_directory(self._directory)
             return Segment(number, path, old.file, old.size, old.size)
 
-        size = self.segment_bytes  # read once, as the event loop may change it
+        # This is read only once, because the event loop may change it meanwhile.
+        size = self.segment_bytes
         file = self._disk.open(path, create=True)
         try:
             file.allocate(size)
@@ -154,7 +159,7 @@ class SegmentFiles:
 
     def retire(self, segment: Segment) -> None:
         """Keep a segment that was trimmed from the log for reuse, or remove it."""
-        self._starved = False
+        self._is_out_of_space = False
         fits = self.segment_bytes <= segment.size <= 2 * self.segment_bytes
         if fits and len(self._retired) < RETIRED_MAX:
             self._retired.append(segment)

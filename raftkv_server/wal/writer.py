@@ -102,7 +102,7 @@ class Writer:
         sync: bool,
         random_bytes: Callable[[int], bytes],
     ) -> None:
-        self._at = at
+        self._cursor = at
         self._files = files
         self._pointer = pointer
         self._executor = executor
@@ -116,13 +116,13 @@ class Writer:
         self.ticket = 0
         """The sequence number of the newest write request. Only the event loop changes it."""
         self.reset_count = 0
-        self._first = last.index + 1
+        self._next_index = last.index + 1
         """The log index at which the next group commit starts. It replaces any entries from that index on."""
         self._prior_term = last.term
-        """Term of the entry before `_first`."""
-        self._entries: list[Entry] = []
-        self._state: Ballot | None = None
-        self._changed = False
+        """Term of the entry before `_next_index`."""
+        self._queued_entries: list[Entry] = []
+        self._queued_state: Ballot | None = None
+        self._has_pending_write = False
         """Whether a group must be written, even one without entries."""
         self._trims_and_resets: deque[Callable[[], None]] = deque()
         """Trims and resets, to be done before the next group."""
@@ -132,19 +132,19 @@ class Writer:
         """Queue entries and hard state for writing, after everything queued earlier."""
         with self._lock:
             self.ticket += 1
-            self._entries.extend(entries)
-            self._state = state or self._state
-            self._changed = True
+            self._queued_entries.extend(entries)
+            self._queued_state = state or self._queued_state
+            self._has_pending_write = True
             self._schedule()
 
     def cut(self, index: int, prior_term: int) -> None:
         """Truncate the entries from `index` on. `prior_term` is the term of the entry before."""
         with self._lock:
-            if index > self._first:
-                del self._entries[index - self._first :]
+            if index > self._next_index:
+                del self._queued_entries[index - self._next_index :]
             else:
-                self._entries.clear()
-                self._first = index
+                self._queued_entries.clear()
+                self._next_index = index
                 self._prior_term = prior_term
             self.hand_over()
 
@@ -158,11 +158,11 @@ class Writer:
         with self._lock:
             self.ticket += 1
             self.reset_count += 1
-            self._first = base.index + 1
+            self._next_index = base.index + 1
             self._prior_term = base.term
-            self._entries = []
-            self._state = None
-            self._changed = False
+            self._queued_entries = []
+            self._queued_state = None
+            self._has_pending_write = False
             self._trims_and_resets.append(
                 partial(self._reset, self.reset_count, self.ticket, base, state, history_id)
             )
@@ -185,26 +185,29 @@ class Writer:
 
     def finish(self) -> None:
         """Write everything that is left and close the files. This must be the last job."""
-        while not self._stopped and (self._trims_and_resets or self._changed):
+        while not self._stopped and (self._trims_and_resets or self._has_pending_write):
             self._step()
         self._stopped = True
         self._files.close()
-        for segment in self._at.segments:
+        for segment in self._cursor.segments:
             segment.file.close()
 
     def _step(self) -> None:
-        """In the log's thread, do the most urgent work: write a group, trim or reset, or prepare the next segment."""
+        """In the log's thread, do one piece of work, and schedule the next step if any work is left.
+
+        In order of urgency: write queued entries, run a queued trim or reset of the log, or prepare the next file.
+        """
         if self._stopped:
             return
-        may_prepare_more = False
+        has_preparation_left = False
         try:
-            worked = self._write_group()
-            if not worked and self._trims_and_resets:
+            did_other_work = self._write_group()
+            if not did_other_work and self._trims_and_resets:
                 self._trims_and_resets.popleft()()
-                worked = True
-            # Prepare the next segment only in a step that had no other work.
-            may_prepare_more = not self._files.prepared and (
-                worked or self._files.prepare(self._at.segments[-1], self._at.offset, fill=self._sync)
+                did_other_work = True
+            # After other work, preparation waits for the next step. `prepare` returns whether it has more to do.
+            has_preparation_left = not self._files.prepared and (
+                did_other_work or self._files.prepare(self._cursor.segments[-1], self._cursor.offset, fill=self._sync)
             )
         except OSError as error:
             self._fail(_describe_failure(error), full=is_full(error))
@@ -213,7 +216,7 @@ class Writer:
 
         with self._lock:
             self._scheduled = False
-            if may_prepare_more or self._changed or self._trims_and_resets:
+            if has_preparation_left or self._has_pending_write or self._trims_and_resets:
                 self._schedule()
 
     def _fail(self, reason: str, *, full: bool = False) -> None:
@@ -223,46 +226,60 @@ class Writer:
     def _write_group(self) -> bool:
         """Write queued entries to disk as one frame of up to about `GROUP_BYTES_MAX` bytes (a group commit).
 
-        Returns False if nothing is queued, or if a pending trim or reset must run first.
+        Returns False if nothing is queued, or if a pending trim or reset must run first. The event loop gets a report
+        with the `ticket`, which is the number of the newest write request.
         """
         with self._lock:
-            if self._trims_and_resets or not self._changed:
+            if self._trims_and_resets or not self._has_pending_write:
                 return False
             reset_count = self.reset_count
             ticket = self.ticket
-            first = self._first
+            first = self._next_index
             prior_term = self._prior_term
-            entries = self._entries
-            state = self._state
-            self._entries = _beyond_group(entries) if len(entries) > 1 else []
-            self._state = None
-            self._changed = is_split = bool(self._entries)
+            entries = self._queued_entries
+            state = self._queued_state
+            # This shortens `entries` to the size of one frame, and leaves the rest queued.
+            self._queued_entries = _split_off_excess(entries) if len(entries) > 1 else []
+            self._queued_state = None
+            self._has_pending_write = is_split = bool(self._queued_entries)
             if entries:
-                self._first += len(entries)
+                self._next_index += len(entries)
                 self._prior_term = entries[-1].term
 
-        at = self._at
+        cursor = self._cursor
         began = self._executor.time()
-        at.state = state or at.state
+        cursor.state = state or cursor.state
         base = None
         sync = self._sync
-        segment = at.segments[-1]
-        sequence = at.sequence + 1
-        room = segment.size - at.offset
-        frame = encode_frame(segment.seed, sequence, first, entries, state=state, prior_synced=sync, room_bytes=room)
-        if len(frame) > room:  # encode it again as the opening frame of the next segment
-            segment = self._open_next(self._pointer.value.log_id)
+        segment = cursor.segments[-1]
+        sequence = cursor.sequence + 1
+        free_bytes = segment.size - cursor.offset
+        frame = encode_frame(
+            segment.seed, sequence, first, entries, state=state, prior_synced=sync, room_bytes=free_bytes
+        )
+        if len(frame) > free_bytes:
+            # Start the next segment file. Its first frame must also hold the preceding log position, and the current
+            # term and vote, because earlier files may be deleted.
+            segment = self._open_next_segment(self._pointer.value.log_id)
             base = Position(first - 1, prior_term)
-            room = segment.size
+            free_bytes = segment.size
             frame = encode_frame(
-                segment.seed, sequence, first, entries, base=base, state=at.state, prior_synced=sync, room_bytes=room
+                segment.seed,
+                sequence,
+                first,
+                entries,
+                base=base,
+                state=cursor.state,
+                prior_synced=sync,
+                room_bytes=free_bytes,
             )
 
-        offset = at.offset
+        offset = cursor.offset
         self._write_frame(frame, sync=sync)
         written = Written(
             reset_count,
             seen=ticket,
+            # While some of its entries are still queued, the ticket is not durable. 0 confirms no ticket.
             flushed=0 if is_split else ticket,
             first=first,
             last=first + len(entries) - 1,
@@ -276,7 +293,7 @@ class Writer:
         return True
 
     def _write_frame(self, frame: bytearray, *, sync: bool) -> None:
-        at = self._at
+        at = self._cursor
         segment = at.segments[-1]
         segment.file.write(at.offset, frame, sync=sync)
         at.offset += len(frame)
@@ -284,9 +301,9 @@ class Writer:
         segment.filled = max(segment.filled, at.offset)
         segment.size = max(segment.size, at.offset)
 
-    def _open_next(self, log_id: bytes) -> Segment:
+    def _open_next_segment(self, log_id: bytes) -> Segment:
         """Move the write position to the start of the next segment file, and return that segment."""
-        at = self._at
+        at = self._cursor
         number = at.segments[-1].number + 1
         segment = self._files.begin(number)
         segment.seed = segment_seed(log_id, number)
@@ -302,15 +319,16 @@ class Writer:
             self._pointer.update(first=first.number)
         except OSError as error:
             if is_full(error):
-                return  # keeping the segments does no harm, and the next trim takes them too
+                # Keeping the segments does no harm, and the next trim removes them too.
+                return
             raise
         self._retire_before(first)
 
     def _reset(self, reset_count: int, ticket: int, base: Position, state: Ballot, history_id: bytes | None) -> None:
         """Replace the log with an empty one that begins at `base`, in a new segment and under a new log id."""
-        at = self._at
+        at = self._cursor
         log_id = self._random_bytes(ID_BYTES)
-        segment = self._open_next(log_id)
+        segment = self._open_next_segment(log_id)
         at.state = state
         frame = encode_frame(
             segment.seed, at.sequence + 1, base.index + 1, [], base=base, state=state, room_bytes=segment.size
@@ -322,14 +340,14 @@ class Writer:
         self._executor.call_soon(partial(self._report, ResetDone(reset_count, ticket, base, segment)))
 
     def _retire_before(self, first: Segment) -> None:
-        place = self._at.segments.index(first)
-        retired = self._at.segments[:place]
-        self._at.segments = self._at.segments[place:]
+        place = self._cursor.segments.index(first)
+        retired = self._cursor.segments[:place]
+        self._cursor.segments = self._cursor.segments[place:]
         for segment in retired:
             self._files.retire(segment)
 
 
-def _beyond_group(entries: list[Entry]) -> list[Entry]:
+def _split_off_excess(entries: list[Entry]) -> list[Entry]:
     """Shorten `entries` in place to about `GROUP_BYTES_MAX`, the size of one group commit; return the rest."""
     size = 0
     for count, entry in enumerate(entries, 1):

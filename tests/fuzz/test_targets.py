@@ -36,7 +36,7 @@ PARSERS = [
     ("http", "raftkv_transport_http_falcon.api.keyspace.bulk_import._put"),
     ("http", "raftkv_transport_http_falcon.connections.reader.Reader.feed"),
     ("imports", "raftkv_client.cli.formats.csv_file.read"),
-    ("log", "raftkv_server.wal.format._table"),
+    ("log", "raftkv_server.wal.format._decode_entry_headers"),
     ("members", "raftkv_consensus_pysyncobj.peer_transport._Inbox.frame_received"),
     ("processes", "raftkv_consensus_sidecar_grpc.fsm_service.entries_of"),
     ("processes", "raftkv_server.ipc.calls.Calls.run"),
