@@ -81,15 +81,17 @@ class Follower:
 
         Only such an increment can be the first after a full backup, which matters if another follower took that.
         """
-        self._known: set[bytes] = set()
+        self._backed_up_row_ids: set[bytes] = set()
         """The ids of the unversioned rows (such as users and settings) that earlier increments contain.
 
         If the set is empty, the next increment includes all such rows.
         """
-        self._full: BackupPosition | None = None
+        self._new_full_backup: BackupPosition | None = None
         """The position of the newest full backup; None once an increment has ended after it."""
-        self._members: list[bytes] | None = None
-        self._cutting = asyncio.Lock()
+        self._member_ids: list[bytes] | None = None
+        self._has_warned = False
+        """Whether a delay of the current increment was logged."""
+        self._position_lock = asyncio.Lock()
 
     @asynccontextmanager
     async def open_backup(self) -> AsyncIterator[FullBackup]:
@@ -98,7 +100,7 @@ class Follower:
         Another task should keep calling `increment` meanwhile. Raises Unavailable or Overloaded.
         """
         async with AsyncExitStack() as stack:
-            async with self._cutting:
+            async with self._position_lock:
                 began_s = time.time()
                 stream = await stack.enter_async_context(open_backup(self._store))
                 rest = stream.chunks()
@@ -111,8 +113,8 @@ class Follower:
                 if page.end is not None and (page.epoch, page.contents) == (position.epoch, contents_of(meta)):
                     position = msgspec.structs.replace(position, rows_digest=page.end.position.rows_digest)
 
-                self._full = position
-                self._known = set()
+                self._new_full_backup = position
+                self._backed_up_row_ids = set()
                 self.position = self.position or position
 
             yield _without_history(FullBackup(position, stream.length_bytes, first, rest), rows)
@@ -141,74 +143,102 @@ class Follower:
         loop = asyncio.get_running_loop()
         due_at = loop.time() + interval_s
         cursor = change_key(after.revision + 1, 0)
-        end = None
-        has_begun = has_waited = self.has_reset = False
-        while end is None:
-            request = PageRequest(after.epoch, cursor)
+        self.has_reset = False
+        self._has_warned = False
+        has_yielded_header = False
+        end_frame = None
+        while end_frame is None:
+            page = await self._next_page(after.epoch, cursor, due_at, has_changes=has_yielded_header)
+            cursor = page.cursor
+            end_frame = page.end
+            if page.frame:
+                if not has_yielded_header:
+                    yield begin_increment(after)
+                has_yielded_header = True
+                yield page.frame
+
+            if end_frame is None and not page.has_more:
+                # All changes so far are read, so wait for more, but not beyond the end of the interval.
+                await asyncio.sleep(max(0.0, min(POLL_INTERVAL_S, due_at - loop.time())))
+
+        is_store_unchanged = not end_frame.rows
+        if is_store_unchanged:
+            self.position = msgspec.structs.replace(after, complete_s=end_frame.position.complete_s)
+            return
+
+        header = b"" if has_yielded_header else begin_increment(after)
+        yield header + encode_frame(end_frame)
+        self.position = end_frame.position
+        # The next increment compares these ids, so that a change of membership alone is backed up too.
+        self._member_ids = [key for table, key, _row in end_frame.rows if table == "members"]
+
+    async def _next_page(self, epoch: str, cursor: bytes, due_at: float, *, has_changes: bool) -> Page:
+        """Read the changes from `cursor` on, retrying while the node is unavailable. Raises BackupGap.
+
+        From the event loop time `due_at` on, the page also ends the increment, if it can. `epoch` is the id of the
+        Raft log, and `has_changes` says whether the increment has any rows yet.
+        """
+        while True:
+            request = PageRequest(epoch, cursor)
+            is_due = asyncio.get_running_loop().time() >= due_at
             try:
-                page = await (self._cut(request, has_begun) if loop.time() >= due_at else self._read(request))
+                page = await (self._read_final_page(request, has_changes) if is_due else self._read(request))
             except NotApplied as error:
                 if not error.retryable:
                     raise
-                if not has_waited:
+                if not self._has_warned:
                     _logger.warning("cannot read changes, delaying the incremental backup: %s", error)
-                has_waited = True
+                self._has_warned = True
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
 
             _raise_for_gap(request, page)
-            cursor = page.cursor
-            end = page.end
-            if page.frame:
-                if not has_begun:
-                    yield begin_increment(after)
-                has_begun = True
-                yield page.frame
+            return page
 
-            if end is None and not page.has_more:
-                await asyncio.sleep(max(0.0, min(POLL_INTERVAL_S, due_at - loop.time())))
+    async def _read_final_page(self, request: PageRequest, has_changes: bool) -> Page:
+        """Read the next page of changed rows, and let it end the incremental backup if no changes are left.
 
-        if not end.rows:  # nothing has changed
-            self.position = msgspec.structs.replace(after, complete_s=end.position.complete_s)
-            return
-
-        yield (b"" if has_begun else begin_increment(after)) + encode_frame(end)
-        self.position = end.position
-        self._members = [key for table, key, _row in end.rows if table == "members"]
-
-    async def _cut(self, request: PageRequest, has_begun: bool) -> Page:
-        """Read the next page of changed rows, and finish the incremental backup if no changes are left.
-
-        If the returned page has `end` set but no rows, nothing has changed.
+        Users, leases and settings have no history, so the request lists the ids of those that were backed up, and the
+        page has the differences. If the page's `end` is set but has no rows, the store has not changed.
         """
-        async with self._cutting:
+        async with self._position_lock:
             after = self.position
-            full = self._full
             assert after is not None
-            # A change that was undone since the last cut may be in the full backup.
-            is_like_full = full is None or (full.revision, full.rows_digest) == (after.revision, after.rows_digest)
-
             request.cut = True
-            request.known = self._known
+            request.known = self._backed_up_row_ids
             request.times_from = after.revision
-            request.members = self._members
-            request.idle_digest = after.rows_digest if is_like_full and not has_begun else ""
+            request.members = self._member_ids
+            # With this digest, the node may answer that nothing has changed. "" forces an increment.
+            may_skip_increment = not has_changes and self._matches_full_backup(after)
+            request.idle_digest = after.rows_digest if may_skip_increment else ""
 
             began_s = time.time()
             page = await self._read(request)
-            self.has_reset = self.has_reset or not self._known
-            self._known.difference_update(page.removed)
-            self._known.update(page.added)
+            if not self._backed_up_row_ids:
+                # With no known ids, the increment gets all rows without history, and so replaces earlier ones.
+                self.has_reset = True
+            self._backed_up_row_ids.difference_update(page.removed)
+            self._backed_up_row_ids.update(page.added)
             if page.end is not None:
-                cut = msgspec.structs.replace(page.end.position, complete_s=began_s)
-                page.end = End(cut, page.end.rows)
-                if full is not None and page.end.rows:
-                    if cut.index > full.index:
-                        self._full = None
-                    else:  # a restore from that backup begins with the next increment
-                        self._known = set()
-
+                # The read was linearizable, so the backup has every write acknowledged before it began.
+                page.end = End(msgspec.structs.replace(page.end.position, complete_s=began_s), page.end.rows)
+                self._link_to_full_backup(page.end)
             return page
+
+    def _matches_full_backup(self, position: BackupPosition) -> bool:
+        """Return False if a new full backup differs from `position`: it may hold a change that was undone since."""
+        full = self._new_full_backup
+        return full is None or (full.revision, full.rows_digest) == (position.revision, position.rows_digest)
+
+    def _link_to_full_backup(self, end: End) -> None:
+        """Make sure that the first increment to end after a new full backup has all rows without history."""
+        if self._new_full_backup is None or not end.rows:
+            return
+        if end.position.index > self._new_full_backup.index:
+            self._new_full_backup = None
+        else:
+            # A restore from that backup skips this increment and begins with the next, which must have all rows.
+            self._backed_up_row_ids = set()
 
     async def _read(self, request: PageRequest) -> Page:
         return _PAGE.decode(
@@ -241,23 +271,31 @@ def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBa
     length_bytes = HEAD.size + sum(ROW.size + len(key) + len(row) for key, row in uncounted_rows.items())
     length_bytes += state.aux_bytes + state.live_bytes + ROW.size * state.keys + END.size
     header = encode_header(meta, length_bytes)
+    return FullBackup(whole.position, length_bytes, [header], _rows_without_history(whole, header, uncounted_rows))
 
-    async def rest() -> AsyncIterator[bytes]:
-        reader = SnapshotReader()
-        checksum = xxhash.xxh3_64(header)
-        async for chunk in whole.chunks():
-            for table, rows in reader.rows(chunk):
-                if table != "changes":
-                    number = TABLES.index(table)
-                    kept = [(key, uncounted_rows.get(key, row)) for key, row in rows] if table == "meta" else rows
-                    data = b"".join([ROW.pack(number, len(key), len(row)) + key + row for key, row in kept])
-                    checksum.update(data)
-                    yield data
 
-        reader.finish()
-        yield END.pack(END_MARK, checksum.intdigest())
+async def _rows_without_history(
+    whole: FullBackup, header: bytes, new_meta_rows: dict[bytes, bytes]
+) -> AsyncIterator[bytes]:
+    """Re-encode a backup's rows without the history table `changes`, and with `new_meta_rows` substituted.
 
-    return FullBackup(whole.position, length_bytes, [header], rest())
+    The last chunk is the end marker, whose checksum also covers the new `header`.
+    """
+    reader = SnapshotReader()
+    checksum = xxhash.xxh3_64(header)
+    async for chunk in whole.chunks():
+        for table, rows in reader.rows(chunk):
+            if table == "changes":
+                continue
+            table_number = TABLES.index(table)
+            new_rows = [(key, new_meta_rows.get(key, row)) for key, row in rows] if table == "meta" else rows
+            data = b"".join([ROW.pack(table_number, len(key), len(row)) + key + row for key, row in new_rows])
+            checksum.update(data)
+            yield data
+
+    # This raises if the original backup was truncated.
+    reader.finish()
+    yield END.pack(END_MARK, checksum.intdigest())
 
 
 def _raise_for_gap(request: PageRequest, page: Page) -> None:

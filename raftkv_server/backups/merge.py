@@ -68,79 +68,98 @@ def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], t
 
     `to` may be an open temporary file instead of a path, which is overwritten.
     """
-    folder, opened = (to.parent, saving(to)) if isinstance(to, Path) else (Path(gettempdir()), nullcontext(to))
-    with open_scratch(folder) as scratch, opened as file:
+    scratch_directory = to.parent if isinstance(to, Path) else Path(gettempdir())
+    output = saving(to) if isinstance(to, Path) else nullcontext(to)
+    with open_scratch(scratch_directory) as scratch, output as file:
         file.seek(0)
         file.truncate()
-        increments_chain = _Chain(scratch)
+        increment_chain = _IncrementChain(scratch)
         for number, chunks in enumerate(increments, 1):
             try:
-                increments_chain.add(chunks)
+                increment_chain.add(chunks)
             except StreamInvalid as error:
                 raise StreamInvalid(f"increment {number}: {error}") from error
-
-        head, full = _peek(full)
-        header = read_header(head)
-        first = increments_chain.first
-        end = increments_chain.end
-        if first is not None and first.epoch != header.history_id.hex():
-            raise StreamInvalid("the full and incremental backups are from different clusters or restores")
-
-        # Without an increment that ends after it, the full backup is the result.
-        if first is None or end is None or end.position.index <= header.position.index:
-            label = read_label(head)
-            return _copy(full, file, (label and label.complete_s) or 0.0)
-
-        if first.revision > header.revision or not increments_chain.has_reset:
-            raise StreamInvalid(
-                f"an increment is missing between the full backup (revision {header.revision}) and increment 1"
-            )
-        return _Merge(scratch, end, file).write(full)
+        return _write_merged(full, increment_chain, scratch, file)
 
 
-class _Chain:
+def _write_merged(
+    full: Iterable[bytes], increments: _IncrementChain, scratch: Scratch, file: BinaryIO
+) -> BackupPosition:
+    """Check that the increments continue the full backup, write the merged backup, and return its position."""
+    first_bytes, full = _peek(full)
+    header = read_header(first_bytes)
+    start = increments.start
+    end = increments.end
+    if start is not None and start.epoch != header.history_id.hex():
+        raise StreamInvalid("the full and incremental backups are from different clusters or restores")
+
+    if start is None or end is None or end.position.index <= header.position.index:
+        # No increment ends after the full backup, so the full backup is the result.
+        timestamps = read_label(first_bytes)
+        return _copy(full, file, complete_s=(timestamps and timestamps.complete_s) or 0.0)
+
+    # Users, leases and settings are never taken from the full backup, so one increment must have all of them.
+    if start.revision > header.revision or not increments.has_all_unversioned_rows:
+        raise StreamInvalid(
+            f"an increment is missing between the full backup (revision {header.revision}) and increment 1"
+        )
+    return _MergedBackupWriter(scratch, end, file).write(full)
+
+
+class _IncrementChain:
     """Checks that incremental backups are contiguous, and collects their rows."""
 
     def __init__(self, scratch: Scratch) -> None:
         self._scratch = scratch
-        self.first: BackupPosition | None = None
+        self.start: BackupPosition | None = None
         """Where the first increment begins."""
         self.end: End | None = None
-        self.has_reset = False
+        self.has_all_unversioned_rows = False
 
     def add(self, chunks: Iterable[bytes]) -> None:
         """Collect the rows of the next increment. Raises StreamInvalid unless it continues the previous one."""
+        previous_end = self.end.position if self.end else None
         frames = read_frames(chunks)
         begin = next(frames)
-        is_reset = False
-        last = self.end.position if self.end else None
         assert isinstance(begin, Begin)
-        after = begin.after
-        self.first = self.first or after
+        self.start = self.start or begin.after
+
+        # A reset increment has all rows without history (users, leases, settings), and not only the changed ones.
+        is_reset = False
         for frame in frames:
             if isinstance(frame, Rows):
                 self._scratch.add(frame)
                 is_reset = is_reset or frame.is_reset
             elif isinstance(frame, End):
-                self._scratch.keep(row for row in frame.rows if _is_time(*row[:2]))
+                # Revision timestamps accumulate over all increments. The other final rows count only from the last.
+                self._scratch.keep((table, key, row) for table, key, row in frame.rows if _is_time(table, key))
                 self.end = frame
 
-        self.has_reset = self.has_reset or is_reset
-        if last is None or self.end is None:
-            return
-        if after.epoch != last.epoch:
-            raise StreamInvalid("the incremental backup is from another cluster or restore than the previous one")
-        if self.end.position.index < last.index:
-            raise StreamInvalid("the incremental backup is older than the one before it")
-        has_all_unversioned_rows = is_reset or after.index == last.index
-        if after.revision > last.revision or not has_all_unversioned_rows:
-            raise StreamInvalid(
-                f"the backup begins at revision {after.revision} (index {after.index}), but the one before it ends "
-                f"at revision {last.revision} (index {last.index}): an increment is missing"
-            )
+        self.has_all_unversioned_rows = self.has_all_unversioned_rows or is_reset
+        if previous_end is not None and self.end is not None:
+            _check_continuity(previous_end, begin.after, self.end.position, is_reset=is_reset)
 
 
-class _Merge:
+def _check_continuity(
+    previous_end: BackupPosition, start: BackupPosition, end: BackupPosition, *, is_reset: bool
+) -> None:
+    """Raise StreamInvalid unless the increment from `start` to `end` continues the previous one without a gap.
+
+    It may overlap the previous one only if it `is_reset`, which means that it has all rows without history.
+    """
+    if start.epoch != previous_end.epoch:
+        raise StreamInvalid("the incremental backup is from another cluster or restore than the previous one")
+    if end.index < previous_end.index:
+        raise StreamInvalid("the incremental backup is older than the one before it")
+    covers_unversioned_rows = is_reset or start.index == previous_end.index
+    if start.revision > previous_end.revision or not covers_unversioned_rows:
+        raise StreamInvalid(
+            f"the backup begins at revision {start.revision} (index {start.index}), but the one before it ends "
+            f"at revision {previous_end.revision} (index {previous_end.index}): an increment is missing"
+        )
+
+
+class _MergedBackupWriter:
     """Writes the tables of the merged backup in a snapshot's order."""
 
     def __init__(self, scratch: Scratch, end: End, file: BinaryIO) -> None:
@@ -154,7 +173,7 @@ class _Merge:
 
     def write(self, full: Iterable[bytes]) -> BackupPosition:
         """Write the merged backup from the chunks of `full` and the collected changes; return its position."""
-        tables = _Tables(full)
+        tables = _TableReader(full)
         self._file.write(bytes(HEAD.size))
         state_at = self._write_meta(tables.rows("meta"))
         self._write("members", self._scratch.kept("members"))
@@ -225,7 +244,7 @@ class _Merge:
         state.aux_bytes = counted.aux_bytes
         state.local_digest = counted.local_digest & DIGEST_MASK
 
-        _check(self._recount, meta)
+        _check_counters(self._recount, meta)
         if position_of(meta, add_ids(self._scratch.ids()), self._cut.complete_s) != self._cut:
             raise StreamInvalid("the restored users, leases and settings do not match the digest in the last backup")
 
@@ -242,7 +261,7 @@ class _Merge:
         file.write(END.pack(END_MARK, checksum.intdigest()))
 
 
-class _Tables:
+class _TableReader:
     """Streams a full backup's rows table by table. Tables must be requested in snapshot order."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
@@ -262,37 +281,48 @@ class _Tables:
 
 
 def _copy(full: Iterable[bytes], file: BinaryIO, complete_s: float) -> BackupPosition:
-    """Copy a full backup unchanged, verifying its counters and hashes. Returns its position."""
+    """Copy a full backup unchanged, verifying its counters and hashes. Returns its position.
 
-    def written() -> Iterator[bytes]:
-        for chunk in full:
-            file.write(chunk)
-            yield chunk
-
+    A position includes `complete_s`, the backup's time, and a digest of the unversioned rows, such as users.
+    """
     recount = Recount()
-    ids_sum = 0
-    found: dict[bytes, bytes] = {}
-    for table, rows in _read_full(written()):
-        if table != "changes":
+    unversioned_digest = 0
+    meta_rows: dict[bytes, bytes] = {}
+    for table, rows in _read_full(_copying_to(file, full)):
+        is_history = table == "changes"
+        if not is_history:
             recount.add(table, rows)
         if table == "meta":
-            found.update(row for row in rows if row[0] < TIMES_START)
-        ids_sum += add_ids(map(row_id, unversioned_in(table, rows)))
+            # The later rows, revision timestamps and quotas, may be many and are not needed here.
+            meta_rows.update((key, row) for key, row in rows if key < TIMES_START)
+        unversioned_digest += add_ids(map(row_id, unversioned_in(table, rows)))
 
-    meta = meta_from(found)
-    _check(recount, meta)
-    return position_of(meta, ids_sum, complete_s)
+    meta = meta_from(meta_rows)
+    _check_counters(recount, meta)
+    return position_of(meta, unversioned_digest, complete_s)
 
 
-def _overlay(old: Iterable[Row], changed: Iterator[tuple[bytes, bytes | None]]) -> Iterator[Row]:
-    """Merge sorted changes into sorted rows. A change with the value None deletes its row."""
-    change = next(changed, None)
-    for row in chain(old, [_AFTER_ALL]):  # the sentinel flushes the changes after the last row
-        while change is not None and change[0] < row[0]:
-            if change[1] is not None:
-                yield change[0], change[1]
-            change = next(changed, None)
-        if row is not _AFTER_ALL and (change is None or change[0] != row[0]):
+def _copying_to(file: BinaryIO, chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the chunks, and write each to `file` on the way."""
+    for chunk in chunks:
+        file.write(chunk)
+        yield chunk
+
+
+def _overlay(old: Iterable[Row], changes: Iterator[tuple[bytes, bytes | None]]) -> Iterator[Row]:
+    """Merge changes into rows, both sorted (key, value) pairs. A change with the value None deletes its row."""
+    change = next(changes, None)
+    # The sentinel row sorts after all keys, so it flushes the changes that come after the last real row.
+    for row in chain(old, [_AFTER_ALL]):
+        row_key = row[0]
+        while change is not None and change[0] < row_key:
+            changed_key, new_value = change
+            if new_value is not None:
+                yield changed_key, new_value
+            change = next(changes, None)
+        # A change to this row's key takes its place, and is yielded in the next iteration.
+        is_replaced = change is not None and change[0] == row_key
+        if row is not _AFTER_ALL and not is_replaced:
             yield row
 
 
@@ -303,7 +333,7 @@ def _read_full(chunks: Iterable[bytes]) -> Iterator[tuple[str, list[Row]]]:
         raise StreamInvalid(f"cannot use the full backup: {error}") from error
 
 
-def _check(recount: Recount, meta: Meta) -> None:
+def _check_counters(recount: Recount, meta: Meta) -> None:
     difference = next(recount.differences(meta.state), None)
     if difference:
         raise StreamInvalid(

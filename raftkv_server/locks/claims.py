@@ -67,7 +67,7 @@ class Claims:
         self._guard: Guarding = lambda _right, _start, _end: contextlib.nullcontext()
         self._refresh_permissions: Callable[[], Awaitable[None]] | None = None
         self._kind = kind
-        self._changes = ClaimWatcher(store, kind + b"/", kind + b"0")
+        self._watcher = ClaimWatcher(store, kind + b"/", kind + b"0")
         self._tasks: set[asyncio.Task[None]] = set()
         self._pending_reads: dict[bytes, asyncio.Future[tuple[list[Claim], int]]] = {}
 
@@ -118,37 +118,38 @@ class Claims:
         TTL expires.
         """
         prefix = prefix_of(self._kind, name)
-        until = asyncio.get_running_loop().time() + wait_s
-        guard = self._guard("write", prefix, end_of(prefix))
-        with guard:
+        deadline = asyncio.get_running_loop().time() + wait_s
+        permission_guard = self._guard("write", prefix, end_of(prefix))
+        with permission_guard:
             if not wait_s:
+                # A caller that will not wait fails here with a read, which saves writing and removing a claim.
                 await self._check_free(name, prefix, who, lease)
 
         lease = lease or LeaseIdGenerator()()
         key = prefix + b"%x" % lease
         own_info = msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
-        command = put_and_list(
-            commands.op_put(key, msgspec.json.encode(own_info), lease=lease, ttl_ms=ttl_ms), prefix
-        )
-        put = asyncio.ensure_future(self._store.propose(command))
+        put_claim = commands.op_put(key, msgspec.json.encode(own_info), lease=lease, ttl_ms=ttl_ms)
+        put = asyncio.ensure_future(self._store.propose(put_and_list(put_claim, prefix)))
 
         try:
-            with self._changes.of(prefix) as waiter:
-                claim, claims, revision = await self._find_claim(
-                    prefix, key, lease, own_info, await asyncio.shield(put)
-                )
+            with self._watcher.of(prefix) as waiter:
+                # The put must outlive a cancellation, because the cleanup below needs its outcome.
+                outcome = await asyncio.shield(put)
+                claim, queue, revision = await self._find_claim(prefix, key, lease, own_info, outcome)
+                # The token is the claim's creation revision. From now on, only older claims concern the waiter.
                 waiter.token = claim.token
-                with guard:
-                    if _count_blockers(claims, claim):
+                with permission_guard:
+                    if _count_blockers(queue, claim):
                         await self._wait_until_granted(
-                            name, claim, claims, revision, waiter, until=until, ttl_ms=ttl_ms
+                            name, claim, queue, revision, waiter, deadline=deadline, ttl_ms=ttl_ms
                         )
                         claim = await self._record_holder(claim, claim.who)
+                    # Stale reads on this node must now see at least this revision.
                     await self._unrestricted_store.raise_floor(claim.token)
                 return claim
         except BaseException as error:
             if not comes_back(error):
-                self._spawn(self._remove(key, own_info.request, ttl_ms, put))
+                self._spawn(self._remove_abandoned_claim(key, own_info.request, ttl_ms, put))
             raise
 
     async def release(self, name: str, lease: int) -> bool:
@@ -164,11 +165,12 @@ class Claims:
         """
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
-        with self._guard("read", prefix, end_of(prefix)), self._changes.of(prefix, token) as waiter:
+        with self._guard("read", prefix, end_of(prefix)), self._watcher.of(prefix, token) as waiter:
             claims, revision = await self._read(prefix, store=self._store)
             while _first_token(claims) == token:
-                since = self._changes.watch_from(revision)
-                is_read_current = since <= revision  # otherwise read again at once
+                since = self._watcher.watch_from(revision)
+                # If the watch began after the read, it may have missed a change, so read again at once.
+                is_read_current = since <= revision
                 if is_read_current and not await self._wait_until(until, waiter.changes(revision)):
                     break
                 claims, revision = await self._read_shared(prefix, max(since, revision))
@@ -181,11 +183,12 @@ class Claims:
     async def _check_free(self, name: str, prefix: bytes, who: HolderInfo, lease: int | None) -> None:
         """Raise Held if the lock cannot be acquired at once.
 
-        A retry whose `lease` is already in the lock's queue passes, even if the caller is rate-limited.
+        A retry, whose `lease` already has an entry in the lock's queue, always passes, so that it can continue.
         """
         try:
             claims, _revision = await self._read(prefix, store=self._store)
         except Overloaded:
+            # A rate limit must not stop a retry that may already hold the lock, so read its key without the limit.
             if lease is None:
                 raise
             own_record, _info = await self._unrestricted_store.get(prefix + b"%x" % lease)
@@ -201,7 +204,8 @@ class Claims:
         self, prefix: bytes, key: bytes, lease: int, who: HolderInfo, outcome: Outcome
     ) -> tuple[Claim, list[Claim], int]:
         """Return the caller's entry in the lock's queue after its put, the whole queue, and the queue's revision."""
-        if outcome.status == Status.LEASE_EXISTS:  # a retry continues the claim that an earlier request left
+        if outcome.status == Status.LEASE_EXISTS:
+            # This is a retry, which continues the claim that an earlier request left.
             await self._check_retry(key, lease)
             # The lease was not kept alive since the last request was interrupted.
             renewal = raise_for_status(await self._store.propose(commands.lease_keepalive([lease])))
@@ -221,7 +225,8 @@ class Claims:
     async def _check_retry(self, key: bytes, lease: int) -> None:
         """Raise Refused if the existing `lease` was created for something other than the lock key `key`."""
         record, _info = await self._unrestricted_store.get(key)
-        if record is not None:  # unlike a read of the lease, the get waits for no storage commit
+        # The key is checked first, because a read of the lease would wait for a storage commit.
+        if record is not None:
             return
         found, _info = await self._unrestricted_store.lease(lease)
         if found is None:
@@ -235,30 +240,37 @@ class Claims:
         self,
         name: str,
         claim: Claim,
-        claims: list[Claim],
+        queue: list[Claim],
         revision: int,
         waiter: Waiter,
         *,
-        until: float,
+        deadline: float,
         ttl_ms: int,
     ) -> None:
-        """Wait until `claim` holds the lock, renewing its lease meanwhile. `claims` is the queue at `revision`."""
+        """Wait until `claim` holds the lock, renewing its lease meanwhile. Raises Held at `deadline`.
+
+        `queue` has the lock's holders and waiters as of `revision`. A shared watch tells `waiter` which leave.
+        """
+        # This task ends only if the lease has expired, or may have.
         keepalive = asyncio.ensure_future(self._keep_alive(claim.lease, ttl_ms))
         try:
             while not keepalive.done():
-                since = self._changes.watch_from(revision)
-                if since > revision:  # the watch began after the queue was read, so read it again
-                    claims, revision = await self._read(
-                        prefix_of(self._kind, name), level="stale", min_revision=since
-                    )
+                watch_start = self._watcher.watch_from(revision)
+                if watch_start > revision:
+                    # The watch began after the queue was read, and may have missed a release. Read the queue again.
+                    prefix = prefix_of(self._kind, name)
+                    queue, revision = await self._read(prefix, level="stale", min_revision=watch_start)
                     continue
 
-                claims = waiter.remaining(claims)
-                ahead = _count_blockers(claims, claim)
-                if not ahead:
+                queue = waiter.remaining(queue)
+                blocker_count = _count_blockers(queue, claim)
+                if not blocker_count:
                     return
-                if not await self._wait_until(until, waiter.changes(revision, ahead), keepalive):
-                    raise _held_error(name, holding(waiter.remaining(claims) or claims))
+                enough_have_left = waiter.changes(after=revision, count=blocker_count)
+                is_in_time = await self._wait_until(deadline, enough_have_left, keepalive)
+                if not is_in_time:
+                    # The error must name a holder, so it uses the older queue if all claims have left meanwhile.
+                    raise _held_error(name, holding(waiter.remaining(queue) or queue))
 
             raise _claim_lost_error()
         finally:
@@ -330,7 +342,8 @@ class Claims:
             if prefix not in self._pending_reads:
                 self._pending_reads[prefix] = asyncio.ensure_future(read())
             claims, seen = await asyncio.shield(self._pending_reads[prefix])
-            if seen >= revision:  # otherwise the read began for an older revision
+            # A shared read that began for an older revision may be too old, and is then repeated.
+            if seen >= revision:
                 return claims, seen
 
     async def _keep_alive(self, lease: int, ttl_ms: int) -> None:
@@ -346,35 +359,39 @@ class Claims:
             missed += 1
             with contextlib.suppress(RequestError):
                 outcome = await self._store.propose(commands.lease_keepalive([lease]), timeout_s=every_s)
-                if not raise_for_status(outcome).payload[0]:  # the lease has expired
+                has_expired = not raise_for_status(outcome).payload[0]
+                if has_expired:
                     return
                 missed = 0
 
-    async def _remove(self, key: bytes, request: str, ttl_ms: int, put: asyncio.Future[Outcome]) -> None:
+    async def _remove_abandoned_claim(
+        self, key: bytes, request_id: str, ttl_ms: int, put: asyncio.Future[Outcome]
+    ) -> None:
         """Delete the lock key of a failed or cancelled acquire, even if its caller may no longer write it.
 
-        `put` is the write that creates the key. If its outcome is unknown, it may still be applied, so this method
-        keeps trying for `ttl_ms`. The key is not deleted if a later request has taken it over, perhaps on another
-        node.
+        `put` is the write that creates the key. The key is not deleted if a later request has taken it over, so that
+        its value no longer contains `request_id`. Errors are retried for `ttl_ms`, until the key expires anyway.
         """
         await asyncio.wait([put])
-        is_outcome_known = not isinstance(put.exception(), OutcomeUnknown)
+        may_still_be_applied = isinstance(put.exception(), OutcomeUnknown)
         clock = asyncio.get_running_loop().time
-        until = clock() + ttl_ms / 1_000
-        while clock() < until:
+        deadline = clock() + ttl_ms / 1_000
+        while clock() < deadline:
             with contextlib.suppress(RaftkvError):
                 record, _info = await self._unrestricted_store.get(key)
-                if record is not None and request.encode() in record.value:
-                    is_same = commands.compare(key, Target.MOD, Operator.EQUAL, record.mod_revision)
-                    outcome = await self._unrestricted_store.propose(
-                        commands.txn([is_same], [commands.op_delete(key)])
-                    )
-                    if raise_for_status(outcome).payload[0]:
+                if record is not None and request_id.encode() in record.value:
+                    if await self._delete_if_unchanged(key, record):
                         return
-                elif is_outcome_known:
+                elif not may_still_be_applied:
                     return
 
             await asyncio.sleep(RETRY_INTERVAL_S)
+
+    async def _delete_if_unchanged(self, key: bytes, record: Record) -> bool:
+        """Delete `key` if `record` is still its newest version, and return whether it was."""
+        is_unchanged = commands.compare(key, Target.MOD, Operator.EQUAL, record.mod_revision)
+        outcome = await self._unrestricted_store.propose(commands.txn([is_unchanged], [commands.op_delete(key)]))
+        return bool(raise_for_status(outcome).payload[0])
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(work)

@@ -52,7 +52,7 @@ class Waiter:
         self._changed_keys = {key: revision for key, revision in self._changed_keys.items() if revision > after}
         self._awaited = count
         self._wakeup = asyncio.get_running_loop().create_future()
-        self._check()
+        self._wake_if_due()
         return self._wakeup
 
     def notify(self, change: Change) -> None:
@@ -63,13 +63,13 @@ class Waiter:
             counts = change.previous is None or change.previous.create_revision <= self.token
         if counts:
             self._changed_keys[change.key] = change.revision
-            self._check()
+            self._wake_if_due()
 
     def wake(self) -> None:
         self._awaited = 0
-        self._check()
+        self._wake_if_due()
 
-    def _check(self) -> None:
+    def _wake_if_due(self) -> None:
         if self._wakeup is not None and not self._wakeup.done() and len(self._changed_keys) >= self._awaited:
             self._wakeup.set_result(None)
 
@@ -86,23 +86,23 @@ class ClaimWatcher:
         self._store = store
         self._start = start
         self._end = end
-        self._waiting: defaultdict[bytes, set[Waiter]] = defaultdict(set)
+        self._waiters_by_lock: defaultdict[bytes, set[Waiter]] = defaultdict(set)
         self._watching: asyncio.Task[None] | None = None
-        self._since = 0
+        self._watch_start_revision = 0
         """The revision after which the watch began, or resumed after a failure."""
 
     @contextlib.contextmanager
     def of(self, prefix: bytes, token: int = sys.maxsize) -> Iterator[Waiter]:
         """Register a waiter for the lock at `prefix`. This starts no watch."""
         waiter = Waiter(token)
-        self._waiting[prefix].add(waiter)
+        self._waiters_by_lock[prefix].add(waiter)
         try:
             yield waiter
         finally:
-            self._waiting[prefix].discard(waiter)
-            if not self._waiting[prefix]:
-                del self._waiting[prefix]
-            if not self._waiting and self._watching is not None:
+            self._waiters_by_lock[prefix].discard(waiter)
+            if not self._waiters_by_lock[prefix]:
+                del self._waiters_by_lock[prefix]
+            if not self._waiters_by_lock and self._watching is not None:
                 self._watching.cancel()
                 self._watching = None
 
@@ -112,23 +112,29 @@ class ClaimWatcher:
         Returns the revision after which waiters learn of all changes; a waiter whose read is older must repeat it.
         """
         if self._watching is None:
-            self._since = revision
+            self._watch_start_revision = revision
             self._watching = asyncio.ensure_future(self._watch(revision))
-        return self._since
+        return self._watch_start_revision
 
     async def _watch(self, after: int) -> None:
-        """Pass each change to the waiters of its lock. After a failure, watch anew and wake all waiters."""
+        """Watch all lock keys after revision `after`, and pass each change to the waiters of its lock."""
         while True:
             try:
                 async for page in self._store.watch(after, start=self._start, end=self._end):
                     for change in page.changes:
-                        for waiter in self._waiting.get(change.key.rpartition(b"/")[0] + b"/", ()):
+                        lock_prefix = change.key.rpartition(b"/")[0] + b"/"
+                        for waiter in self._waiters_by_lock.get(lock_prefix, ()):
                             waiter.notify(change)
-            except RaftkvError:  # the watch fell behind, the node is unreachable, or storage dropped the snapshot
-                after = self._since = await self._current_revision()
-                for waiters in self._waiting.values():
-                    for waiter in waiters:
-                        waiter.wake()
+            except RaftkvError:
+                # The watch fell behind, or the node or its storage was unavailable. Restart it from now.
+                after = self._watch_start_revision = await self._current_revision()
+                # Changes in between are lost, so every waiter must read its lock's queue again.
+                self._wake_all()
+
+    def _wake_all(self) -> None:
+        for waiters in self._waiters_by_lock.values():
+            for waiter in waiters:
+                waiter.wake()
 
     async def _current_revision(self) -> int:
         """Retry a read until it succeeds, and return its revision. Later reads see at least that revision."""

@@ -63,17 +63,18 @@ class RevisionSpans:
         self._by_range.pop(wanted, None)
 
     def take(self, revision: int) -> list[RevisionSpan]:
-        """Remove and return the revision intervals up to `revision`, splitting an interval that extends beyond it."""
+        """Remove and return the revision intervals (after, last] up to `revision`, splitting those that cross it."""
         taken: list[RevisionSpan] = []
-        by_range = self._by_range
+        spans_by_range = self._by_range
         self._by_range = {}
-        for wanted, known in by_range.items():
-            if known[-1].last <= revision:
-                taken += known
+        for key_range, sorted_spans in spans_by_range.items():
+            if sorted_spans[-1].last <= revision:
+                taken += sorted_spans
                 continue
-            for _wanted, after, last in known:
+            for _key_range, after, last in sorted_spans:
                 if after < revision:
-                    taken.append(RevisionSpan(wanted, after, min(last, revision)))
-                self.add(RevisionSpan(wanted, max(after, revision), last))
+                    taken.append(RevisionSpan(key_range, after, min(last, revision)))
+                # The part above `revision` is put back. `add` ignores it if it is empty.
+                self.add(RevisionSpan(key_range, max(after, revision), last))
 
         return taken

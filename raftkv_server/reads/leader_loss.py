@@ -72,8 +72,8 @@ class LeaderTimer:
         self._on_state = publish
         self._state = LeaderState.PRESENT
         self._is_starved = False
-        self._had_leader = False
-        self._timer: asyncio.TimerHandle | None = None
+        self._has_ever_had_leader = False
+        self._cut_off_timer: asyncio.TimerHandle | None = None
         """Set for as long as there is no leader."""
 
     def is_leaderless(self) -> bool:
@@ -93,20 +93,27 @@ class LeaderTimer:
         self._on_state(LeaderState.CUT_OFF if self._is_starved else state)
 
     def on_role(self, role: Role, leader: str | None) -> None:
-        """Update the leader state after a role change.
+        """Publish whether this node has a leader, after the consensus engine reports a new role or leader.
 
-        A starting or stopping node implies no election, so only the cut-off timeout applies to it.
+        The state goes from PRESENT to ELECTION when the leader is lost, and to CUT_OFF after `CUT_OFF_S` without one.
         """
         if leader is not None:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._had_leader = True
-            self._timer = None
+            if self._cut_off_timer is not None:
+                self._cut_off_timer.cancel()
+            self._cut_off_timer = None
+            self._has_ever_had_leader = True
             self._publish(LeaderState.PRESENT)
             return
 
-        is_first_start = not self._had_leader and role == "starting"
-        if self._timer is None and not is_first_start:
-            self._timer = asyncio.get_running_loop().call_later(CUT_OFF_S, self._publish, LeaderState.CUT_OFF)
-            if self._had_leader and role not in ("starting", "stopped"):
-                self._publish(LeaderState.ELECTION)
+        if self._cut_off_timer is not None:
+            # Restarting the timer would let each failed election round postpone CUT_OFF.
+            return
+        is_first_start = role == "starting" and not self._has_ever_had_leader
+        if is_first_start:
+            # A slow first start does not mean that the node is cut off.
+            return
+
+        self._cut_off_timer = asyncio.get_running_loop().call_later(CUT_OFF_S, self._publish, LeaderState.CUT_OFF)
+        is_engine_running = role not in ("starting", "stopped")
+        if self._has_ever_had_leader and is_engine_running:
+            self._publish(LeaderState.ELECTION)

@@ -45,13 +45,18 @@ class Pacer:
 
 
 def is_small(data: object, bytes_max: int | None = None) -> bool:
-    """Return whether rows, changes or other nested lists and tuples are few enough to encode on the event loop."""
+    """Return whether rows, changes or other nested lists and tuples are few enough to encode on the event loop.
+
+    Each element counts as `_ELEMENT_BYTES`, plus the length of its bytes.
+    """
     bytes_left = bytes_max or _SMALL_BYTES
     to_visit = [data]
-    for each in to_visit:  # the list grows as nested elements are found
+    # The loop also visits the nested elements that it appends to the list.
+    for each in to_visit:
         if isinstance(each, bytes):
             bytes_left -= len(each)
-        elif isinstance(each, Record):  # quicker than a visit to each field
+        elif isinstance(each, Record):
+            # A record is a tuple too, but this is quicker than visiting each field.
             bytes_left -= _ELEMENT_BYTES * len(each) + len(each.value)
         elif isinstance(each, (tuple, list)):
             bytes_left -= _ELEMENT_BYTES * len(each)

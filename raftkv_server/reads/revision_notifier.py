@@ -40,18 +40,18 @@ class RevisionNotifier:
         self.revision = revision
         self._on_watched = on_watched
         self.on_awaited = on_awaited
-        self._check = check
+        self._raise_if_unavailable = check
         self._callbacks: list[Callable[[int], None]] = []
         self._waiters: dict[asyncio.Future[None], int] = {}
-        self._eager: set[object] = set()
+        self._eager_listeners: set[object] = set()
         """The eager ones among the callbacks and waiters."""
         self.watched = False
-        self._lingering: asyncio.TimerHandle | None = None
+        self._unwatch_timer: asyncio.TimerHandle | None = None
 
     def announce(self, revision: int) -> None:
-        """Publish the revision now visible in storage.
+        """Publish the revision now visible in storage: call the subscribers, and wake the reads that wait for it.
 
-        Repeats are ignored; a lower revision means a replaced store.
+        The revision may be lower than the previous one, if the store was replaced.
         """
         if revision == self.revision:
             return
@@ -61,26 +61,28 @@ class RevisionNotifier:
 
         if not self._waiters:
             return
-        for waiter in [waiter for waiter, wanted in self._waiters.items() if wanted <= revision]:
+        satisfied = [waiter for waiter, awaited_revision in self._waiters.items() if awaited_revision <= revision]
+        for waiter in satisfied:
             del self._waiters[waiter]
-            self._eager.discard(waiter)
+            self._eager_listeners.discard(waiter)
             if not waiter.done():
                 waiter.set_result(None)
 
+        # If the last listener has left, the node may stop committing every change to storage at once.
         self._update_watched()
 
     def subscribe(self, callback: Callable[[int], None], *, eager: bool = True) -> Callable[[], None]:
         """Call `callback(revision)` for each new revision. Returns a function that ends the subscription."""
         self._callbacks.append(callback)
         if eager:
-            self._eager.add(callback)
+            self._eager_listeners.add(callback)
 
         self._update_watched()
 
         def stop() -> None:
             if callback in self._callbacks:
                 self._callbacks.remove(callback)
-                self._eager.discard(callback)
+                self._eager_listeners.discard(callback)
                 self._update_watched()
 
         return stop
@@ -95,51 +97,59 @@ class RevisionNotifier:
     async def reached(
         self, revision: int, limit: Callable[[asyncio.Future[None]], None] = lambda _wait: None, *, eager: bool = True
     ) -> None:
-        """Wait until `revision` is visible in storage. `limit` receives the future, and may fail it on a timeout."""
+        """Wait until `revision` is visible in storage. `limit` receives the future, and may fail it on a timeout.
+
+        While an `eager` waiter exists, the node commits every change to storage promptly.
+        """
         if self.revision >= revision:
             return
-        self._check()
+        self._raise_if_unavailable()
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         differs_from_last_waiter = revision != next(reversed(self._waiters.values()), None)
         self._waiters[waiter] = revision
         if eager:
-            self._eager.add(waiter)
+            self._eager_listeners.add(waiter)
 
         limit(waiter)
         self._update_watched()
         if differs_from_last_waiter:
+            # One notification is enough for consecutive waiters that want the same revision.
             self.on_awaited(revision)
 
         try:
             await waiter
         finally:
+            # A waiter is still registered only if it was cancelled or has timed out.
             if self._waiters.pop(waiter, None) is not None:
-                self._eager.discard(waiter)
+                self._eager_listeners.discard(waiter)
                 self._update_watched()
 
     def fail(self, error: Exception) -> None:
         """Fail all waiters with `error`."""
         waiters = self._waiters
         self._waiters = {}
-        self._eager.difference_update(waiters)
+        self._eager_listeners.difference_update(waiters)
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_exception(error)
         self._update_watched()
 
     def _update_watched(self) -> None:
-        """Set `watched` while there is an eager listener, and clear it `LINGER_S` after the last one has left."""
-        if self._eager:
-            if self._lingering is not None:
-                self._lingering.cancel()
-                self._lingering = None
+        """Set `watched` while any listener wants prompt storage commits, and clear it `LINGER_S` after the last.
+
+        The delay keeps the flag from flapping for a client that waits for one revision after another.
+        """
+        if self._eager_listeners:
+            if self._unwatch_timer is not None:
+                self._unwatch_timer.cancel()
+                self._unwatch_timer = None
             if not self.watched:
                 self.watched = True
                 self._on_watched(True)
-        elif self.watched and self._lingering is None:
-            self._lingering = asyncio.get_running_loop().call_later(LINGER_S, self._unwatch)
+        elif self.watched and self._unwatch_timer is None:
+            self._unwatch_timer = asyncio.get_running_loop().call_later(LINGER_S, self._unwatch)
 
     def _unwatch(self) -> None:
-        self._lingering = None
+        self._unwatch_timer = None
         self.watched = False
         self._on_watched(False)

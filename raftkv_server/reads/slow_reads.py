@@ -45,11 +45,11 @@ class SlowReads:
         """
         self._loop = asyncio.get_running_loop()
         self._hold = hold
-        self._pages = thread_pool(PAGE_THREADS, "raftkv-read")
-        self._ranges = thread_pool(RANGE_THREADS, "raftkv-range")
+        self._page_pool = thread_pool(PAGE_THREADS, "raftkv-read")
+        self._range_pool = thread_pool(RANGE_THREADS, "raftkv-range")
         self._range_reads = 0
         """Reads that run in the thread for ranges, or wait for it."""
-        self._in_flight: dict[asyncio.Task[Any], _Work] = {}
+        self._in_flight: dict[asyncio.Task[Any], _ReadProgress] = {}
 
     async def run(
         self,
@@ -59,21 +59,22 @@ class SlowReads:
         deadline: float | None = None,
         whole_range: bool = False,
     ) -> tuple[ResultT, State]:
-        """Run `function` in a thread, on a read transaction that has reached `index`.
+        """Run `function` in a thread, on a transaction that has reached log `index`; return its result and state.
 
-        Returns the result of `function`, and the store state that the transaction saw.
-
-        `deadline` is in event loop time. Raises the errors of `function`, Overloaded if the read timed out before it
-        began, and Unavailable if it timed out while running.
+        A `whole_range` read may take very long, so it uses a separate pool. `deadline` is in event loop time. Raises
+        Overloaded if the read timed out before it began, and Unavailable if it timed out while running.
         """
-        work = _Work()
-        in_threads = partial(self._work, work, function, index)
-        task = self._loop.create_task(self._whole_range(work, in_threads) if whole_range else in_threads(self._pages))
+        work = _ReadProgress()
+        run_in_pool = partial(self._run_in_pool, work, function, index)
+        read = self._run_range_read(work, run_in_pool) if whole_range else run_in_pool(self._page_pool)
+        task = self._loop.create_task(read)
         self._in_flight[task] = work
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
+        timeout_s = None if deadline is None else max(0.0, deadline - self._loop.time())
         try:
-            await asyncio.wait({task}, timeout=None if deadline is None else max(0.0, deadline - self._loop.time()))
+            await asyncio.wait({task}, timeout=timeout_s)
         finally:
+            # A thread cannot be cancelled. It checks this flag, and stops by itself.
             work.is_wanted = False
 
         if task.done():
@@ -89,33 +90,38 @@ class SlowReads:
         for work in self._in_flight.values():
             work.is_wanted = False
         await asyncio.gather(*self._in_flight, return_exceptions=True)
-        for threads in (self._pages, self._ranges):
+        for threads in (self._page_pool, self._range_pool):
             await self._loop.run_in_executor(None, threads.shutdown)
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         del self._in_flight[task]
         if not task.cancelled():
-            task.exception()  # marks the exception as retrieved, in case the caller is gone
+            # This marks the exception as retrieved, in case the caller is gone.
+            task.exception()
 
-    async def _whole_range(
-        self, work: _Work, in_threads: Callable[[ThreadPoolExecutor], Awaitable[ResultT]]
+    async def _run_range_read(
+        self, work: _ReadProgress, run_in_pool: Callable[[ThreadPoolExecutor], Awaitable[ResultT]]
     ) -> ResultT:
         """Run a read in the range thread. While that is busy, first try whether it ends quickly in a page thread."""
         if self._range_reads >= RANGE_THREADS:
             work.rows_left = TRIAL_ROWS_MAX
             with suppress(_TooLong):
-                return await in_threads(self._pages)
+                return await run_in_pool(self._page_pool)
             work.rows_left = inf
             work.has_begun = False
 
         self._range_reads += 1
         try:
-            return await in_threads(self._ranges)
+            return await run_in_pool(self._range_pool)
         finally:
             self._range_reads -= 1
 
-    async def _work(
-        self, work: _Work, function: Callable[[ReadTransaction], ResultT], index: int, threads: ThreadPoolExecutor
+    async def _run_in_pool(
+        self,
+        work: _ReadProgress,
+        function: Callable[[ReadTransaction], ResultT],
+        index: int,
+        threads: ThreadPoolExecutor,
     ) -> tuple[ResultT, State]:
         """Run `function` on a new read transaction in one of `threads`; return its result and the state read.
 
@@ -139,7 +145,7 @@ class _TooLong(Exception):
     """Aborts a full-range read in the paging thread pool after `TRIAL_ROWS_MAX` rows."""
 
 
-class _Work:
+class _ReadProgress:
     """The cancellation flag, start flag and row budget of one long read, shared by event loop and thread."""
 
     __slots__ = ("has_begun", "is_wanted", "rows_left")
@@ -162,7 +168,7 @@ class _Work:
 class _CancellableTransaction(ReadTransaction):
     """A read transaction that raises once the read has been cancelled or has timed out."""
 
-    def __init__(self, txn: ReadTransaction, work: _Work) -> None:
+    def __init__(self, txn: ReadTransaction, work: _ReadProgress) -> None:
         self._txn = txn
         self._work = work
 

@@ -24,9 +24,9 @@ class Audience(IntEnum):
     NODES = 4
 
 
-class _Shown(NamedTuple):
-    to: Audience
-    reduce: Callable[[Any, Audience], Any] | None = None
+class _Visibility(NamedTuple):
+    min_audience: Audience
+    redact: Callable[[Any, Audience], Any] | None = None
     """Returns the redacted value for less privileged callers. If None, the field is omitted."""
 
 
@@ -34,7 +34,7 @@ def _emptied(value: Any, _audience: Audience) -> Any:
     return type(value)()
 
 
-def _reduce_findings(findings: Sequence[Mapping[str, Any]], audience: Audience) -> list[Mapping[str, Any]]:
+def _redact_findings(findings: Sequence[Mapping[str, Any]], audience: Audience) -> list[Mapping[str, Any]]:
     """Redact findings for non-admins.
 
     Those other than alarms may name files and keys, so monitors get only their check and severity, and users get
@@ -51,9 +51,9 @@ def _reduce_findings(findings: Sequence[Mapping[str, Any]], audience: Audience) 
     ]
 
 
-_USERS: Final = _Shown(Audience.USERS)
-_MONITORS: Final = _Shown(Audience.MONITORS, _emptied)
-_ADMINS: Final = _Shown(Audience.ADMINS, _emptied)
+_USERS: Final = _Visibility(Audience.USERS)
+_MONITORS: Final = _Visibility(Audience.MONITORS, _emptied)
+_ADMINS: Final = _Visibility(Audience.ADMINS, _emptied)
 _Object = Mapping[str, Any]
 
 
@@ -95,7 +95,7 @@ class NodeFacts(TypedDict):
     compacted_revision: Annotated[int, _USERS]
     history: Annotated[Mapping[str, int | None], _USERS]
     format: Annotated[int, _USERS]
-    new_cluster_format: Annotated[int, _Shown(Audience.NODES)]
+    new_cluster_format: Annotated[int, _Visibility(Audience.NODES)]
     """The format that a new store gets without `finish-upgrade`; 0 unless this process has bootstrapped it."""
     format_max: Annotated[int, _USERS]
     sizes: Annotated[_Object, _USERS]
@@ -118,7 +118,7 @@ class NodeFacts(TypedDict):
     impairment: Annotated[_Object | None, _USERS]
     sealed: Annotated[_Object | None, _USERS]
     move: Annotated[_Object | None, _USERS]
-    findings: Annotated[list[_Object], _Shown(Audience.ADMINS, _reduce_findings)]
+    findings: Annotated[list[_Object], _Visibility(Audience.ADMINS, _redact_findings)]
     alarms: Annotated[list[str], _USERS]
     warnings: Annotated[list[str], _ADMINS]
     """Admins only: like `exposed_listeners`, warnings name ports that require no token."""
@@ -149,10 +149,10 @@ class StoreStatus(NodeFacts):
 class ClusterStatus(TypedDict, total=False):
     """Extra fields that a member's status has in a cluster-wide status query."""
 
-    usage: Annotated[Any, _Shown(Audience.NODES)]
+    usage: Annotated[Any, _Visibility(Audience.NODES)]
     """Usage counters, which `raftkv top` filters for each caller."""
-    shared_options: Annotated[Mapping[str, Mapping[str, str]], _Shown(Audience.ADMINS)]
-    time_s: Annotated[float, _Shown(Audience.NODES)]
+    shared_options: Annotated[Mapping[str, Mapping[str, str]], _Visibility(Audience.ADMINS)]
+    time_s: Annotated[float, _Visibility(Audience.NODES)]
     """The member's wall-clock time."""
     survey_start_s: Annotated[Sequence[float], _USERS]
     """Bounds of that clock at one instant for all members; see `ask_members`."""
@@ -160,8 +160,8 @@ class ClusterStatus(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class _Field:
-    shown: _Shown
-    inner: Mapping[str, _Field] | None
+    visibility: _Visibility
+    nested_fields: Mapping[str, _Field] | None
     """The fields of its value, if they have audiences of their own."""
 
 
@@ -170,22 +170,25 @@ def _fields_of(kind: type) -> dict[str, _Field]:
     for name, hint in get_type_hints(kind, include_extras=True).items():
         if not hasattr(hint, "__metadata__"):
             raise TypeError(f"status field {name!r} needs a visibility annotation: Annotated[TYPE, VISIBILITY]")
-        (shown,) = hint.__metadata__
-        fields[name] = _Field(shown, _fields_of(hint.__origin__) if is_typeddict(hint.__origin__) else None)
+        (visibility,) = hint.__metadata__
+        fields[name] = _Field(visibility, _fields_of(hint.__origin__) if is_typeddict(hint.__origin__) else None)
     return fields
 
 
 _FIELDS: Final = _fields_of(StoreStatus) | _fields_of(ClusterStatus)
-_UNKNOWN: Final = _Field(_Shown(Audience.ADMINS), None)
+_UNKNOWN: Final = _Field(_Visibility(Audience.ADMINS), None)
 
 
 def visible_to(audience: Audience, status: _Object, fields: Mapping[str, _Field] = _FIELDS) -> dict[str, Any]:
-    """Return a member's status with only the fields that the audience may see. Accepts the status of any release."""
+    """Return a member's status as `audience` may see it, with other fields redacted or left out.
+
+    Each audience also sees the fields of the lower ones. Unknown fields, from other releases, are for admins only.
+    """
     visible = {}
     for name, value in status.items():
         field = fields.get(name, _UNKNOWN)
-        if audience >= field.shown.to:
-            visible[name] = value if field.inner is None else visible_to(audience, value, field.inner)
-        elif field.shown.reduce is not None:
-            visible[name] = field.shown.reduce(value, audience)
+        if audience >= field.visibility.min_audience:
+            visible[name] = value if field.nested_fields is None else visible_to(audience, value, field.nested_fields)
+        elif field.visibility.redact is not None:
+            visible[name] = field.visibility.redact(value, audience)
     return visible

@@ -75,23 +75,30 @@ class ReadingStore:
         max_lag_s: float | None = None,
         timeout_s: float | None = None,
     ) -> tuple[Record | None, ReadInfo]:
-        """Read one key. A plain read of the newest record takes a fast path; all others go through `run`."""
+        """Read one key at the consistency `level`, from the newest data or at `revision`.
+
+        The read sees at least `min_revision`, and a stale read is at most `max_lag_s` behind. Simple reads of the
+        newest record take one of two fast paths. All others take the general path at the end.
+        """
         check_key(key)
         if revision is None and max_lag_s is None:
-            newest = partial(reads.get, key=key)
+            read_newest = partial(reads.get, key=key)
             if level == "stale":
                 await self._reading.check_data()
-                record, state = self._reading.now(newest)
-                seen = self._reading.stale_revision(key, state)
-                if seen >= (min_revision or 1):
-                    return record, ReadInfo(level, seen, state.index)
+                record, state = self._reading.now(read_newest)
+                # This is 0 if storage may be too old even for a stale read. The general path then waits.
+                valid_at_revision = self._reading.stale_revision(key, state)
+                if valid_at_revision >= (min_revision or 1):
+                    return record, ReadInfo(level, valid_at_revision, state.index)
             elif min_revision is None:
                 began = self._failures.now()
-                try:  # as in `_counted`, but without the cost of a call
-                    record, state = self._reading.at_once(newest, level) or await self._reading.after_barrier(
-                        newest, level, self._resolve_timeout(timeout_s), (key,)
+                try:
+                    # Read at once if storage is known to be current. Otherwise wait for a Raft read index.
+                    record, state = self._reading.at_once(read_newest, level) or await self._reading.after_barrier(
+                        read_newest, level, self._resolve_timeout(timeout_s), (key,)
                     )
                 except BaseException as error:
+                    # The node's health check counts consecutive failures of linearizable reads. A success resets it.
                     if level == "linearizable":
                         self._failures.add_error(error, self._failures.now() - began, timeout_s)
                     raise
@@ -107,6 +114,7 @@ class ReadingStore:
             min_revision=min_revision,
             max_lag_s=max_lag_s,
             timeout_s=self._resolve_timeout(timeout_s),
+            # Reading an old revision may take long, so it runs in a thread.
             slow=revision is not None,
             places=[key] if revision is None else (),
         )
@@ -279,7 +287,8 @@ class ReadingStore:
         try:
             result = await read
         except BaseException as error:
-            if not (min_revision and isinstance(error, asyncio.CancelledError)):  # that revision may not exist yet
+            # A caller that gave up on `min_revision` shows no failure, because that revision may not exist yet.
+            if not (min_revision and isinstance(error, asyncio.CancelledError)):
                 self._failures.add_error(error, self._failures.now() - began, timeout_s)
             raise
 
@@ -302,21 +311,24 @@ class ReadingStore:
         from_compacted: bool = False,
         is_early: bool = False,
     ) -> ChangesPage:
-        """Return a page of changes after `after`. With `is_early`, do not wait for the read floor."""
+        """Return a page of the changes after revision `after`: on the event loop if they are few, else in a thread.
+
+        First waits until storage has all changes that the node has already sent to watches, unless `is_early` is set.
+        """
         _check_bounds(start, end)
         if limit < 1:
             raise InvalidRequest(f"the limit must be at least 1, not {limit}", code="bad_limit")
         if not is_early:
             await self._reading.reach_floor(after, self._timeout_s)
 
-        def page(txn: ReadTransaction) -> ChangesPage:
+        def read_changes(txn: ReadTransaction) -> ChangesPage:
             return reads.changes(txn, after, start, end, limit, from_compacted=from_compacted)
 
-        def page_if_quick(txn: ReadTransaction) -> ChangesPage | None:
-            return page(txn) if reads.has_few_changes(txn, after, QUICK_ROWS) else None
+        def read_changes_if_few(txn: ReadTransaction) -> ChangesPage | None:
+            return read_changes(txn) if reads.has_few_changes(txn, after, QUICK_ROWS) else None
 
-        quick, _state = self._reading.now(page_if_quick)
-        return quick if quick is not None else await self._reading.in_thread(page)
+        page, _state = self._reading.now(read_changes_if_few)
+        return page if page is not None else await self._reading.in_thread(read_changes)
 
     def watch(
         self,
@@ -345,7 +357,8 @@ class ReadingStore:
                 "for the first time, or has lost its disk or its store; use another node",
                 code="no_data",
             )
-        await store.raise_floor(status["revision"])  # storage may not show it yet
+        # Storage may not have this revision yet, so stale reads must wait for it.
+        await store.raise_floor(status["revision"])
 
     def _has_cluster_data(self) -> bool:
         """Return whether this node has caught up enough with the cluster's data to serve stale reads.

@@ -43,6 +43,12 @@ MATCHES_MAX: Final = 2_000_000
 WAKE_COST: Final = 20
 """The work of waking a watch that then sends a page, in the units of `Pacer`."""
 
+SPAN_COST: Final = 3
+"""The work of checking whether any watch needs a span."""
+
+LOOKUP_COST: Final = 2
+"""The work of looking up the watched ranges of a key, plus one unit for each range found."""
+
 EARLY_WATCHES_MAX: Final = 16
 """Maximum watches per range for fast-path delivery.
 
@@ -74,13 +80,13 @@ class ReadChanges(Protocol):
 class _Subscription:
     """A key range subscribed at the node, and the local watches on it."""
 
-    __slots__ = ("is_confirmed", "last", "lingering", "watches")
+    __slots__ = ("is_confirmed", "lingering", "unchanged_since", "watches")
 
     def __init__(self) -> None:
         self.watches: dict[WatchPosition, None] = {}
         self.is_confirmed = False
         """Whether the node has confirmed the subscription on the current connection."""
-        self.last: int | None = None
+        self.unchanged_since: int | None = None
         """The range has no change between this revision and the last revision that the feed has delivered.
 
         None until the node first confirms the subscription.
@@ -114,32 +120,32 @@ class Feed:
         """
         self._subscribe = subscribe
         self._hurry = hurry
-        self._check = check
+        self._raise_if_unreachable = check
         self._subscriptions: dict[KeyRange, _Subscription] = {}
         self._ranges = Ranges()
         """Finds the subscribed ranges that contain a key."""
-        self._begin: list[KeyRange] = []
-        self._end: list[KeyRange] = []
+        self._to_subscribe: list[KeyRange] = []
+        self._to_unsubscribe: list[KeyRange] = []
         self._progress_requests: list[asyncio.Future[int]] = []
         """Calls of `progress` that have not been sent to the node yet."""
         self._unconfirmed: deque[tuple[list[KeyRange], list[asyncio.Future[int]]]] = deque()
         """Calls of `subscribe` without a confirmation, in order."""
 
-        self._connections = 0
+        self._connection_number = 0
         self._connected_at = 0.0
         self._is_closed = False
-        self._reported = 0
+        self._reported_revision = 0
         """The node has reported all watched changes up to this revision."""
         self._delivered = RevisionNotifier(check=check)
         """The feed has delivered all changes up to its revision."""
-        self._ahead = 0
+        self._early_revision = 0
         """The revision of the newest page received ahead of its storage commit."""
-        self._recent: deque[tuple[KeyRange, int, ChangesPage]] = deque(maxlen=RECENT_PAGES)
+        self._early_pages: deque[tuple[KeyRange, int, ChangesPage]] = deque(maxlen=RECENT_PAGES)
         """The arguments of the newest calls of `applied`."""
-        self._due = RevisionSpans()
-        self._reading: asyncio.Task[None] | None = None
+        self._undelivered = RevisionSpans()
+        self._delivery_task: asyncio.Task[None] | None = None
         self._delivered_bytes = 0
-        self._untaken: dict[WatchPosition, None] = {}
+        self._watches_with_pages: dict[WatchPosition, None] = {}
         """Watches with undelivered pages, roughly ordered by the age of their first page."""
 
     # ---------------------------------------------------------------- watches
@@ -147,77 +153,91 @@ class Feed:
     async def follow(
         self, after: int, start: bytes, end: bytes | None, *, is_patient: bool, heartbeat_s: float
     ) -> AsyncIterator[ChangesPage]:
-        """Run a watch: yield pages of the range's changes after revision `after`, indefinitely.
+        """Run a watch: yield pages of the changes to the keys in [start, end) after revision `after`, indefinitely.
 
-        Pages come from storage until the watch has caught up, and then from the queue that the feed fills. After
-        `heartbeat_s` without a change, an empty page reports the progress.
+        Pages come from storage until the watch has caught up (`is_live`), and then from its queue, which the feed
+        fills. After `heartbeat_s` without a change, an empty page reports progress. If the node restarts, a watch
+        waits if it `is_patient`, and otherwise raises Unavailable.
         """
-        watch = self._join(after, (start, end), is_patient=is_patient)
-        connections = self._connections
+        key_range = (start, end)
+        watch = self._add_watch(after, key_range, is_patient=is_patient)
+        connection_at_start = self._connection_number
+        yielded_revision = after
         try:
             while True:
-                since = watch.since
+                # `since` is the revision after which the feed fills the queue. It may change during a read.
+                since_before_read = watch.since
                 if not watch.is_live:
-                    page = await self._catch_up(watch, (start, end), connections, heartbeat_s)
+                    page = await self._catch_up(watch, key_range, connection_at_start, heartbeat_s)
                     if page is None:
+                        # The node is restarting, so send only a heartbeat.
                         yield ChangesPage([], watch.after)
                         continue
                 elif watch.pages:
-                    page = self._take(watch)
+                    page = self._pop_page(watch)
                 else:
-                    page = _NOTHING
+                    page = _NO_PAGE
 
+                has_queued_pages = watch.is_live and bool(watch.pages)
                 if page.revision > watch.after:
-                    after = watch.after = page.revision
-                    ready = [page]
-                    del page  # the caller can then free the page while its slow client still reads
-                    yield ready.pop()
-                elif watch.since == since and not (watch.is_live and watch.pages):  # nothing to read or take: wait
+                    yielded_revision = watch.after = page.revision
+                    # Keep no reference to the page while suspended, so that the caller can free it.
+                    holder = [page]
+                    del page
+                    yield holder.pop()
+                elif watch.since == since_before_read and not has_queued_pages:
                     if not is_patient:
-                        self._check()
-                    if not await watch.woken(heartbeat_s):
-                        after = watch.after = self.quiet_until(watch.after, start=start, end=end)
-                        yield ChangesPage([], after)
+                        self._raise_if_unreachable()
+                    was_woken = await watch.woken(heartbeat_s)
+                    if not was_woken:
+                        yielded_revision = watch.after = self.quiet_until(watch.after, start=start, end=end)
+                        yield ChangesPage([], yielded_revision)
         except Compacted:
-            if watch.after > after:  # report the revision up to which nothing was missed
+            if watch.after > yielded_revision:
+                # Before failing, tell the caller up to which revision it has missed nothing.
                 yield ChangesPage([], watch.after)
             raise
         finally:
-            self._leave(watch, (start, end))
+            self._remove_watch(watch, key_range)
 
     async def _catch_up(
-        self, watch: WatchPosition, wanted: KeyRange, connections: int, wait_s: float
+        self, watch: WatchPosition, key_range: KeyRange, connection_at_start: int, wait_s: float
     ) -> ChangesPage | None:
         """Read the watch's next page from storage.
 
-        With `is_patient`, retry while the node restarts, and return None after `wait_s`. `connections` is the feed's
-        connection count when the watch started.
+        A watch that `is_patient` retries with backoff while the node restarts, and gets None after `wait_s`.
         """
         now = asyncio.get_running_loop().time
-        until = now() + wait_s
-        pause_s = RETRY_INTERVAL_S
+        deadline = now() + wait_s
+        backoff_s = RETRY_INTERVAL_S
+        start, end = key_range
         while True:
             try:
-                return await self.changes(watch.after, start=wanted[0], end=wanted[1], limit=PAGE_CHANGES)
+                return await self.changes(watch.after, start=start, end=end, limit=PAGE_CHANGES)
             except (Unavailable, Overloaded) as error:
-                # Clients know a stopping node's error by the general code, so only its text tells it apart.
-                is_down = error.code == "node_away" or str(error) == str(node_stopping())
-                is_starting = connections != self._connections and now() < self._connected_at + STARTING_S
-                may_retry = watch.is_patient and (is_down or is_starting)
+                may_retry = watch.is_patient and self._is_node_restarting(error, connection_at_start)
                 if self._is_closed or not may_retry:
                     raise
 
-            await asyncio.sleep(min(pause_s, until - now()))
-            pause_s = min(2 * pause_s, RETRY_INTERVAL_S_MAX)
-            if now() >= until:
+            await asyncio.sleep(min(backoff_s, deadline - now()))
+            backoff_s = min(2 * backoff_s, RETRY_INTERVAL_S_MAX)
+            if now() >= deadline:
                 return None
+
+    def _is_node_restarting(self, error: Unavailable | Overloaded, connection_at_start: int) -> bool:
+        """Return whether a read failed because the node is stopping, is down, or has only just restarted."""
+        # The error of a stopping node has no code of its own, so only its text identifies it.
+        is_down = error.code == "node_away" or str(error) == str(node_stopping())
+        has_reconnected = connection_at_start != self._connection_number
+        is_starting = has_reconnected and asyncio.get_running_loop().time() < self._connected_at + STARTING_S
+        return is_down or is_starting
 
     async def progress(self) -> int:
         """Return the node's latest applied revision, once all changes up to it are queued for this process's watches.
 
         Implements `Store.progress`.
         """
-        self._check()
+        self._raise_if_unreachable()
         request: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._send_soon()
         self._progress_requests.append(request)
@@ -231,48 +251,52 @@ class Feed:
         Implements `Store.quiet_until`.
         """
         subscription = self._subscriptions.get((start, end))
-        if subscription is None or subscription.last is None or subscription.last > after:
+        if subscription is None or subscription.unchanged_since is None or subscription.unchanged_since > after:
             return after
         return max(after, self._delivered.revision)
 
-    def _join(self, after: int, wanted: KeyRange, *, is_patient: bool) -> WatchPosition:
+    def _add_watch(self, after: int, wanted: KeyRange, *, is_patient: bool) -> WatchPosition:
         """Add a watch to the subscription of its range, and subscribe to the range if it is new."""
         subscription = self._subscriptions.get(wanted)
         if subscription is None:
             subscription = self._subscriptions[wanted] = _Subscription()
             self._ranges.add(wanted)
             self._send_soon()
-            self._begin.append(wanted)
+            self._to_subscribe.append(wanted)
         elif subscription.lingering is not None:
             subscription.lingering.cancel()
             subscription.lingering = None
 
-        watch = WatchPosition(after, self._reported if subscription.is_confirmed else None, is_patient=is_patient)
+        watch = WatchPosition(
+            after, self._reported_revision if subscription.is_confirmed else None, is_patient=is_patient
+        )
         subscription.watches[watch] = None
-        self._queue_recent(watch, wanted)
+        self._queue_early_changes(watch, wanted)
         self._hurry_for(watch)
         return watch
 
-    def _queue_recent(self, watch: WatchPosition, wanted: KeyRange) -> None:
-        """Queue, as one page, the recent changes in the range `wanted` that `watch` lacks, up to the first gap.
+    def _queue_early_changes(self, watch: WatchPosition, key_range: KeyRange) -> None:
+        """Queue, as one page, the uncommitted changes in `key_range` that `watch` lacks, up to the first gap.
 
-        These changes came over the fast path: the node sent them before committing them to storage. Without this
-        step, a watch of a busy range that once fell back to reading storage would never return to the fast path.
+        The node sends such changes ahead of their storage commit, and the feed keeps the newest. Without them, a
+        watch of a busy range that once fell back to reading storage would always stay behind.
         """
-        reached = max(watch.after, watch.queued)
-        if reached >= self._ahead or not watch.is_live:
+        complete_until = max(watch.after, watch.queued)
+        if complete_until >= self._early_revision or not watch.is_live:
+            # Either the watch has all those changes, or it is still catching up from storage.
             return
         changes: list[Change] = []
-        for its_range, after, page in self._recent:
-            if its_range == wanted and after <= reached < page.revision and len(changes) < PAGE_CHANGES:
-                changes += [change for change in page.changes if change.revision > reached]
-                reached = page.revision
+        for page_range, page_after, page in self._early_pages:
+            continues_without_gap = page_range == key_range and page_after <= complete_until < page.revision
+            if continues_without_gap and len(changes) < PAGE_CHANGES:
+                changes += [change for change in page.changes if change.revision > complete_until]
+                complete_until = page.revision
         if changes:
-            self._queue(watch, ChangesPage(changes, reached))
+            self._queue(watch, ChangesPage(changes, complete_until))
 
-    def _leave(self, watch: WatchPosition, wanted: KeyRange) -> None:
+    def _remove_watch(self, watch: WatchPosition, wanted: KeyRange) -> None:
         watch.close()
-        self._untaken.pop(watch, None)
+        self._watches_with_pages.pop(watch, None)
         watches = self._subscriptions[wanted].watches
         del watches[watch]
         if not watches:
@@ -286,16 +310,17 @@ class Feed:
             del self._subscriptions[wanted]
             self._ranges.remove(wanted)
             self._send_soon()
-            self._end.append(wanted)
-        else:  # otherwise a confirmation of this subscription could be taken for one of the next
+            self._to_unsubscribe.append(wanted)
+        else:
+            # The pending confirmation could be mistaken for that of the range's next subscription, so wait for it.
             self._forget_later(wanted)
 
-    def _take(self, watch: WatchPosition) -> ChangesPage:
+    def _pop_page(self, watch: WatchPosition) -> ChangesPage:
         """Remove and return the watch's next queued page, without the changes that its client already has."""
         _delivered_bytes, page = watch.pages.popleft()
-        del self._untaken[watch]
+        del self._watches_with_pages[watch]
         if watch.pages:
-            self._untaken[watch] = None
+            self._watches_with_pages[watch] = None
         if page.changes[0].revision > watch.after:
             return page
         return ChangesPage([change for change in page.changes if change.revision > watch.after], page.revision)
@@ -304,21 +329,21 @@ class Feed:
         subscription = self._subscriptions.get(wanted)
         return [] if subscription is None else [*subscription.watches]
 
-    def _all(self) -> list[WatchPosition]:
+    def _all_watches(self) -> list[WatchPosition]:
         return [watch for subscription in self._subscriptions.values() for watch in subscription.watches]
 
     # ---------------------------------------------------------------- the node
 
     def _send_soon(self) -> None:
         """Batch subscription changes and progress requests, and send them at the end of this event loop iteration."""
-        if not self._begin and not self._end and not self._progress_requests:
+        if not self._to_subscribe and not self._to_unsubscribe and not self._progress_requests:
             asyncio.get_running_loop().call_soon(self._send_subscriptions)
 
     def _send_subscriptions(self) -> None:
-        begin = self._begin
-        self._begin = []
-        end = self._end
-        self._end = []
+        begin = self._to_subscribe
+        self._to_subscribe = []
+        end = self._to_unsubscribe
+        self._to_unsubscribe = []
         progress_requests = self._progress_requests
         self._progress_requests = []
         self._unconfirmed.append((begin, progress_requests))
@@ -327,9 +352,9 @@ class Feed:
     def connected(self) -> None:
         """Resubscribe all ranges after connecting to the node."""
         self._unconfirmed.clear()
-        self._begin.clear()
-        self._end.clear()
-        self._connections += 1
+        self._to_subscribe.clear()
+        self._to_unsubscribe.clear()
+        self._connection_number += 1
         self._connected_at = asyncio.get_running_loop().time()
         for subscription in self._subscriptions.values():
             subscription.is_confirmed = False
@@ -342,46 +367,57 @@ class Feed:
         return bool(self._unconfirmed)
 
     def watching(self, revision: int, applied: int) -> None:
-        """Handle the node's confirmation of the oldest unconfirmed subscription. Implements `Watcher.watching`."""
-        ranges, progress_requests = self._unconfirmed.popleft()
-        unreported = []
-        for wanted in ranges:
-            subscription = self._subscriptions[wanted]
+        """Handle the node's confirmation of the oldest pending request to subscribe. Implements `Watcher.watching`.
+
+        The node will report all changes to those key ranges after `revision`. `applied`, its newest revision, is the
+        answer to the progress requests that were sent along.
+        """
+        key_ranges, progress_requests = self._unconfirmed.popleft()
+        possibly_missed = []
+        for key_range in key_ranges:
+            subscription = self._subscriptions[key_range]
             subscription.is_confirmed = True
-            if subscription.last is None:
-                subscription.last = revision
-            else:  # it was subscribed on an earlier connection
-                unreported.append(RevisionSpan(wanted, self._reported, revision))
+            if subscription.unchanged_since is None:
+                subscription.unchanged_since = revision
+            else:
+                # This is a resubscription after a reconnect, and the range may have changed in between.
+                possibly_missed.append(RevisionSpan(key_range, self._reported_revision, revision))
             for watch in subscription.watches:
                 if watch.since is None:
+                    # The watch now knows how far it must read storage, before the feed takes over.
                     watch.since = revision
                     watch.wake()
 
-        self.changed(revision, unreported)
+        self.changed(revision, possibly_missed)
         for request in progress_requests:
             if not request.done():
                 request.set_result(applied)
 
     def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
-        """Note which watched ranges have changed up to `revision`, and start reading those changes."""
-        self._reported = revision
-        if revision >= self._ahead:
-            self._recent.clear()
+        """Handle the node's report that storage has reached `revision`, and start delivering the watched changes.
+
+        `spans` says which watched key ranges have changed at which revisions.
+        """
+        self._reported_revision = revision
+        if revision >= self._early_revision:
+            # Storage now has all the pages that were sent ahead of their commit.
+            self._early_pages.clear()
 
         for span in spans:
-            self._due.add(span)
-        if self._reading is not None:
+            self._undelivered.add(span)
+        if self._delivery_task is not None:
+            # The running task will pick up the new spans.
             return
 
-        if self._due:  # also changes that could not be read while the node was down
-            self._reading = asyncio.get_running_loop().create_task(self._read())
+        if self._undelivered:
+            self._delivery_task = asyncio.get_running_loop().create_task(self._deliver_all())
         else:
             self._delivered.announce(revision)
 
     def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
         """Queue a page sent ahead of its storage commit, for the watches that can take it without a gap."""
-        self._ahead = page.revision
-        self._recent.append((wanted, after, page))
+        self._early_revision = page.revision
+        self._early_pages.append((wanted, after, page))
         watches = self._watches_of(wanted)
         if len(watches) > EARLY_WATCHES_MAX:
             self._hurry()
@@ -393,7 +429,7 @@ class Feed:
             if watch.is_live and (follows_on or not watch.needs(after)):
                 self._queue(watch, page)
             else:
-                self._queue_recent(watch, wanted)
+                self._queue_early_changes(watch, wanted)
                 self._hurry_for(watch)
 
         self._drop_slow_watches()
@@ -403,7 +439,7 @@ class Feed:
 
         The node does not expedite commits for changes that it has already sent.
         """
-        if self._ahead > max(watch.after, watch.queued, self._reported):
+        if self._early_revision > max(watch.after, watch.queued, self._reported_revision):
             self._hurry()
 
     def fail(self, error: Exception, *, also_patient: bool = True) -> None:
@@ -413,7 +449,7 @@ class Feed:
         """
         waiters: list[asyncio.Future[int] | asyncio.Future[bool] | None] = [*self._progress_requests]
         waiters += [request for _ranges, progress_requests in self._unconfirmed for request in progress_requests]
-        waiters += [watch.waiter for watch in self._all() if also_patient or not watch.is_patient]
+        waiters += [watch.waiter for watch in self._all_watches() if also_patient or not watch.is_patient]
         for waiter in waiters:
             if waiter is not None and not waiter.done():
                 waiter.set_exception(error)
@@ -421,149 +457,182 @@ class Feed:
 
     def close(self) -> None:
         self._is_closed = True
-        if self._reading is not None:
-            self._reading.cancel()
+        if self._delivery_task is not None:
+            self._delivery_task.cancel()
 
     # ---------------------------------------------------------------- changes
 
-    async def _read(self) -> None:
-        """Read and deliver the reported changes, until none are due."""
+    async def _deliver_all(self) -> None:
+        """Deliver the changes that the node has reported until none are left, and announce each revision reached."""
         try:
-            while spans := self._due.take(revision := self._reported):
-                connections = self._connections
+            while True:
+                revision = self._reported_revision
+                spans = self._undelivered.take(revision)
+                if not spans:
+                    break
+                connection_before = self._connection_number
                 try:
                     await self._deliver(spans, revision)
-                except Unavailable:  # the node cannot be reached: these changes are read once it is back
+                except Unavailable:
+                    # The node is unreachable. Its first report after reconnecting starts this task again.
                     for span in spans:
-                        self._due.add(span)
+                        self._undelivered.add(span)
                     return
-                # a restarted node may lag, and report further changes up to `revision`
-                if connections == self._connections:
+                # A node that has restarted meanwhile may lag, and still report more changes up to `revision`.
+                if connection_before == self._connection_number:
                     self._delivered.announce(revision)
 
-            self._delivered.announce(self._reported)
+            self._delivered.announce(self._reported_revision)
         finally:
-            self._reading = None
+            self._delivery_task = None
 
     async def _deliver(self, spans: Sequence[RevisionSpan], revision: int) -> None:
-        """Read the changes in the given revision intervals, up to `revision`, and queue them for watches.
+        """Read the changes up to `revision` from storage once, and queue them for all watches. Raises Unavailable.
 
-        Raises Unavailable.
+        Each span says that a watched key range has changed in the revisions (`after`, `last`].
         """
         pacer = Pacer()
+        needed = await self._select_needed(spans, pacer)
+        if not needed:
+            return
+
+        # One scan covers all needed revisions and keys.
+        after = min([span.after for span in needed])
+        last = max([span.last for span in needed])
+        key_ranges = {span.wanted for span in needed}
+        start, end = _enclosing_range(key_ranges)
+        while after < last:
+            try:
+                page = await self.changes(after, start=start, end=end, limit=PAGE_CHANGES)
+            except Exception as error:  # noqa: BLE001 - each watch will meet the error itself and report it
+                self._raise_if_unreachable()
+                page = ChangesPage([], _unreadable_until(error, revision))
+                await self._leave_to_watches(needed, after, page.revision, pacer)
+
+            if page.revision <= after:
+                # Storage lacks revisions that the node has reported, because it is being replaced.
+                await asyncio.sleep(RETRY_INTERVAL_S)
+                continue
+
+            # The page may extend beyond `revision`, but other key ranges may have changed there too.
+            page_end = min(page.revision, revision)
+            fits_in_memory = await self._distribute(page.changes, key_ranges, page_end, pacer)
+            if not fits_in_memory:
+                await self._leave_to_watches(needed, after, page_end, pacer)
+            after = page_end
+
+    async def _select_needed(self, spans: Sequence[RevisionSpan], pacer: Pacer) -> list[RevisionSpan]:
+        """Return the spans whose changes some watch still lacks. Of the others, record only that they changed."""
         needed = []
         for span in spans:
             if any(watch.needs(span.last) for watch in self._watches_of(span.wanted)):
                 needed.append(span)
             else:
                 self._record_change(span.wanted, span.last)
-            if pacer.is_due(3):
+            if pacer.is_due(SPAN_COST):
                 await asyncio.sleep(0)
-
-        if not needed:
-            return
-
-        # Read one range of revisions and keys that covers all needed spans.
-        after = min([each.after for each in needed])
-        last = max([each.last for each in needed])
-        ranges = {each.wanted for each in needed}
-        start = min([each[0] for each in ranges])
-        ends = [each[1] for each in ranges]
-        end = None if None in ends else max([each for each in ends if each is not None])
-        while after < last:
-            try:
-                page = await self.changes(after, start=start, end=end, limit=PAGE_CHANGES)
-            except Exception as error:  # noqa: BLE001 - each watch will meet the error itself and report it
-                self._check()
-                page = ChangesPage([], (error.compacted or revision) if isinstance(error, Compacted) else revision)
-                await self._skip(needed, after, page.revision, pacer)
-
-            if page.revision <= after:  # storage is being replaced
-                await asyncio.sleep(RETRY_INTERVAL_S)
-                continue
-
-            reached = min(page.revision, revision)  # above `revision`, other ranges may have changed
-            if not await self._distribute(page.changes, ranges, reached, pacer):
-                await self._skip(needed, after, reached, pacer)
-            after = reached
+        return needed
 
     async def _distribute(
-        self, changes: Sequence[Change], ranges: set[KeyRange], revision: int, pacer: Pacer
+        self, changes: Sequence[Change], key_ranges: set[KeyRange], revision: int, pacer: Pacer
     ) -> bool:
-        """Queue the changes up to `revision` for the watches of `ranges`. Returns False, and queues nothing, if that
-        would take too much memory."""
-        found: dict[KeyRange, list[Change]] = {}
-        size = matches = 0
+        """Queue the changes up to `revision` for the watches of `key_ranges`, as one shared page per range.
+
+        Returns False, and queues nothing, if that would take too much memory.
+        """
+        changes_by_range = await self._group_by_range(changes, key_ranges, revision, pacer)
+        if changes_by_range is None:
+            return False
+        for key_range, range_changes in changes_by_range.items():
+            await self._queue_for_range(key_range, ChangesPage(range_changes, revision), pacer)
+
+        # Let the watches take their pages first, so that prompt ones are not mistaken for slow ones.
+        await asyncio.sleep(0)
+        self._drop_slow_watches()
+        return True
+
+    async def _group_by_range(
+        self, changes: Sequence[Change], key_ranges: set[KeyRange], revision: int, pacer: Pacer
+    ) -> dict[KeyRange, list[Change]] | None:
+        """Group the changes up to `revision` by the `key_ranges` that contain them, and count them as delivered.
+
+        Ranges may overlap, so the result can be huge. Returns None if it would exceed `MATCHES_MAX` elements.
+        """
+        changes_by_range: dict[KeyRange, list[Change]] = {}
+        watched_bytes = 0
+        match_count = 0
         for change in changes:
             if change.revision > revision:
                 break
             containing_ranges = self._ranges.of(change.key)
-            for wanted in containing_ranges:
-                if wanted in ranges:
-                    found.setdefault(wanted, []).append(change)
+            for key_range in containing_ranges:
+                if key_range in key_ranges:
+                    changes_by_range.setdefault(key_range, []).append(change)
 
-            size += bytes_of(change) if containing_ranges else 0
-            matches += len(containing_ranges)
-            if matches > MATCHES_MAX:
-                return False
-            if pacer.is_due(2 + len(containing_ranges)):
+            if containing_ranges:
+                watched_bytes += bytes_of(change)
+            match_count += len(containing_ranges)
+            if match_count > MATCHES_MAX:
+                return None
+            if pacer.is_due(LOOKUP_COST + len(containing_ranges)):
                 await asyncio.sleep(0)
 
-        self._delivered_bytes += size
-        for wanted, range_changes in found.items():
-            page = ChangesPage(range_changes, revision)
-            last = range_changes[-1].revision
-            self._record_change(wanted, last)
-            watches = self._watches_of(wanted)
-            for watch in watches:
-                if watch.needs(last):
-                    self._queue(watch, page)
-                    if len(watches) <= EARLY_WATCHES_MAX:
-                        self._queue_recent(watch, wanted)
-                    if pacer.is_due(WAKE_COST):
-                        await asyncio.sleep(0)
+        self._delivered_bytes += watched_bytes
+        return changes_by_range
 
-        await asyncio.sleep(0)  # prompt watches take their pages
-        self._drop_slow_watches()
-        return True
+    async def _queue_for_range(self, key_range: KeyRange, page: ChangesPage, pacer: Pacer) -> None:
+        """Queue a page for each watch of `key_range` that lacks its changes, letting the event loop run regularly."""
+        last_change_revision = page.changes[-1].revision
+        self._record_change(key_range, last_change_revision)
+        watches = self._watches_of(key_range)
+        for watch in watches:
+            if watch.needs(last_change_revision):
+                self._queue(watch, page)
+                if len(watches) <= EARLY_WATCHES_MAX:
+                    # The watches of a range that has few also get the newer changes that storage has not committed.
+                    self._queue_early_changes(watch, key_range)
+                if pacer.is_due(WAKE_COST):
+                    await asyncio.sleep(0)
 
-    async def _skip(self, spans: Sequence[RevisionSpan], after: int, revision: int, pacer: Pacer) -> None:
+    async def _leave_to_watches(self, spans: Sequence[RevisionSpan], after: int, revision: int, pacer: Pacer) -> None:
         """Give up delivering the changes in the revisions (`after`, `revision`], which were unreadable or too many.
 
         `spans` lists when each watched range changed. Watches that need one of those changes fall back to reading
         storage themselves; other watches are unaffected.
         """
-        for wanted, before, last in spans:
-            low = max(before, after)
-            high = min(last, revision)
-            if low < high:
-                self._record_change(wanted, high)
-                for watch in self._watches_of(wanted):
-                    if watch.needs(high):
-                        self._miss(watch, low)
-                    if pacer.is_due(WAKE_COST):
-                        await asyncio.sleep(0)
+        for key_range, span_after, span_last in spans:
+            overlap_after = max(span_after, after)
+            overlap_last = min(span_last, revision)
+            if overlap_after >= overlap_last:
+                continue
+            self._record_change(key_range, overlap_last)
+            for watch in self._watches_of(key_range):
+                if watch.needs(overlap_last):
+                    self._fall_back_to_storage(watch, quiet_until=overlap_after)
+                if pacer.is_due(WAKE_COST):
+                    # Let the event loop run.
+                    await asyncio.sleep(0)
 
     def _record_change(self, wanted: KeyRange, revision: int) -> None:
         subscription = self._subscriptions.get(wanted)
-        if subscription is not None and subscription.last is not None:
-            subscription.last = max(subscription.last, revision)
+        if subscription is not None and subscription.unchanged_since is not None:
+            subscription.unchanged_since = max(subscription.unchanged_since, revision)
 
     def _queue(self, watch: WatchPosition, page: ChangesPage) -> None:
         watch.pages.append((self._delivered_bytes, page))
         watch.queued = page.revision
-        self._untaken[watch] = None
+        self._watches_with_pages[watch] = None
         watch.wake()
 
     def _drop_slow_watches(self) -> None:
         """Free the queued events of watches that are too far behind; those watches then catch up from storage."""
-        while self._untaken:
-            watch = next(iter(self._untaken))
+        while self._watches_with_pages:
+            watch = next(iter(self._watches_with_pages))
             if self._delivered_bytes - watch.pages[0][0] <= HELD_BYTES:
                 return
-            self._miss(watch, watch.after)
+            self._fall_back_to_storage(watch, watch.after)
 
-    def _miss(self, watch: WatchPosition, quiet_until: int) -> None:
+    def _fall_back_to_storage(self, watch: WatchPosition, quiet_until: int) -> None:
         """Drop the watch's queued pages, so that it catches up from storage to the node's reported revision.
 
         Apart from those pages, it has missed nothing up to `quiet_until`.
@@ -576,15 +645,31 @@ class Feed:
                 complete_until = quiet_until
             watch.after = max(watch.after, complete_until)
 
-        watch.since = max(watch.since or 0, self._reported)
+        watch.since = max(watch.since or 0, self._reported_revision)
         watch.pages.clear()
         watch.queued = 0
-        self._untaken.pop(watch, None)
+        self._watches_with_pages.pop(watch, None)
         self._hurry_for(watch)
         watch.wake()
 
 
-_NOTHING: Final = ChangesPage([], -1)
+_NO_PAGE: Final = ChangesPage([], -1)
+"""Stands for no page: its revision is below that of every watch."""
+
+
+def _enclosing_range(key_ranges: set[KeyRange]) -> KeyRange:
+    """Return the smallest key range that contains all the given ones. An end of None is unbounded."""
+    start = min([start for start, _end in key_ranges])
+    ends = [end for _start, end in key_ranges if end is not None]
+    is_bounded = len(ends) == len(key_ranges)
+    return start, max(ends) if is_bounded else None
+
+
+def _unreadable_until(error: Exception, revision: int) -> int:
+    """Return up to which revision to skip after a failed read: the compacted one if known, else `revision`."""
+    if isinstance(error, Compacted) and error.compacted:
+        return error.compacted
+    return revision
 
 
 def bytes_of(change: Change) -> int:

@@ -37,7 +37,7 @@ class _Node:
         self.left: _Node | None = None
         self.right: _Node | None = None
 
-    def update(self) -> _Node:
+    def update_end_max(self) -> _Node:
         """Recompute `end_max` after a child has changed."""
         end = self.end
         left = self.left
@@ -78,37 +78,48 @@ class Ranges:
         return found
 
 
-def _collect(node: _Node | None, key: bytes, found: list[KeyRange]) -> None:
-    """Append the ranges of a subtree that contain `key` to `found`, skipping subtrees that end before it."""
+def _collect(node: _Node | None, key: bytes, matches: list[KeyRange]) -> None:
+    """Append to `matches` the ranges in an interval tree that contain `key`.
+
+    Nodes are sorted by the start of their range, and `end_max` is the highest end in a node's subtree.
+    """
     while node is not None and key < node.end_max:
         if key < node.start:
+            # This range and all ranges to its right start after `key`.
             node = node.left
             continue
         if node.left is not None and key < node.left.end_max:
-            _collect(node.left, key, found)
+            _collect(node.left, key, matches)
         if key < node.end:
-            found.append(node.wanted)
+            matches.append(node.wanted)
         node = node.right
 
 
 def _insert(node: _Node | None, new: _Node) -> _Node:
-    """Insert `new` into a treap, rotating it up by its priority. Returns the subtree's root."""
+    """Insert `new` into a treap, and return its root. A treap is sorted by `order`, and is a heap by `priority`."""
     if node is None:
         return new
     if new.order < node.order:
-        child = node.left = _insert(node.left, new)
-        if child.priority > node.priority:
-            node.left = child.right
-            child.right = node.update()
-            node = child
+        node.left = _insert(node.left, new)
+        if node.left.priority > node.priority:
+            return _rotate_right(node, node.left)
     else:
-        child = node.right = _insert(node.right, new)
-        if child.priority > node.priority:
-            node.right = child.left
-            child.left = node.update()
-            node = child
+        node.right = _insert(node.right, new)
+        if node.right.priority > node.priority:
+            return _rotate_left(node, node.right)
+    return node.update_end_max()
 
-    return node.update()
+
+def _rotate_right(parent: _Node, left_child: _Node) -> _Node:
+    parent.left = left_child.right
+    left_child.right = parent.update_end_max()
+    return left_child.update_end_max()
+
+
+def _rotate_left(parent: _Node, right_child: _Node) -> _Node:
+    parent.right = right_child.left
+    right_child.left = parent.update_end_max()
+    return right_child.update_end_max()
 
 
 def _delete(node: _Node | None, old: _Node) -> _Node | None:
@@ -119,7 +130,7 @@ def _delete(node: _Node | None, old: _Node) -> _Node | None:
         node.left = _delete(node.left, old)
     else:
         node.right = _delete(node.right, old)
-    return node.update()
+    return node.update_end_max()
 
 
 def _join(low: _Node | None, high: _Node | None) -> _Node | None:
@@ -128,6 +139,6 @@ def _join(low: _Node | None, high: _Node | None) -> _Node | None:
         return low or high
     if low.priority > high.priority:
         low.right = _join(low.right, high)
-        return low.update()
+        return low.update_end_max()
     high.left = _join(low, high.left)
-    return high.update()
+    return high.update_end_max()

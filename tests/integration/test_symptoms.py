@@ -45,7 +45,7 @@ plant(ReadScheduler, "at_once")
 plant(AccessControl, "admit")
 plant(Authenticator, "enter")
 plant(ReadingStore, "changes")
-plant(Feed, "_join")
+plant(Feed, "_add_watch")
 """
 WARNS_AT_ONCE = "failure_streaks.FAILING_SECONDS_MIN = 1"
 HOLDS_CATCH_UP = """
@@ -128,7 +128,7 @@ def test_failing_watches_and_some_failing_writes_are_a_warning_and_count_as_serv
         ("changes", lambda: node.request("GET", "/v1/watch?prefix=a")),
         ("changes", lambda: node.request("GET", "/v1/watch?prefix=a", headers={"Accept": "text/event-stream"})),
         ("changes", lambda: node.request("GET", "/v1/changes?prefix=a&after=0")),
-        ("_join", lambda: node.request("GET", "/v1/watch?prefix=a")),
+        ("_add_watch", lambda: node.request("GET", "/v1/watch?prefix=a")),
         ("changes", lambda: node.request("POST", "/v3/watch", etcd_watch, port=node.etcd_port)),
     ]
     with node.started():

@@ -574,16 +574,16 @@ def _() -> Patches:
                 read(revision, 0)
         changed(watched, after, changed_since, read)
 
-    return [(WatchRegistry, "changed", unguarded), (reads, "_replaced_later", lambda *_change: None)]
+    return [(WatchRegistry, "changed", unguarded), (reads, "_search_next_preimage", lambda *_change: None)]
 
 
 @bug("quiet-cancelled", "a compaction that overtakes one watch ends the quiet ones too", seeds=5, **STORE_WATCHERS)
 def _() -> Patches:
     async def all_miss(feed: Feed, *_skipped: Any) -> None:
-        for watch in feed._all():
-            feed._miss(watch, watch.after)
+        for watch in feed._all_watches():
+            feed._fall_back_to_storage(watch, watch.after)
 
-    return [(Feed, "_skip", all_miss)]
+    return [(Feed, "_leave_to_watches", all_miss)]
 
 
 @bug("missed-delete", "a watch from exactly the compacted revision gets only its puts", seeds=5, **WATCHERS)

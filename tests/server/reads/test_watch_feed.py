@@ -278,7 +278,7 @@ def test_slow_watch_continues_from_storage_without_a_gap(monkeypatch: pytest.Mon
                 await asyncio.sleep(5)
                 await world.write(1)
             await asyncio.sleep(5)
-            [watch] = world.feed._all()
+            [watch] = world.feed._all_watches()
             assert len(watch.pages) <= 3
 
             received = [*(await first_page).changes]
