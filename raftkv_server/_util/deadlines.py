@@ -43,27 +43,31 @@ class Deadlines:
             self.watch = self._watched.append
         due = min(entry[0], self._loop.time() + (SWEEP_S if is_busy else QUIET_SWEEP_S))
         if due < self._due:
-            self._arm(due)
+            self._set_timer(due)
 
     def _sweep(self) -> None:
-        """Fail the futures that are overdue, and set the timer for the others."""
+        """Fail the futures whose deadlines have passed, forget the finished ones, and set the timer for the rest."""
         now = self._loop.time()
-        left = []
+        pending = []
         for entry in self._watched:
-            deadline, future, error = entry
+            deadline, future, make_error = entry
             if future.done():
                 continue
             if deadline <= now:
-                future.set_exception(error(future))
+                future.set_exception(make_error(future))
             else:
-                left.append(entry)
+                pending.append(entry)
 
-        self._watched[:] = left
-        if left:
-            self.watch = self._add
-            self._arm(min(now + QUIET_SWEEP_S, *[deadline for deadline, _future, _error in left]))
-        else:
+        self._watched[:] = pending
+        if not pending:
             self.close()
+            return
+
+        # Under load, `watch` is a bare `list.append`. Restore the full method, so new entries can advance the timer.
+        self.watch = self._add
+        next_deadline = min(deadline for deadline, _future, _make_error in pending)
+        # Sweeping before a distant deadline frees the futures that finish meanwhile.
+        self._set_timer(min(next_deadline, now + QUIET_SWEEP_S))
 
     def close(self) -> None:
         """Forget all watched futures. New ones can be added afterwards."""
@@ -74,7 +78,7 @@ class Deadlines:
             self._timer.cancel()
             self._timer = None
 
-    def _arm(self, due: float) -> None:
+    def _set_timer(self, due: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_at(due, self._sweep)

@@ -19,7 +19,6 @@ from __future__ import annotations
 import asyncio
 import ctypes
 from collections.abc import Callable, Iterator
-from math import inf
 from typing import Final
 
 from raftkv_core.errors import NotApplied, OutcomeUnknown, Overloaded, RequestError
@@ -47,7 +46,8 @@ _CALLERS_CODES: Final = frozenset(
     {
         "claim_lost",
         "held",
-        "issuer_keys_missing",  # any JWT with an unknown key id causes it; see the check `sign_in_failed`
+        # Any JWT with an unknown key id causes this error. The check `sign_in_failed` covers a real outage.
+        "issuer_keys_missing",
         "no_space",
         "outcome_forgotten",
         "overtaken",
@@ -145,9 +145,10 @@ class Streak:
         self.now = now
 
     def add_error(self, error: BaseException, waited_s: float = 0, timeout_s: float | None = None) -> None:
-        """Count a request that raised `error`, unless its caller is to blame. `timeout_s` is the caller's own.
+        """Count a request that raised `error` after `waited_s`, for health checks, unless its client is to blame.
 
-        A request whose caller gave up early extends the streak, but does not count as a recurring failure.
+        There are two counts: failures since the last success (`state`), and recurring failures; `add` raises both.
+        A client that gave up early, by cancelling or through its own short `timeout_s`, raises only the first.
         """
         if isinstance(error, asyncio.CancelledError) and waited_s >= TIMEOUT_MIN_S:
             self.state.add(f"the client gave up after {waited_s:.0f} s without a response", self.now())
@@ -155,11 +156,17 @@ class Streak:
             return
 
         if timeout_s is None or not isinstance(error, RequestError):
-            timeout_s = inf
-        has_given_up = timeout_s < min(PATIENT_TIMEOUT_S, waited_s + TIMER_ERROR_S)
-        if not has_given_up:
+            # No timeout of the client can have caused this error.
             self.add(_describe(error))
-        elif timeout_s >= TIMEOUT_MIN_S:
+            return
+
+        has_timed_out = timeout_s < waited_s + TIMER_ERROR_S
+        gave_up_early = has_timed_out and timeout_s < PATIENT_TIMEOUT_S
+        # With an even shorter timeout, the client has caused the failure itself.
+        has_waited_reasonably = timeout_s >= TIMEOUT_MIN_S
+        if not gave_up_early:
+            self.add(_describe(error))
+        elif has_waited_reasonably:
             self.state.add(_describe(error), self.now())
 
     def add(self, message: str) -> None:

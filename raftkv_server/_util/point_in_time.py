@@ -47,6 +47,10 @@ class _Stretch:
     after_ms: float = inf
 
     @property
+    def latest_ms(self) -> float:
+        return self.latest[1]
+
+    @property
     def ends_with_correction(self) -> bool:
         """Whether the clock stepped back into this stretch, and left it by a step ahead that is at least as large."""
         return 0 < self.before_ms - self.first_ms <= self.after_ms - self.last_ms
@@ -55,31 +59,42 @@ class _Stretch:
 def find_point_in_time(records: Iterable[_Record], time_ms: float, now_ms: float) -> PointInTime | None:
     """Return the position that was current at `time_ms`; None if the records do not reach back so far.
 
-    `records` are pairs of position and time, by increasing position. Those dated after `now_ms` are ignored.
+    `records` are pairs of position and wall-clock time, by increasing position. A wrong clock may have put the times
+    out of order; the result is marked as ambiguous if they allow another answer.
     """
+    not_in_future = ((position, dated_ms) for position, dated_ms in records if dated_ms <= now_ms)
     outliers: list[_Record] = []
-    plausible = _drop_outliers(_level_skew(each for each in records if each[1] <= now_ms), outliers)
-
-    # Choose the last stretch that continues the chosen one in time, and was not dated by a clock that was behind.
-    chosen = None
-    is_ambiguous = False
-    for stretch in _find_stretches(plausible, time_ms):
-        is_continuation = chosen is None or stretch.first_ms >= chosen.latest[1]
-        spans_time = not stretch.ends_with_correction
-        if stretch.before_ms > time_ms and (is_continuation or spans_time):
-            is_ambiguous = True
-        if is_continuation and spans_time:
-            chosen = stretch
-
-    if chosen is None:
+    plausible = _drop_outliers(_smooth_clock_skew(not_in_future), outliers)
+    # A stretch is a run of consecutive records that are dated at or before `time_ms`.
+    stretch, has_alternative = _choose_stretch(_find_stretches(plausible, time_ms), time_ms)
+    if stretch is None:
         return None
-    position, found_ms = chosen.latest
-    skips_records = chosen.last_ms < found_ms
+
+    position, found_ms = stretch.latest
+    clock_stepped_back_afterwards = stretch.last_ms < found_ms
     follows_outlier = any(earlier < position and dated_ms > found_ms for earlier, dated_ms in outliers)
-    return PointInTime(position, is_ambiguous or skips_records or follows_outlier)
+    return PointInTime(position, is_ambiguous=has_alternative or clock_stepped_back_afterwards or follows_outlier)
 
 
-def _level_skew(records: Iterable[_Record]) -> Iterator[_Record]:
+def _choose_stretch(stretches: Iterable[_Stretch], time_ms: float) -> tuple[_Stretch | None, bool]:
+    """Choose among runs of records dated up to `time_ms`; also return whether another choice is plausible.
+
+    The last run wins that continues the previous choice in time, and was not dated by a clock that was behind.
+    """
+    chosen = None
+    has_alternative = False
+    for stretch in stretches:
+        continues_chosen = chosen is None or stretch.first_ms >= chosen.latest_ms
+        had_correct_clock = not stretch.ends_with_correction
+        time_was_passed_before = stretch.before_ms > time_ms
+        if time_was_passed_before and (continues_chosen or had_correct_clock):
+            has_alternative = True
+        if continues_chosen and had_correct_clock:
+            chosen = stretch
+    return chosen, has_alternative
+
+
+def _smooth_clock_skew(records: Iterable[_Record]) -> Iterator[_Record]:
     """Yield the records, with the preceding time in place of a time that is only slightly earlier."""
     level_ms = -inf
     for position, time_ms in records:
@@ -107,15 +122,20 @@ def _drop_outliers(records: Iterable[_Record], outliers: list[_Record]) -> Itera
 
 
 def _find_stretches(records: Iterable[_Record], time_ms: float) -> Iterator[_Stretch]:
-    """Yield each run of consecutive records that are dated at or before `time_ms`."""
+    """Yield each run of consecutive records that are dated at or before `time_ms`, with its neighbours' times.
+
+    The clock may have stepped back, so there can be several runs, and a run's last record need not be its latest.
+    """
     stretch = None
     previous_ms = -inf
     for record in records:
-        dated_ms = record[1]
+        _position, dated_ms = record
         if dated_ms <= time_ms:
-            stretch = stretch or _Stretch(previous_ms, dated_ms, dated_ms, record)
+            if stretch is None:
+                stretch = _Stretch(before_ms=previous_ms, first_ms=dated_ms, last_ms=dated_ms, latest=record)
             stretch.last_ms = dated_ms
-            if dated_ms >= stretch.latest[1]:
+            _latest_position, latest_ms = stretch.latest
+            if dated_ms >= latest_ms:
                 stretch.latest = record
         elif stretch:
             stretch.after_ms = dated_ms

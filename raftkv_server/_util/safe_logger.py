@@ -25,7 +25,8 @@ class SafeLogger:
         try:
             self._logger.log(level, message, *arguments, stacklevel=2, **options)
         except Exception:  # noqa: BLE001 - a program that embeds the store has handlers of its own
-            with suppress(OSError, ValueError):  # stderr is closed too, so it cannot be reported
+            # If stderr is closed too, the error cannot be reported anywhere.
+            with suppress(OSError, ValueError):
                 traceback.print_exc()
 
     debug = partialmethod(_log, logging.DEBUG)

@@ -33,7 +33,8 @@ def scratch_folder(parent: Path | None = None) -> Iterator[Path]:
         TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=parent) as name,
         _lock_file(Path(name), os.O_CREAT) as descriptor,
     ):
-        with suppress(OSError):  # a share without locks; then no other run removes the folder either
+        # A network share may not support locks. Then no other run can lock and remove the folder either.
+        with suppress(OSError):
             system.lock(descriptor)
 
         content = Path(name, _CONTENT)
@@ -41,14 +42,17 @@ def scratch_folder(parent: Path | None = None) -> Iterator[Path]:
         try:
             yield content
         finally:
-            shutil.rmtree(content, ignore_errors=True)  # TemporaryDirectory tries again, and raises
+            # Errors are ignored here, because TemporaryDirectory tries again and raises them.
+            shutil.rmtree(content, ignore_errors=True)
 
 
 def _remove_abandoned(parent: Path) -> None:
     """Remove the scratch directories in `parent` that no process has locked, as killed processes leave them."""
     for folder in parent.glob(SCRATCH_PREFIX + "?" * 8):
-        with suppress(OSError):  # it is in use, or another user's
-            if not folder.is_symlink() and (folder / _CONTENT).exists():  # else it may be new
+        # Skip a folder that is in use, or belongs to another user.
+        with suppress(OSError):
+            # A folder without content may be new, and not locked yet.
+            if not folder.is_symlink() and (folder / _CONTENT).exists():
                 with _lock_file(folder) as descriptor:
                     system.lock(descriptor)
                     shutil.rmtree(folder / _CONTENT)

@@ -62,8 +62,10 @@ class _DaemonPool(ThreadPoolExecutor):
 def _work(jobs: SimpleQueue[Callable[[], None] | None]) -> None:
     while job := jobs.get():
         job()
-        del job  # its result may be large
-    jobs.put(None)  # for the next thread
+        # The job's result may be large, and must not be kept while the thread is idle.
+        del job
+    # Pass the stop signal on to the next thread.
+    jobs.put(None)
 
 
 def _complete(future: Future[Any], function: Callable[[], Any]) -> None:

@@ -63,5 +63,6 @@ class Guard:
             is_cancelled_by_others = sys.version_info >= (3, 11) and task.uncancel() > 0
             if not is_cancelled_by_others:
                 raise error from None
-        elif kind is None or issubclass(kind, Exception):  # errors may reveal data too
+        elif kind is None or issubclass(kind, Exception):
+            # An error may reveal data too, so the check also runs after one.
             self._check()

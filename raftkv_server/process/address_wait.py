@@ -71,15 +71,17 @@ def wait_for_addresses(config: Config, registry: Registry, log: LogFunction) -> 
 
 
 def missing_addresses(config: Config, registry: Registry) -> Iterator[str]:
-    """Yield the listen addresses that are not assigned to this host.
+    """Yield each listen address whose IP is not assigned to this host, with the setting that names it.
 
-    Other problems are reported when the address is bound.
+    Other problems, such as a port in use, are reported later, when the address is really bound.
     """
-    for transport, what, bind in bound(config, registry):
+    for transport, listener, bind in bound(config, registry):
         address = Address.parse(bind)
-        if address.port == -1 or address.is_wildcard:
+        is_unix_socket = address.port == -1
+        if is_unix_socket or address.is_wildcard:
             continue
-        error = bind_error(Address(address.host, 0))
+        any_free_port = 0
+        error = bind_error(Address(address.host, any_free_port))
         if error is not None and error.errno == errno.EADDRNOTAVAIL:
-            setting = f"transport.{transport}, {what}" if transport else "node.raft_bind"
+            setting = f"transport.{transport}, {listener}" if transport else "node.raft_bind"
             yield f"{bind} ({setting})"

@@ -97,7 +97,8 @@ def wait_for_node() -> None:
 
 def is_stopped(child_pid: int) -> bool:
     """Return whether a signal such as SIGSTOP has stopped a child of this process."""
-    with suppress(ChildProcessError):  # the child has just exited
+    # The child may just have exited.
+    with suppress(ChildProcessError):
         return os.waitid(os.P_PID, child_pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT) is not None
     return False
 

@@ -46,7 +46,8 @@ def read_activity(pid: int, proc: Path = Path("/proc")) -> Activity:
 
 
 def _is_runnable(thread: Path) -> bool:
-    with suppress(OSError):  # the thread has exited
+    # The thread may have exited meanwhile.
+    with suppress(OSError):
         return _read_stat(thread)[:1] == [b"R"]
     return False
 

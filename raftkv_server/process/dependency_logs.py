@@ -54,7 +54,8 @@ def _dependency_paths() -> frozenset[Path]:
 
         try:
             dependency = distribution(name)
-        except PackageNotFoundError:  # an extra that is not installed, or a requirement of another platform
+        except PackageNotFoundError:
+            # The requirement belongs to an extra that is not installed, or to another platform.
             continue
 
         paths.update(_top_level_paths(dependency, name))

@@ -31,7 +31,8 @@ class StallDetector:
 
 def _wait_of(pid: int) -> str:
     """Return an id for the process's current uninterruptible wait (state D); "" if it is not in one."""
-    with suppress(OSError):  # the process has exited
+    # The process may have exited meanwhile.
+    with suppress(OSError):
         lines = Path(f"/proc/{pid}/status").read_text(encoding="ascii", errors="replace").splitlines()
         fields = dict(line.split(":\t", 1) for line in lines if ":\t" in line)
         if fields.get("State", "").startswith("D"):

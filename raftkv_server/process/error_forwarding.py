@@ -88,14 +88,16 @@ class IncidentPipe:
         else:
             finding = Finding(check, "note", f"in the last ten minutes, {summary}", remedy)
 
-        with suppress(OSError):  # it is full, as the node has been down for long
+        # The pipe is full if the node has been down for long. The incident is then dropped.
+        with suppress(OSError):
             os.write(self.ends[1], msgspec.json.encode(finding) + b"\n")
 
     def read(self) -> Iterator[Finding]:
         """Yield the incidents received so far. Only the node process calls this."""
         with suppress(BlockingIOError):
             for line in os.read(self.ends[0], READ_BYTES).splitlines():
-                with suppress(msgspec.DecodeError):  # a transport's program wrote to a descriptor that is not its own
+                # A transport's program may have written other data to this descriptor by mistake.
+                with suppress(msgspec.DecodeError):
                     yield msgspec.json.decode(line, type=Finding)
 
     def close(self) -> None:

@@ -30,6 +30,7 @@ from typing import IO, Any, Final, NoReturn
 
 from raftkv_core import system
 from raftkv_core.config import Config
+from raftkv_core.registry import Registry
 from raftkv_core.registry.loading import CORE
 from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server._util.resolved_config import keep_registry
@@ -45,7 +46,8 @@ Raise this once the test matrix passes with forks on a newer version.
 """
 
 _PR_SET_NAME, _PR_SET_MM, _PR_SET_MM_MAP = 15, 35, 14
-if system.IS_LINUX:  # a node in one process imports this module too
+# A single-process node imports this module too, also on other systems.
+if system.IS_LINUX:
     _libc: Final = ctypes.CDLL(None, use_errno=True)
     _libc.sbrk.restype = ctypes.c_size_t
 
@@ -53,36 +55,46 @@ if system.IS_LINUX:  # a node in one process imports this module too
 def preload(config: Config, own_fds: Collection[int] = ()) -> bool:
     """Import what the node's processes need, and return whether they may be started by fork without exec.
 
-    The result is False with an engine or transport of another distribution, which expects a new interpreter, on an
-    unknown Python, or if the kernel does not let a fork change its command line. Check `is_fork_unsafe` too, once the
-    plugins' checks have run.
+    `own_fds` are the descriptors that the caller has opened itself. Check `is_fork_unsafe` again once the plugins'
+    checks have run.
     """
-    if sys.implementation.name != "cpython" or sys.version_info[:2] > NEWEST_KNOWN_PYTHON or is_fork_unsafe(own_fds):
+    # A forked child exits through private functions of CPython, which other versions may lack.
+    is_known_python = sys.implementation.name == "cpython" and sys.version_info[:2] <= NEWEST_KNOWN_PYTHON
+    if not is_known_python or is_fork_unsafe(own_fds):
         return False
     registry = keep_registry(config)
-    selected = [("storage", config.storage), ("consensus", config.consensus)]
-    selected += [("transport", transport) for transport in config.transports]
-    rows = [registry.find(kind, each.name) for kind, each in selected]
+    plugins = [("storage", config.storage), ("consensus", config.consensus)]
+    plugins += [("transport", transport) for transport in config.transports]
+    rows = [registry.find(kind, selected.name) for kind, selected in plugins]
     if any(row is None or row.distribution != CORE for row in rows):
+        # A third-party engine or transport expects a fresh interpreter.
         return False
 
-    selected += [(kind, each) for kind, chosen in config.extensions.items() for each in chosen]
+    plugins += [(kind, selected) for kind, of_kind in config.extensions.items() for selected in of_kind]
     try:
+        # Without arguments, this only tests that the kernel lets a fork change its command line.
         _set_proc_strings()
-        get_logger("raftkv")  # imports structlog
-        for package in ("raftkv_server.node", "raftkv_server.services"):
-            _import_command(["-m", package])
-        for kind, each in selected:
-            plugin: Any = registry.plugin(kind, each.name)
-            if plugin.load:
-                registry.load(plugin)
-            else:
-                _import_command(plugin.command(registry.settings(plugin, each.settings)))
-    except Exception:  # noqa: BLE001 - the process that needs the module meets the error again, and reports it
+        _import_modules(registry, plugins)
+    except Exception:  # noqa: BLE001
+        # A freshly started process that needs the module meets an import error again, and reports it.
         return False
 
     tune_gc()
     return True
+
+
+def _import_modules(registry: Registry, plugins: Sequence[tuple[str, Any]]) -> None:
+    """Import the modules of the node, of services, and of the selected `plugins`, given as (kind, selection)."""
+    # Creating a logger imports structlog.
+    get_logger("raftkv")
+    for package in ("raftkv_server.node", "raftkv_server.services"):
+        _import_command(["-m", package])
+    for kind, selected in plugins:
+        plugin: Any = registry.plugin(kind, selected.name)
+        if plugin.load:
+            registry.load(plugin)
+        else:
+            _import_command(plugin.command(registry.settings(plugin, selected.settings)))
 
 
 def _import_command(command: Sequence[str]) -> None:
@@ -115,7 +127,8 @@ def is_fork_unsafe(own_fds: Collection[int] = ()) -> bool:
     the process was started with.
     """
     for number in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
-        with suppress(OSError):  # the descriptor of this directory listing
+        # The listing includes its own descriptor, which is closed by now.
+        with suppress(OSError):
             if number not in own_fds and not os.get_inheritable(number):
                 return True
     writers = sum(thread.name == WRITER for thread in threading.enumerate())
@@ -130,16 +143,19 @@ class Fork:
     ) -> None:
         """Fork, and wait until the child has its own session and has closed the other descriptors. Raises OSError."""
         self.returncode: int | None = None
-        closed, open_until_detached = os.pipe()  # reading `closed` returns once the child has closed its other end
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # until it has its own handlers
+        # Reading `closed` returns once the child has closed its copy of the other end.
+        closed, open_until_detached = os.pipe()
+        # Signals stay blocked until the child has its own handlers.
+        signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore", DeprecationWarning)  # the thread of `nonblocking_stderr` allows forks
+                # Python warns about forking with threads, but the thread of `nonblocking_stderr` is prepared for it.
+                warnings.simplefilter("ignore", DeprecationWarning)
                 self.pid = os.fork()
             if not self.pid:
-                _run(command, environ, pass_fds, output, mask)
+                _run(command, environ, pass_fds, output, signal_mask)
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
             os.close(open_until_detached)
             os.read(closed, 1)
             os.close(closed)
@@ -154,32 +170,34 @@ def _run(
     environ: Mapping[str, str],
     pass_fds: Sequence[int],
     output: IO[bytes] | None,
-    mask: Collection[int],
+    signal_mask: Collection[int],
 ) -> NoReturn:
-    """Run the command in the forked child, and exit as an interpreter does.
+    """In a forked child, run a `python -m PACKAGE` command without exec, as a fresh interpreter would, and exit.
 
-    This never returns to the supervisor's code, which would release what belongs to the supervisor.
+    This never returns to the parent's code, whose cleanup would release resources that belong to the parent.
     """
     status = 1
     try:
         try:
             _detach(pass_fds, output)
-            _reset_signals(mask)
+            _reset_signals(signal_mask)
             os.environ.clear()
             os.environ.update(environ)
-            _shown = _set_proc_strings(command, environ)  # the name keeps the buffer alive
+            # The variable keeps alive the buffer from which /proc shows the command line.
+            _proc_strings = _set_proc_strings(command, environ)
             _libc.prctl(_PR_SET_NAME, os.fsencode(Path(command[0]).name), 0, 0, 0)
             sys.orig_argv = list(command)
             sys.argv = list(command[command.index("-m") + 1 :])
             exec(_main_code(sys.argv[0]), {"__name__": "__main__"})  # noqa: S102
             status = 0
-        except SystemExit as end:
-            status = end.code if isinstance(end.code, int) else int(end.code is not None)
-            if isinstance(end.code, str):
-                print(end.code, file=sys.stderr)  # noqa: T201
+        except SystemExit as exit_request:
+            status = _exit_status(exit_request)
+            if isinstance(exit_request.code, str):
+                print(exit_request.code, file=sys.stderr)  # noqa: T201
         except BaseException:  # noqa: BLE001 - as an interpreter reports it
             traceback.print_exc()
 
+        # `os._exit` skips the interpreter's shutdown, so wait for threads and run the exit handlers here.
         threading._shutdown()  # type: ignore[attr-defined]
         atexit._run_exitfuncs()
         sys.stdout.flush()
@@ -187,9 +205,17 @@ def _run(
         os._exit(status)
 
 
+def _exit_status(exit_request: SystemExit) -> int:
+    """Return the status with which the interpreter would exit: 0 for no code, and 1 for a message."""
+    if isinstance(exit_request.code, int):
+        return exit_request.code
+    return 0 if exit_request.code is None else 1
+
+
 def _detach(pass_fds: Sequence[int], output: IO[bytes] | None) -> None:
     """Detach a forked child from the supervisor's session, file descriptors and exit handlers."""
-    gc.freeze()  # a socket in its garbage would later close whatever has got the same number
+    # If an inherited socket were collected later, it would close whichever descriptor has reused its number.
+    gc.freeze()
     atexit._clear()
     os.setsid()
     signal.set_wakeup_fd(-1)
@@ -201,18 +227,19 @@ def _detach(pass_fds: Sequence[int], output: IO[bytes] | None) -> None:
     sys.stdout = sys.__stdout__
     sys.stderr = sys.__stderr__
     for number in {*map(int, os.listdir("/proc/self/fd"))} - {0, 1, 2, *pass_fds}:  # noqa: PTH208
-        with suppress(OSError):  # the descriptor of this directory listing
+        # The listing includes its own descriptor, which is closed by now.
+        with suppress(OSError):
             os.close(number)
 
     for number in pass_fds:
         os.set_inheritable(number, True)
 
 
-def _reset_signals(mask: Collection[int]) -> None:
+def _reset_signals(signal_mask: Collection[int]) -> None:
     for number in signal.valid_signals():
         if callable(signal.getsignal(number)):
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
 
 
 def _set_proc_strings(command: Sequence[str] = (), environ: Mapping[str, str] | None = None) -> object:
@@ -224,7 +251,8 @@ def _set_proc_strings(command: Sequence[str] = (), environ: Mapping[str, str] | 
     setproctitle would overwrite the environment to make room, and cannot add to it.
     """
     fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
-    stat = [0, 0, 0, 0, *map(int, fields[1:])]  # numbered as in proc(5)
+    # The padding makes the indexes match the field numbers in proc(5).
+    stat = [0, 0, 0, 0, *map(int, fields[1:])]
     arguments = b"".join(os.fsencode(each) + b"\0" for each in command)
     variables = b"".join(os.fsencode(f"{name}={value}") + b"\0" for name, value in (environ or {}).items())
     strings = ctypes.create_string_buffer(arguments + variables)

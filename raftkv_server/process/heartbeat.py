@@ -67,44 +67,46 @@ def set_stuck(is_stuck: bool) -> None:
 
 
 async def send_heartbeats(
-    note_node: Callable[[bool], None] = lambda _is_silent: None,
-    note_stuck: Callable[[bool], None] = lambda _is_stuck: None,
+    set_node_silent: Callable[[bool], None] = lambda _is_silent: None,
+    set_node_stuck: Callable[[bool], None] = lambda _is_stuck: None,
 ) -> None:
-    """Send heartbeats until cancelled.
+    """Send heartbeats to the supervisor's watchdog until cancelled, through a table that all processes share.
 
-    Each time, pass to `note_node` whether the node process is silent, and to `note_stuck` whether its storage hangs.
-    A process that has not called `start_heartbeat` is watched only while this coroutine runs.
+    After each one, the callbacks learn whether the node process has stopped its heartbeats, and whether its storage
+    hangs. A process that has not registered with `start_heartbeat` is watched only while this coroutine runs.
     """
     table = _table(os.getpid())
     if table is None:
+        # This process runs without a supervisor.
         return
 
-    ended = threading.Event()
-    is_temporary = not table.has_joined
-    if is_temporary:
-        _join_while_loop_runs(table, ended)
+    has_ended = threading.Event()
+    is_registered_here = not table.has_joined
+    if is_registered_here:
+        _join_while_loop_runs(table, has_ended)
 
     try:
         while True:
-            table.beat()  # at once, as the watchdog takes an endless loop before the first beat for a long start
-            note_node(table.silence_s(Kind.NODE) > NODE_SILENCE_S)
-            note_stuck(any(each.kind == Kind.NODE for each in table.stuck.values()))
+            # The first beat precedes the sleep, because until then the watchdog mistakes a hang for a slow start.
+            table.beat()
+            set_node_silent(table.silence_s(Kind.NODE) > NODE_SILENCE_S)
+            set_node_stuck(any(process.kind == Kind.NODE for process in table.stuck.values()))
             await asyncio.sleep(INTERVAL_S)
     finally:
-        if is_temporary:
-            ended.set()
+        if is_registered_here:
+            has_ended.set()
             table.leave()
 
 
 def _join_while_loop_runs(table: HeartbeatTable, ended: threading.Event) -> None:
-    """Register with the watchdog only for as long as the current event loop keeps running.
+    """Register in the watchdog's heartbeat table, and deregister if the current event loop stops running.
 
-    A plugin's own program may run its event loop only during requests. Such a process deregisters when the watchdog
-    signals it for a stack dump. Only the main thread can install the signal handler, so a loop in any other thread is
-    polled instead, until `ended` is set.
+    A plugin's program may run its loop only during requests, and must not be killed as hung in between. The watchdog
+    sends STACK_SIGNAL before it kills, so the main thread deregisters in the signal's handler. Other threads cannot
+    install a handler, so their loop is polled instead, until `ended` is set.
     """
     loop = asyncio.get_running_loop()
-    is_main = threading.current_thread() is threading.main_thread()
+    is_main_thread = threading.current_thread() is threading.main_thread()
 
     def leave_if_idle(*_arguments: object) -> None:
         if not loop.is_running():
@@ -114,13 +116,14 @@ def _join_while_loop_runs(table: HeartbeatTable, ended: threading.Event) -> None
         while table.has_joined and not ended.wait(INTERVAL_S):
             leave_if_idle()
 
+    # faulthandler dumps the stack, and then chains to the handler that preceded it, so it must be installed last.
     faulthandler.unregister(STACK_SIGNAL)
-    if is_main:
+    if is_main_thread:
         signal.signal(STACK_SIGNAL, leave_if_idle)
 
-    faulthandler.register(STACK_SIGNAL, table.descriptor, chain=is_main)
+    faulthandler.register(STACK_SIGNAL, table.descriptor, chain=is_main_thread)
     table.join(Kind.WORKER, "worker of a plugin")
-    if not is_main:
+    if not is_main_thread:
         threading.Thread(target=poll, name="raftkv-heartbeat", daemon=True).start()
 
 

@@ -21,7 +21,8 @@ from typing import Final, NamedTuple
 
 from raftkv_server._util.memory_files import create_memory_file
 
-if sys.platform != "win32":  # a node in one process imports this module too
+# A single-process node imports this module too, also on Windows.
+if sys.platform != "win32":
     import fcntl
 
 __all__ = ["HEARTBEATS", "INTERVAL_S", "STACK_SIGNAL", "HeartbeatTable", "Kind", "Silence"]
@@ -45,6 +46,7 @@ STACK_BYTES_MAX: Final = 256 << 10
 
 _ROW: Final = struct.Struct("<QB55s")
 """Row layout: the heartbeat count, the `Kind`, and the process name."""
+_Row = tuple[int, int, bytes]
 _STUCK: Final = 0x80
 """Added to the kind of a process that reports a hung thread."""
 _FLOCK: Final = struct.Struct("hhqqi4x")
@@ -87,7 +89,7 @@ class HeartbeatTable:
         """Whether this process reports a hung thread with its next heartbeat."""
         self._now = now
         self._polled_at = now()
-        self._seen: list[tuple[int, int, bytes]] = []
+        self._last_rows: list[_Row] = []
         self._own: tuple[int, Kind, bytes] | None = None
         self._beats = 0
 
@@ -141,31 +143,53 @@ class HeartbeatTable:
         self._beats += 1
         self._write_row()
         now = self._now()
-        step_s = min(now - self._polled_at, STEP_S_MAX)
+        # A longer interval means that this process was paused, which must not count as silence of the others.
+        elapsed_s = min(now - self._polled_at, STEP_S_MAX)
         self._polled_at = now
+        previous_rows = self._last_rows
+        self._last_rows = self._read_used_rows()
+        self._find_unhealthy(previous_rows, self._last_rows, elapsed_s)
 
-        count = min(len(self._seen) + NEW_ROWS_MAX, ROWS_MAX)
+    def _read_used_rows(self) -> list[_Row]:
+        """Read the table up to the first row that was never used, which has no kind."""
+        count = min(len(self._last_rows) + NEW_ROWS_MAX, ROWS_MAX)
         rows = _ROW.iter_unpack(os.pread(self.descriptor, count * _ROW.size, 0))
-        before = self._seen
-        self._seen = [*takewhile(itemgetter(1), rows)]  # a row that was never used has no kind
+        has_kind = itemgetter(1)
+        return [*takewhile(has_kind, rows)]
 
+    def _find_unhealthy(self, previous_rows: list[_Row], rows: list[_Row], elapsed_s: float) -> None:
+        """Update `silent` and `stuck` from two readings of the heartbeat table that are `elapsed_s` apart.
+
+        A process is silent if its heartbeat count has not changed, and stuck if it has set that flag in its row.
+        """
         silent = {}
         stuck = {}
-        for row, ((old_beats, _, _), (beats, kind, name)) in enumerate(zip(before, self._seen, strict=False)):
-            is_silent = beats == old_beats
-            is_stuck = kind & _STUCK
-            pid = self._owner(row) if is_silent or is_stuck else 0
-            if pid:
-                known = self.silent.get(pid)
-                seconds = step_s + known.seconds if known else step_s
-                found = Silence(pid, kind & ~_STUCK, name.rstrip(b"\0").decode(errors="replace"), beats, row, seconds)
-                if is_silent:
-                    silent[pid] = found
-                if is_stuck:
-                    stuck[pid] = found
+        for index, ((previous_beats, _, _), row) in enumerate(zip(previous_rows, rows, strict=False)):
+            beats, kind_and_flags, _name = row
+            is_silent = beats == previous_beats
+            is_stuck = kind_and_flags & _STUCK
+            if not (is_silent or is_stuck):
+                continue
+            pid = self._owner_pid(index)
+            if not pid:
+                # The row's process has exited, or is this one.
+                continue
+            process = self._describe_silence(pid, index, row, elapsed_s)
+            if is_silent:
+                silent[pid] = process
+            if is_stuck:
+                stuck[pid] = process
 
         self.silent = silent
         self.stuck = stuck
+
+    def _describe_silence(self, pid: int, index: int, row: _Row, elapsed_s: float) -> Silence:
+        """Decode a process's row, and add `elapsed_s` to the time for which the process has been silent."""
+        beats, kind_and_flags, padded_name = row
+        earlier = self.silent.get(pid)
+        silent_s = elapsed_s + earlier.seconds if earlier else elapsed_s
+        name = padded_name.rstrip(b"\0").decode(errors="replace")
+        return Silence(pid, kind_and_flags & ~_STUCK, name, beats, index, silent_s)
 
     def silence_s(self, kind: Kind) -> float:
         """Return the longest time for which a process of this kind has sent no heartbeat."""
@@ -181,7 +205,8 @@ class HeartbeatTable:
 
     def map_shared(self) -> memoryview:
         """Map the memory behind the rows. Keep the result: it has a descriptor, whose closing would free the row."""
-        os.pwrite(self.descriptor, b"\0", TABLE_BYTES - 1)  # extends the file, and unlike ftruncate keeps the stacks
+        # This extends the file. Unlike ftruncate, it keeps any stack dumps behind the table.
+        os.pwrite(self.descriptor, b"\0", TABLE_BYTES - 1)
         return memoryview(mmap.mmap(self.descriptor, TABLE_BYTES))[ROWS_MAX * _ROW.size : -1]
 
     def close(self) -> None:
@@ -189,12 +214,14 @@ class HeartbeatTable:
 
     def _write_row(self) -> None:
         own = self._own
-        if own is not None:  # another thread may leave
+        # The attribute is read only once, because another thread may call `leave`.
+        if own is not None:
             row, kind, name = own
             os.pwrite(self.descriptor, _ROW.pack(self._beats, kind | _STUCK * self.is_stuck, name), row * _ROW.size)
-            os.lseek(self.descriptor, _stack_offset(row), os.SEEK_SET)  # faulthandler writes there
+            # faulthandler writes a stack dump at the descriptor's current offset.
+            os.lseek(self.descriptor, _stack_offset(row), os.SEEK_SET)
 
-    def _owner(self, row: int) -> int:
+    def _owner_pid(self, row: int) -> int:
         """Return the pid of the other process that holds the lock on this row of the heartbeat table, or 0."""
         asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, row * _ROW.size, 1, 0)
         lock, *_range, pid = _FLOCK.unpack(fcntl.fcntl(self.descriptor, fcntl.F_GETLK, asked))

@@ -43,7 +43,8 @@ def join_tls(node: NodeSettings) -> SSLContext | None:
         return None
     from raftkv_core.authorities import client_context  # noqa: PLC0415  (slow to import, and rarely needed)
 
-    key = "join_ca_file"  # `key` and `path` name the file that is being loaded, for the error
+    # For the error message, `key` and `path` name the file that is being loaded.
+    key = "join_ca_file"
     path = node.join_ca_file
     try:
         context = client_context(path)

@@ -112,31 +112,20 @@ class Launch:
 
 
 def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = None) -> Launch:
-    """Lock the data directory and write the resolved configuration. Raises DirectoryLocked, DirectoryFull, and
-    ConfigError before anything is written."""
-    layout = Layout(config.node.data_dir)
-    if not (config.node.bootstrap or layout.holds_data() or "replicated" in capabilities(config, registry)):
-        raise ConfigError(
-            f"data directory {layout.path} is empty, and the configuration does not start a new cluster; "
-            "set node.bootstrap = true (or BOOTSTRAP=true) once, or correct node.data_dir"
-        )
+    """Prepare the start of a node's processes: lock the data directory, and write the configuration for them.
 
+    Returns their command lines and shared resources. Raises DirectoryLocked or DirectoryFull, or ConfigError before
+    anything is written.
+    """
+    layout = Layout(config.node.data_dir)
+    _require_data_or_bootstrap(config, registry, layout)
     check_join_files(config.node, layout)
     check_machine(config, registry, prepare=True)
-    transports: list[tuple[str, Sequence[str]]] = []
-    stops_s = [0.0]
-    waiting = []
-    for selected in config.transports:
-        plugin = registry.transport(selected.name)
-        settings = registry.settings(plugin, selected.settings)
-        if plugin.command is not None:
-            transports.append((plugin.name, without_current_folder(plugin.command(settings))))
-            stops_s.append(plugin.stop_s(settings))
-            if plugin.waits:
-                waiting.append(plugin.name)
-
-    services = [selected.name for selected in config.extensions.get("service", ())]
-    stops_s += [SERVICE_STOP_S + 1.0 for _name in services]
+    transports, waiting_for_node, stop_timeout_s = _plan_transports(config, registry)
+    service_names = [selected.name for selected in config.extensions.get("service", ())]
+    if service_names:
+        # A service gets a second to exit after its own stop timeout.
+        stop_timeout_s = max(stop_timeout_s, SERVICE_STOP_S + 1.0)
 
     lock = DirectoryLock.acquire(layout)
     layout.run.mkdir(mode=0o700, exist_ok=True)
@@ -145,29 +134,57 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
     heartbeats = HeartbeatTable.create(config.node.hang_timeout_s)
 
     return Launch(
-        node=without_current_folder(
-            (sys.executable, "-m", "raftkv_server.node", str(layout.resolved_file), NODE_LABEL)
-        ),
+        node=_module_command("raftkv_server.node", str(layout.resolved_file), NODE_LABEL),
         transports=transports,
         environ={
+            # Only the node process may notify systemd, and it gets that variable separately.
             **{name: value for name, value in os.environ.items() if name != NOTIFY_SOCKET},
             **incidents.environ,
             **heartbeats.environ,
             RESOLVED: str(layout.resolved_file),
             FILES: ",".join(config.plugin_files),
         },
-        waiting=waiting,
-        services=[
-            (name, without_current_folder((sys.executable, "-m", "raftkv_server.services", name)))
-            for name in services
-        ],
-        transport_stop_s=max(stops_s),
+        waiting=waiting_for_node,
+        services=[(name, _module_command("raftkv_server.services", name)) for name in service_names],
+        transport_stop_s=stop_timeout_s,
         stall_s=config.log.stall_s,
         lock=lock,
         incidents=incidents,
         heartbeats=heartbeats,
         output=output,
     )
+
+
+def _require_data_or_bootstrap(config: Config, registry: Registry, layout: Layout) -> None:
+    """Raise ConfigError if an empty node may neither start a cluster nor get data from other members."""
+    if not (config.node.bootstrap or layout.holds_data() or "replicated" in capabilities(config, registry)):
+        raise ConfigError(
+            f"data directory {layout.path} is empty, and the configuration does not start a new cluster; "
+            "set node.bootstrap = true (or BOOTSTRAP=true) once, or correct node.data_dir"
+        )
+
+
+def _plan_transports(config: Config, registry: Registry) -> tuple[list[tuple[str, Sequence[str]]], list[str], float]:
+    """Plan the transports that have their own processes.
+
+    Returns their names and command lines, the names of those that wait for the node, and the longest stop timeout.
+    """
+    commands: list[tuple[str, Sequence[str]]] = []
+    waiting_for_node = []
+    stop_timeout_s = 0.0
+    for selected in config.transports:
+        plugin = registry.transport(selected.name)
+        settings = registry.settings(plugin, selected.settings)
+        if plugin.command is not None:
+            commands.append((plugin.name, without_current_folder(plugin.command(settings))))
+            stop_timeout_s = max(stop_timeout_s, plugin.stop_s(settings))
+            if plugin.waits:
+                waiting_for_node.append(plugin.name)
+    return commands, waiting_for_node, stop_timeout_s
+
+
+def _module_command(module: str, *arguments: str) -> Sequence[str]:
+    return without_current_folder((sys.executable, "-m", module, *arguments))
 
 
 def without_current_folder(command: Sequence[str]) -> Sequence[str]:

@@ -42,7 +42,8 @@ class LineLogger:
             parts = [f"{name}={quoted(value)}" for name, value in fields.items()]
             line = " ".join([now, f"[{level:<7}]", event, *parts])
 
-        with suppress(OSError):  # keep serving despite a full disk or a closed terminal
+        # A full disk or a closed terminal must not stop the node.
+        with suppress(OSError):
             print(f"{line}\n", end="", file=self._to or sys.stderr, flush=True)
 
 

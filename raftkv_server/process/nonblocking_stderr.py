@@ -59,7 +59,7 @@ class NonblockingWriter(io.TextIOBase):
     """Writes to a descriptor in a separate thread, also in processes that this one forks."""
 
     def __init__(self, number: int, log: Callable[..., object]) -> None:
-        self._number = number
+        self._descriptor = number
         self._log = log
         stream = os.fstat(number)
         self._is_journal = os.environ.get("JOURNAL_STREAM") == f"{stream.st_dev}:{stream.st_ino}"
@@ -68,7 +68,7 @@ class NonblockingWriter(io.TextIOBase):
         atexit.register(self._finish)
 
     def _begin(self) -> None:
-        self._waiting: SimpleQueue[str | Event] = SimpleQueue()
+        self._queue: SimpleQueue[str | Event] = SimpleQueue()
         self._dropped = self._reported = 0
         """Total lines dropped, and how many of them have been reported."""
         self._thread: Thread | None = None
@@ -76,48 +76,57 @@ class NonblockingWriter(io.TextIOBase):
     def _finish(self) -> None:
         if self._thread is not None:
             written = Event()
-            self._waiting.put(written)
+            self._queue.put(written)
             written.wait(END_S)
 
     def write(self, text: str) -> int:
         """Queue `text` for the writer thread, which starts on first use. If the queue is full, drop and count it."""
-        if self._waiting.qsize() >= PIECES_MAX:
+        if self._queue.qsize() >= PIECES_MAX:
             self._dropped += text.count("\n")
             return len(text)
-        self._waiting.put(text)
+        self._queue.put(text)
         if self._thread is None:
             self._thread = Thread(target=self._write_loop, name=WRITER, daemon=True)
             self._thread.start()
         return len(text)
 
     def fileno(self) -> int:
-        return self._number
+        return self._descriptor
 
     def isatty(self) -> bool:
-        return os.isatty(self._number)
+        return os.isatty(self._descriptor)
 
     def writable(self) -> bool:
         return True
 
     def _write_loop(self) -> None:
-        """In a thread, write the queued text, report dropped lines, and set the events that wait for a flush."""
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # signals belong to the main thread
+        """In the writer thread, write out the queued text. An Event in the queue is a flush request, and gets set."""
+        # Signals must be delivered to the main thread.
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         while True:
-            piece = self._waiting.get()
-            if isinstance(piece, str):
-                text = _with_priority(piece) if self._is_journal else piece
+            item = self._queue.get()
+            if isinstance(item, str):
+                text = _with_priority(item) if self._is_journal else item
                 self._write_out(text.encode(errors="backslashreplace"))
+                if self._has_unreported_drops() and self._queue.empty():
+                    self._report_dropped_lines()
+            elif self._has_unreported_drops():
+                self._report_dropped_lines()
+                # The report has been queued as a log line, so the flush request must queue again behind it.
+                self._queue.put(item)
+            else:
+                item.set()
 
-            if self._dropped > self._reported and (isinstance(piece, Event) or self._waiting.empty()):
-                lines = self._dropped - self._reported
-                self._reported = self._dropped
-                self._log("log lines were dropped, as stderr was not being read", lines=lines)
-                if isinstance(piece, Event):
-                    self._waiting.put(piece)  # the flush must also wait for the line that was just logged
-            elif isinstance(piece, Event):
-                piece.set()
+    def _has_unreported_drops(self) -> bool:
+        return self._dropped > self._reported
+
+    def _report_dropped_lines(self) -> None:
+        lines = self._dropped - self._reported
+        self._reported = self._dropped
+        self._log("log lines were dropped, as stderr was not being read", lines=lines)
 
     def _write_out(self, left: bytes) -> None:
-        with suppress(OSError):  # the reader is gone
+        # If the reader is gone, the output is discarded.
+        with suppress(OSError):
             while left:
-                left = left[os.write(self._number, left) :]
+                left = left[os.write(self._descriptor, left) :]

@@ -132,13 +132,17 @@ def fingerprint(config: Config, file: str) -> str:
     return " ".join(_stamp(path) for path in sorted({*paths, *site.getsitepackages()}) if path)
 
 
-def _referenced_files(value: Any) -> Iterator[str]:
-    """Yield the values of all keys that end in `_file`, except the audit log, which the node itself writes."""
-    for key, each in value.items() if isinstance(value, Mapping) else enumerate(value):
-        if isinstance(each, Mapping | list):
-            yield from _referenced_files(each)
-        elif isinstance(each, str) and str(key).endswith("_file") and key != "audit_file":
-            yield each
+def _referenced_files(settings: Any) -> Iterator[str]:
+    """Yield the paths in nested settings (tables and lists): the values of all keys that end in `_file`.
+
+    The audit log is left out, because the node itself keeps changing that file.
+    """
+    items = settings.items() if isinstance(settings, Mapping) else enumerate(settings)
+    for key, value in items:
+        if isinstance(value, Mapping | list):
+            yield from _referenced_files(value)
+        elif isinstance(value, str) and str(key).endswith("_file") and key != "audit_file":
+            yield value
 
 
 def _stamp(path: str) -> str:
@@ -146,7 +150,8 @@ def _stamp(path: str) -> str:
         stat = Path(path).stat()
     except OSError:
         return "-"
-    return f"{stat.st_ino}:{stat.st_size}:{stat.st_ctime_ns}"  # the last also changes with owner and mode
+    # Unlike the modification time, the ctime also changes with the owner and the mode.
+    return f"{stat.st_ino}:{stat.st_size}:{stat.st_ctime_ns}"
 
 
 def _check(file: str) -> Verdict:
@@ -171,4 +176,5 @@ def _check(file: str) -> Verdict:
 
 if __name__ == "__main__":
     verdict = _check(sys.argv[1])
-    sys.stdout.write(f"\n{msgspec.json.encode(verdict).decode()}")  # a plugin may have printed something
+    # The verdict starts a new line, because a plugin may have printed something.
+    sys.stdout.write(f"\n{msgspec.json.encode(verdict).decode()}")

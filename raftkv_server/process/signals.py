@@ -16,7 +16,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Final
 
@@ -44,10 +44,11 @@ class Signals:
 
     def __enter__(self) -> Signals:
         """Install the handlers, and a pipe through which each signal wakes `wait`."""
-        self._wake, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._wakeup_pipe, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._old_wakeup = signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
         self._old = {number: signal.signal(number, self._on_stop) for number in (signal.SIGTERM, signal.SIGINT)}
-        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # respect nohup
+        # Under nohup, SIGHUP must stay ignored.
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
             self._old[signal.SIGHUP] = signal.signal(signal.SIGHUP, self._on_hangup)
         # Python writes to the wake-up descriptor only for signals with a handler
         self._old[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
@@ -57,7 +58,7 @@ class Signals:
         for number, handler in self._old.items():
             signal.signal(number, handler)
         signal.set_wakeup_fd(self._old_wakeup)
-        os.close(self._wake)
+        os.close(self._wakeup_pipe)
         os.close(self._write)
 
     def wait(self, descriptors: Iterable[int] = (), *, until: float | None = None) -> None:
@@ -66,15 +67,14 @@ class Signals:
         `until` is a `time.monotonic()` value. May return earlier.
         """
         poll = select.poll()
-        for descriptor in (self._wake, *descriptors):
+        for descriptor in (self._wakeup_pipe, *descriptors):
             poll.register(descriptor, select.POLLIN)
         timeout_ms = None if until is None else max(0.0, until - time.monotonic()) * 1_000
         poll.poll(timeout_ms)
-        try:
-            while os.read(self._wake, _READ_BYTES):
+        # Each signal writes a byte to the pipe. Drain it, or the next call would return at once.
+        with suppress(BlockingIOError):
+            while os.read(self._wakeup_pipe, _READ_BYTES):
                 pass
-        except BlockingIOError:
-            pass
 
     def _on_stop(self, _number: int, _frame: FrameType | None) -> None:
         self.stops += 1
@@ -97,7 +97,8 @@ def surviving_sighup() -> Iterator[None]:
             signal.signal(number, old)
             signal.raise_signal(number)
 
-    if old != signal.SIG_IGN:  # respect nohup
+    # Under nohup, SIGHUP must stay ignored.
+    if old != signal.SIG_IGN:
         signal.signal(signal.SIGHUP, on_hangup)
     try:
         yield

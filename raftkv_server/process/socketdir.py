@@ -74,7 +74,8 @@ def _is_ours(path: Path) -> bool:
         return False
     try:
         status = path.parent.lstat()
-    except (FileNotFoundError, ValueError):  # ValueError: a damaged record has a zero byte
+    except (FileNotFoundError, ValueError):
+        # A corrupt record that contains a zero byte causes the ValueError.
         return False
     private = stat.S_ISDIR(status.st_mode) and stat.S_IMODE(status.st_mode) == 0o700
     return private and status.st_uid == os.geteuid()

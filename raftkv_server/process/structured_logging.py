@@ -87,7 +87,8 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
 
         handler.addFilter(DependencyDebugFilter())
 
-    level = min(level, logging.WARNING)  # incidents count even if they are not shown
+    # Warnings must reach the incident handler even if the log does not show them.
+    level = min(level, logging.WARNING)
     root.setLevel(level)
     logging.captureWarnings(True)
     ignore_abandoned_requests()
@@ -99,24 +100,33 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
 
 
 def _incident_handler(process: str) -> logging.Handler:
-    """Return a log handler that forwards tracebacks and records with a `check` field to `raftkv doctor`."""
+    """Return a log handler that reports problems of `process` to the node's health checks (`raftkv doctor`)."""
     import logging  # noqa: PLC0415
 
-    class Incidents(logging.Handler):
+    class IncidentHandler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            """Report the record as an incident if it names a known check, or is an error with a traceback."""
-            fields = record.msg if isinstance(record.msg, dict) else vars(record)  # structlog's, or a library's
-            is_fault = (
-                record.levelno >= logging.ERROR and fields.get("exc_info") and record.name not in _SELF_REPORTING
-            )
-            check = str(fields.get("check", "errors" if is_fault else ""))
-            if check in REMEDIES:
-                text = fields.get("event") or record.getMessage()
-                why = fields.get("reason") or fields.get("error")
-                cause = f" ({why})" if why else ""
-                report(check, f"its {process} process logged: {text}{cause}")
+            _report_if_incident(process, record, is_error=record.levelno >= logging.ERROR)
 
-    return Incidents(logging.WARNING)
+    return IncidentHandler(logging.WARNING)
+
+
+def _report_if_incident(process: str, record: logging.LogRecord, *, is_error: bool) -> None:
+    """Report a log record to the health check that its field `check` names.
+
+    An error with a traceback goes to the check "errors" by default, unless its logger reports failures itself.
+    """
+    # structlog passes its fields as the message, while `logging` stores them as attributes of the record.
+    fields = record.msg if isinstance(record.msg, dict) else vars(record)
+    is_unexpected_error = is_error and fields.get("exc_info") and record.name not in _SELF_REPORTING
+    check = str(fields.get("check", "errors" if is_unexpected_error else ""))
+    is_known_check = check in REMEDIES
+    if not is_known_check:
+        return
+
+    message = fields.get("event") or record.getMessage()
+    reason = fields.get("reason") or fields.get("error")
+    cause = f" ({reason})" if reason else ""
+    report(check, f"its {process} process logged: {message}{cause}")
 
 
 def ignore_abandoned_requests() -> None:

@@ -45,7 +45,7 @@ EXIT_FAILED: Final = 1
 REFUSALS: Final = frozenset({2, 3, 6})
 """Exit statuses of a node that would fail again after a restart: configuration, data directory, state machine
 (`raftkv_core.errors`)."""
-CRASHES: Final = frozenset(
+CRASH_STATUSES: Final = frozenset(
     -each for each in signal.Signals if each.name in ("SIGBUS", "SIGSEGV", "SIGABRT", "SIGFPE")
 )
 HUNG: Final = "a hang"
@@ -161,7 +161,7 @@ class NodeSupervisor:
     @property
     def wake_at(self) -> float | None:
         """The time at which the caller must next call `step`, even if no file descriptor becomes readable."""
-        restarts = [each.start_at for each in self._transports if self._serves and each.child is None]
+        restarts = [each.start_at for each in self._transports if self._should_run_transports and each.child is None]
         return min((at for at in (self._wake_at, self._check_at, *restarts) if at is not None), default=None)
 
     def start(self) -> None:
@@ -220,56 +220,85 @@ class NodeSupervisor:
         self._wake_at = self.clock() + self.timeouts.still_starting
 
     def _check_ready_pipe(self) -> None:
-        """Notice that the node has become ready, and start the transports the first time."""
+        """Check whether a starting node process has announced on its pipe that it is ready.
+
+        After the node's first start, this starts the transports, the processes that serve clients.
+        """
         if self._ready_pipe is None:
             return
         try:
-            line = os.read(self._ready_pipe, 64)
+            announcement = os.read(self._ready_pipe, 64)
         except BlockingIOError:
+            # The node is still starting.
             return
 
         self._close_ready_pipe()
-        if not line or self.state not in (Phase.STARTING, Phase.RESTARTING):
-            return  # the node exited, which `_check_node` handles, or it is being stopped
+        has_exited = not announcement
+        is_being_stopped = self.state not in (Phase.STARTING, Phase.RESTARTING)
+        if has_exited or is_being_stopped:
+            return
 
         self._restart_delay = 0.0
         self._wake_at = None
         self.log("info", "node ready", pid=self.node_pid)
-        first = self.state is Phase.STARTING
+        is_first_start = self.state is Phase.STARTING
         self.state = Phase.RUNNING
-        if first:
+        if is_first_start:
             self._start_transports()
 
     def _check_node(self) -> None:
-        """If the node has exited, restart it or fail, depending on the phase and its exit code."""
+        """Reap the node process if it has exited, and handle the exit."""
         if self._node is None:
             return
         code = self._node.poll()
         if code is None:
             return
 
-        has_hung = self._has_hung(self._node)
-        self._check_ready_pipe()  # the node may have become ready just before it exited
+        has_hung = self._was_killed_as_hung(self._node)
+        # The node may have become ready just before it exited, which changes the phase.
+        self._check_ready_pipe()
         self._node = None
         self._close_ready_pipe()
+        self._on_node_exit(code, has_hung=has_hung)
 
+    def _on_node_exit(self, code: int, *, has_hung: bool) -> None:
+        """Restart the node process after its exit, or stop everything. A negative `code` is a signal.
+
+        `has_hung` means that the watchdog killed the process; it is then restarted even if restarts are off.
+        """
+        ended = _describe_exit(code)
+        is_permanent_error = code in REFUSALS
         if self.state in (Phase.DRAINING, Phase.STOPPING):
-            if code not in (0, -signal.SIGTERM):  # SIGTERM may arrive before the node has a handler
-                self._fail_with(EXIT_FAILED, "node did not stop cleanly", ended=_describe_exit(code))
-        elif code in REFUSALS:
-            self._fail_with(code, "node exited with a permanent error, not restarting it", ended=_describe_exit(code))
-        elif self.state is Phase.STARTING and code in CRASHES and self._start_crashes < START_CRASHES_MAX:
+            # Our SIGTERM may have arrived before the node had installed its handler.
+            is_clean_stop = code in (0, -signal.SIGTERM)
+            if not is_clean_stop:
+                self._fail_with(EXIT_FAILED, "node did not stop cleanly", ended=ended)
+        elif is_permanent_error:
+            self._fail_with(code, "node exited with a permanent error, not restarting it", ended=ended)
+        elif self.state is Phase.STARTING:
+            self._on_exit_during_first_start(code, has_hung=has_hung)
+        elif has_hung:
+            self._schedule_node_restart(HUNG)
+        elif self.restart:
+            self._schedule_node_restart(ended)
+        else:
+            self._fail_as_node_ended(code)
+
+    def _on_exit_during_first_start(self, code: int, *, has_hung: bool) -> None:
+        """Retry a node that crashed or hung before it was ever ready; after any other exit, stop everything."""
+        if code in CRASH_STATUSES and self._start_crashes < START_CRASHES_MAX:
             self._start_crashes += 1
             self.log("error", "node crashed during startup, restarting it", ended=_describe_exit(code))
             self._start_node()
-        elif self.state is Phase.STARTING and has_hung:
+        elif has_hung:
             self._start_node()
-        elif self.state is Phase.STARTING or not (self.restart or has_hung):
-            self._fail_with(code if code > 0 else EXIT_FAILED, "node ended", ended=_describe_exit(code))
         else:
-            self._plan_restart(HUNG if has_hung else _describe_exit(code))
+            self._fail_as_node_ended(code)
 
-    def _plan_restart(self, ended: str) -> None:
+    def _fail_as_node_ended(self, code: int) -> None:
+        self._fail_with(code if code > 0 else EXIT_FAILED, "node ended", ended=_describe_exit(code))
+
+    def _schedule_node_restart(self, ended: str) -> None:
         self._restart_delay = self.timeouts.next_delay(self._restart_delay)
         self._wake_at = self.clock() + self._restart_delay
         self.state = Phase.RESTARTING
@@ -285,9 +314,10 @@ class NodeSupervisor:
             return
         try:
             self._start_node()
-        except OSError as error:  # memory or processes may become available again
+        except OSError as error:
+            # The system may be short of memory or processes only for a while.
             self._close_ready_pipe()
-            self._plan_restart(str(error))
+            self._schedule_node_restart(str(error))
 
     def _close_ready_pipe(self) -> None:
         if self._ready_pipe is not None:
@@ -321,7 +351,7 @@ class NodeSupervisor:
     def _start_transports(self) -> None:
         self._end_waiting()
         for transport in list(self._transports):
-            if self._serves:
+            if self._should_run_transports:
                 self._start_transport(transport)
 
     def _start_transport(self, transport: _Transport) -> None:
@@ -339,29 +369,35 @@ class NodeSupervisor:
             self.log("info", f"{transport.kind} started", **transport.fields, pid=transport.child.pid)
 
     def _check_transports(self) -> None:
-        """Restart dead transports.
-
-        While the node starts, do nothing: its own error may explain why a transport exited.
-        """
+        """Reap the transport and service processes that have exited, and start those whose restart is due."""
         if self.state is Phase.STARTING:
+            # Wait for the node's own result, because its error may explain why a transport exited.
             return
 
         for transport in list(self._transports):
-            if transport.child is None:
-                if self._serves and self.clock() >= transport.start_at:
-                    self._start_transport(transport)
-            elif (code := transport.child.poll()) is not None:
-                ended = HUNG if self._has_hung(transport.child) else _describe_exit(code)
-                transport.child = None
-                if self._serves:
-                    # A transport that fails to start exits soon and by itself; a negative code is a signal.
-                    transport.has_served = transport.has_served or code < 0 or self._lived_long(transport)
-                    self._on_transport_exit(transport, code, ended)
-                else:
-                    self._transports.remove(transport)
+            if transport.child is not None:
+                self._reap_if_exited(transport, transport.child)
+            elif self._should_run_transports and self.clock() >= transport.start_at:
+                self._start_transport(transport)
+
+    def _reap_if_exited(self, transport: _Transport, child: Child) -> None:
+        """Handle the exit of a transport's process, if it has exited. During a shutdown, the transport is dropped."""
+        code = child.poll()
+        if code is None:
+            return
+        ended = HUNG if self._was_killed_as_hung(child) else _describe_exit(code)
+        transport.child = None
+        if not self._should_run_transports:
+            self._transports.remove(transport)
+            return
+
+        # A transport that cannot start exits soon, and by itself. Any other exit shows that it has served.
+        was_killed_by_signal = code < 0
+        transport.has_served = transport.has_served or was_killed_by_signal or self._lived_long(transport)
+        self._on_transport_exit(transport, code, ended)
 
     @property
-    def _serves(self) -> bool:
+    def _should_run_transports(self) -> bool:
         """Whether transports should run."""
         return self.state in (Phase.RUNNING, Phase.RESTARTING)
 
@@ -369,26 +405,32 @@ class NodeSupervisor:
         return self.clock() - transport.start_at >= self.timeouts.restart_max
 
     def _on_transport_exit(self, transport: _Transport, code: int, ended: str) -> None:
-        """Schedule the restart of a transport or service, or stop the node if the transport may not restart."""
-        if transport.kind == "service":
-            transport.unreported = () if code in (0, SERVICE_FAILED) else (ended,)
-        elif ended != HUNG and not (self.restart and transport.has_served):
-            self._transports.remove(transport)
-            status = code if code in REFUSALS else EXIT_FAILED
-            self._fail_with(status, "transport exited, stopping the node", transport=transport.name, ended=ended)
-            return
-        else:
-            self._report_crash(f"transport {transport.name}", ended)
+        """Handle the exit of a transport, which serves clients, or of a background service. `ended` says how.
 
-        transport.delay = self.timeouts.next_delay(0.0 if self._lived_long(transport) else transport.delay)
+        A service is always restarted. So is a transport that hung, or that has served before if restarts are on. The
+        exit of any other transport stops the node.
+        """
+        if transport.kind == "service":
+            # If the process could not report its own failure, its successor gets the cause as an argument.
+            needs_no_report = code in (0, SERVICE_FAILED)
+            transport.unreported = () if needs_no_report else (ended,)
+            self._schedule_transport_restart(transport, ended, log_level="error" if code else "info")
+        elif ended == HUNG or (self.restart and transport.has_served):
+            self._report_crash(f"transport {transport.name}", ended)
+            self._schedule_transport_restart(transport, ended, log_level="error")
+        else:
+            self._transports.remove(transport)
+            is_permanent_error = code in REFUSALS
+            status = code if is_permanent_error else EXIT_FAILED
+            self._fail_with(status, "transport exited, stopping the node", transport=transport.name, ended=ended)
+
+    def _schedule_transport_restart(self, transport: _Transport, ended: str, *, log_level: str) -> None:
+        """Schedule a restart with exponential backoff, which starts over after a long run."""
+        previous_delay = 0.0 if self._lived_long(transport) else transport.delay
+        transport.delay = self.timeouts.next_delay(previous_delay)
         transport.start_at = self.clock() + transport.delay
-        self.log(
-            "info" if transport.kind == "service" and not code else "error",
-            f"{transport.kind} exited, restarting it",
-            **transport.fields,
-            ended=ended,
-            delay_s=transport.delay,
-        )
+        event = f"{transport.kind} exited, restarting it"
+        self.log(log_level, event, **transport.fields, ended=ended, delay_s=transport.delay)
 
     # hangs
 
@@ -396,26 +438,33 @@ class NodeSupervisor:
         """Kill a node that is blocked by its disk. A node that can still run notices by itself and exits."""
         if self._node is not None and 0 < self.launch.stall_s < self._stall.seconds(self._node.pid, self.clock()):
             self.log("error", "killing the node: blocked on disk I/O", pid=self._node.pid)
-            self._node.kill()  # takes effect when the disk wait ends
+            # The signal takes effect only when the disk wait ends.
+            self._node.kill()
             self._stall = StallDetector()
 
     def _check_heartbeats(self) -> None:
         """Send the supervisor's heartbeat, let the watchdog kill hung processes, and report those."""
         assert self.launch.heartbeats is not None
         self.launch.heartbeats.beat()
+        # systemd watches the supervisor itself, unless hang detection is off.
         feed_watchdog(is_wanted=self._watchdog is not None)
-        if self._watchdog is None or self.state in (Phase.DRAINING, Phase.STOPPING):  # a stop has its own deadlines
+        if self._watchdog is None:
+            return
+        if self.state in (Phase.DRAINING, Phase.STOPPING):
+            # A shutdown has its own deadlines.
             return
 
-        children = {each.child.pid: f"{each.kind} {each.name}" for each in self._transports if each.child}
+        names_by_pid = {each.child.pid: f"{each.kind} {each.name}" for each in self._transports if each.child}
         if self._node is not None:
-            children[self._node.pid] = "node process"
+            names_by_pid[self._node.pid] = "node process"
+        is_node_starting = self._ready_pipe is not None
+        starting_pid = self.node_pid if is_node_starting else None
 
-        killed = self._watchdog.check(self.clock(), children, None if self._ready_pipe is None else self.node_pid)
+        killed = self._watchdog.check(self.clock(), names_by_pid, starting_pid)
         if killed and self.launch.incidents is not None:
             self.launch.incidents.report("hangs", f"its {' and its '.join(killed)} hung, and had to be killed")
 
-    def _has_hung(self, child: Child) -> bool:
+    def _was_killed_as_hung(self, child: Child) -> bool:
         return self._watchdog is not None and self._watchdog.has_killed(child.pid)
 
     # stopping
@@ -452,7 +501,10 @@ class NodeSupervisor:
             self._wake_at = self._check_at = None
 
     def _on_deadline(self) -> None:
-        """Handle the phase's timer: kill children that are slow to stop, restart the node, or log a slow start."""
+        """Handle the phase's timer: kill children that are slow to stop, restart the node, or log a slow start.
+
+        A shutdown first waits for the transport processes (DRAINING), and then for the node process (STOPPING).
+        """
         if self.state is Phase.DRAINING:
             for transport in self._transports:
                 self.log("warning", f"{transport.kind} did not stop in time, killing it", **transport.fields)
@@ -462,8 +514,10 @@ class NodeSupervisor:
             self.log("warning", "node did not stop in time, killing it", pid=self._node.pid)
             self._node.kill()
         elif self._node is None:
+            # The backoff after the node's exit has elapsed.
             self._restart_node()
         elif self._ready_pipe is not None:
+            # The pipe stays open until the node announces that it is ready.
             self.log("info", "node is still starting", pid=self._node.pid)
             self._wake_at = self.clock() + self.timeouts.still_starting
 
@@ -486,12 +540,13 @@ def run(supervisor: NodeSupervisor) -> int:
     """
     with Signals(reloads=True) as signals:
         supervisor.start()
-        handled = 0
+        handled_stops = 0
         while supervisor.state is not Phase.ENDED:
             signals.wait(supervisor.descriptors, until=supervisor.wake_at)
-            if signals.stops > handled:
-                handled = signals.stops  # before acting, so that a signal that arrives meanwhile is not lost
-                if handled == 1:
+            if signals.stops > handled_stops:
+                # Copy the count before acting, so that a signal that arrives meanwhile is not lost.
+                handled_stops = signals.stops
+                if handled_stops == 1:
                     supervisor.log("info", "stopping")
                     supervisor.stop()
                 else:
@@ -503,12 +558,12 @@ def run(supervisor: NodeSupervisor) -> int:
                 supervisor.log("info", "SIGHUP: new connections use the current TLS files; settings need a restart")
 
             supervisor.step()
-            _reap_adopted(supervisor.pids)
+            _reap_orphans(own=supervisor.pids)
 
     return supervisor.exit_code
 
 
-def _reap_adopted(own: Collection[int]) -> None:
+def _reap_orphans(own: Collection[int]) -> None:
     """Reap orphans of other processes: as process 1 of a container, this process inherits them."""
     while True:
         try:
@@ -516,5 +571,6 @@ def _reap_adopted(own: Collection[int]) -> None:
         except ChildProcessError:
             return
         if ended is None or ended.si_pid in own:
-            return  # no process exited, or a direct child did, which `step` handles
+            # No process has exited, or a direct child has, which `step` handles.
+            return
         os.waitpid(ended.si_pid, 0)

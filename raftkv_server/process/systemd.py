@@ -26,6 +26,8 @@ def feed_watchdog(*, is_wanted: bool) -> None:
     """Ping systemd's watchdog if the unit has `WatchdogSec`, or disable it unless `is_wanted`. Never blocks."""
     if os.environ.get("WATCHDOG_USEC") and os.environ.get(NOTIFY_SOCKET):
         if not faulthandler.is_enabled():
-            faulthandler.enable()  # systemd ends a hung process with SIGABRT, which then logs the stack
-        with suppress(OSError):  # systemd is busy or restarts; the next beat comes in a second
+            # systemd kills a hung process with SIGABRT, on which faulthandler logs the stack.
+            faulthandler.enable()
+        # If systemd is busy or restarting, the next ping follows in a second.
+        with suppress(OSError):
             notify("WATCHDOG=1" if is_wanted else "WATCHDOG_USEC=0", socket.MSG_DONTWAIT)

@@ -36,14 +36,19 @@ HEALTHY_TIMEOUTS: Final = 10
 
 @dataclass
 class _Suspect:
-    factor: int
+    timeout_factor: int
     last: Activity
-    at_progress: Activity
+    at_last_progress: Activity
     hung_s: float = 0.0
-    computed_s: float = 0.0
+    cpu_s: float = 0.0
     """CPU time since the last heartbeat; counted only for a worker."""
     stack_requested: bool = False
     was_killed: bool = False
+
+    def lower_memory_baseline(self, activity: Activity) -> None:
+        """If the process has freed much memory, measure further growth from the new level."""
+        if self.at_last_progress.resident_bytes - activity.resident_bytes >= FREED_BYTES:
+            self.at_last_progress = self.at_last_progress._replace(resident_bytes=activity.resident_bytes)
 
 
 class Watchdog:
@@ -56,8 +61,8 @@ class Watchdog:
         self._log = log
         self._read = read
         self._suspects: dict[int, _Suspect] = {}
-        self._factors: dict[str, tuple[int, float]] = {}
-        """By the name of a process that has hung: the factor for its successor, and until when."""
+        self._timeout_factors: dict[str, tuple[int, float]] = {}
+        """By the name of a process that has hung: the timeout factor for its successor, and until when."""
 
     def has_killed(self, pid: int) -> bool:
         """Return whether the watchdog killed `pid`. Call this when reaping the process, before the next `check`."""
@@ -81,21 +86,24 @@ class Watchdog:
 
         killed = []
         for each in silent.values():
-            with suppress(FileNotFoundError, ProcessLookupError):  # it has exited
+            # The process may have exited meanwhile.
+            with suppress(FileNotFoundError, ProcessLookupError):
                 if self._examine(each, now, is_starting=not each.beats or each.pid == starting):
                     killed.append(each.name)
         return killed
 
     def _examine(self, process: Silence, now: float, *, is_starting: bool) -> bool:
-        """Check a silent process for progress; on timeout request its stack, then kill it.
+        """Check a process that has stopped its heartbeats, and return whether this call has killed it.
 
-        Returns whether it was killed.
+        Once the process has made no progress for its timeout, one call requests a stack dump, and the next kills it.
         """
         activity = self._read(process.pid)
-        factor, until = self._factors.get(process.name, (1, now))
-        new = _Suspect(factor if now < until else 1, activity, activity)
-        suspect = self._suspects.setdefault(process.pid, new)
-        if suspect.was_killed:  # it waits for a disk, or for its parent
+        if process.pid not in self._suspects:
+            timeout_factor = self._current_timeout_factor(process.name, now)
+            self._suspects[process.pid] = _Suspect(timeout_factor, last=activity, at_last_progress=activity)
+        suspect = self._suspects[process.pid]
+        if suspect.was_killed:
+            # A killed process lingers while it waits for a disk, or until its parent reaps it.
             return False
 
         if suspect.stack_requested:
@@ -103,32 +111,46 @@ class Watchdog:
             return True
 
         self._count_hung_time(process, suspect, activity, is_starting=is_starting)
-        timeout_s = self._table.timeout_s * suspect.factor
+        timeout_s = self._table.timeout_s * suspect.timeout_factor
         if process.kind == Kind.WORKER:
+            # A worker holds clients' connections but no state, so it is replaced sooner.
             timeout_s /= 2
         if suspect.hung_s >= timeout_s:
             self._request_stack(process, suspect)
         return False
 
+    def _current_timeout_factor(self, name: str, now: float) -> int:
+        """Return by how much a process's timeout is extended because a predecessor was recently killed."""
+        factor, applies_until = self._timeout_factors.get(name, (1, now))
+        return factor if now < applies_until else 1
+
     def _count_hung_time(self, process: Silence, suspect: _Suspect, activity: Activity, *, is_starting: bool) -> None:
-        """Add the last interval to `suspect.hung_s`, or reset that if the process has made progress."""
-        computed_s = activity.processor_s - suspect.last.processor_s
+        """Add the last check interval to `suspect.hung_s`, or reset that if the process has made progress.
+
+        Progress is enough I/O or memory growth; for a starting process, which imports modules, it is also CPU use.
+        """
+        cpu_s = activity.processor_s - suspect.last.processor_s
+        # Several threads together can use more CPU time than has passed.
+        busy_s = min(cpu_s, INTERVAL_S)
         suspect.last = activity
-        if suspect.at_progress.resident_bytes - activity.resident_bytes >= FREED_BYTES:
-            suspect.at_progress = suspect.at_progress._replace(resident_bytes=activity.resident_bytes)
+        suspect.lower_memory_baseline(activity)
 
-        has_progressed = activity.bytes_since(suspect.at_progress) >= PROGRESS_BYTES
-        if process.pid in self._table.stuck:  # the work of its other threads is no progress
+        has_moved_data = activity.bytes_since(suspect.at_last_progress) >= PROGRESS_BYTES
+        is_busy_starting = is_starting and activity.is_runnable and cpu_s
+        if process.pid in self._table.stuck:
+            # The process itself reports a hung thread, so the work of its other threads is no progress.
             suspect.hung_s += INTERVAL_S
-        elif has_progressed or (is_starting and activity.is_runnable and computed_s):
+        elif has_moved_data or is_busy_starting:
             suspect.hung_s = 0.0
-            suspect.at_progress = activity
-        else:  # time spent waiting for a CPU does not count
-            suspect.hung_s += min(computed_s, INTERVAL_S) if activity.is_runnable else INTERVAL_S
+            suspect.at_last_progress = activity
+        else:
+            # Time spent waiting for a CPU does not count, so that an overloaded machine kills nothing.
+            suspect.hung_s += busy_s if activity.is_runnable else INTERVAL_S
 
-        if process.kind == Kind.WORKER and not is_starting:  # it has no long work, and an endless loop may log
-            suspect.computed_s += min(computed_s, INTERVAL_S)
-            suspect.hung_s = max(suspect.hung_s, suspect.computed_s)
+        if process.kind == Kind.WORKER and not is_starting:
+            # A worker has no long tasks, so its CPU time always counts. An endless loop that logs is caught too.
+            suspect.cpu_s += busy_s
+            suspect.hung_s = max(suspect.hung_s, suspect.cpu_s)
 
     def _request_stack(self, process: Silence, suspect: _Suspect) -> None:
         if not any(each.stack_requested and not each.was_killed for each in self._suspects.values()):
@@ -143,7 +165,7 @@ class Watchdog:
         os.kill(process.pid, signal.SIGKILL)
         suspect.was_killed = True
         healthy_at = now + HEALTHY_TIMEOUTS * self._table.timeout_s
-        self._factors[process.name] = min(2 * suspect.factor, FACTOR_MAX), healthy_at
+        self._timeout_factors[process.name] = min(2 * suspect.timeout_factor, FACTOR_MAX), healthy_at
         fields = {"name": process.name, "pid": process.pid}
         for thread in (stack.strip() or "none: the process is stopped, or waits in the kernel").split("\n\n"):
             self._log("warning", "stack of a hung process", **fields, stack=thread)

@@ -34,7 +34,8 @@ async def main(name: str, ended: str = "") -> int:
         if not loop.is_closed():
             loop.call_soon_threadsafe(stop.set)
 
-    signal.signal(signal.SIGTERM, on_sigterm)  # a handler of the loop would wait for a service that blocks
+    # A handler in the event loop would not run while a service blocks the loop.
+    signal.signal(signal.SIGTERM, on_sigterm)
     config = resolved_config()
     keep_logging()
     configure_logging(config.logging, node=config.node.id, process=name)

@@ -43,33 +43,38 @@ class ServiceRunner:
         """Source name for process failures, kept separate from the service's own findings."""
 
     async def run(self, stop: asyncio.Event, ending: Callable[[], object]) -> bool:
-        """Run until the service ends, `stop` is set, or the node loses the leadership that the service needs. Calls
-        `ending` before it cancels the service. Returns False if the service failed."""
-        # Clear the findings and metrics that an earlier run has published.
-        await self._report_findings(self._plugin.name, [])
-        with suppress(RequestError):
-            await self._store.tell_figures(self._plugin.name, {})
+        """Run a service plugin until it ends, `stop` is set, or the node loses the leadership that it needs.
 
-        recovery = asyncio.ensure_future(self._recover())
-        stopping = asyncio.ensure_future(stop.wait())
+        Calls `ending` before it cancels the service. A service should run for ever, so one that ends by itself has
+        failed: that is reported to the node's health checks, and the result is False.
+        """
+        await self._clear_earlier_reports()
+        recovery_timer = asyncio.ensure_future(self._clear_failure_after_delay())
+        stop_requested = asyncio.ensure_future(stop.wait())
         started = asyncio.Event()
-        work = asyncio.ensure_future(self._work(started))
-        leading = asyncio.ensure_future(self._wait_for_leadership_loss(started))
-        await asyncio.wait([work, leading, stopping], return_when=asyncio.FIRST_COMPLETED)
+        service = asyncio.ensure_future(self._run_when_eligible(started))
+        leadership_lost = asyncio.ensure_future(self._wait_for_leadership_loss(started))
+        await asyncio.wait([service, leadership_lost, stop_requested], return_when=asyncio.FIRST_COMPLETED)
 
         ending()
-        has_failed = work.done() and not stop.is_set()
-        tasks = (recovery, stopping, work, leading)
+        has_failed = service.done() and not stop.is_set()
+        tasks = (recovery_timer, stop_requested, service, leadership_lost)
         for task in tasks:
             task.cancel()
 
         await asyncio.wait(tasks)
-        error = None if work.cancelled() else work.exception()
+        error = None if service.cancelled() else service.exception()
         if error is not None:
             _logger.error("the service failed", exc_info=error)
         if has_failed:
             await self.report(_describe(error))
         return not has_failed
+
+    async def _clear_earlier_reports(self) -> None:
+        """Clear the findings and metrics that an earlier run of the service has published."""
+        await self._report_findings(self._plugin.name, [])
+        with suppress(RequestError):
+            await self._store.tell_figures(self._plugin.name, {})
 
     async def report(self, how: str) -> None:
         """Report to `raftkv doctor` that the service has stopped; `how` describes the cause."""
@@ -79,7 +84,7 @@ class ServiceRunner:
             self._source, [Finding("service_failed", "warning", f"the service {name} {how}", remedy)]
         )
 
-    async def _work(self, started: asyncio.Event) -> None:
+    async def _run_when_eligible(self, started: asyncio.Event) -> None:
         while not await self._may_run(to_start=True):  # noqa: ASYNC110 - polls another process
             await asyncio.sleep(POLL_INTERVAL_S)
         service = self._load()
@@ -90,7 +95,8 @@ class ServiceRunner:
     async def _wait_for_leadership_loss(self, started: asyncio.Event) -> None:
         """Return when a running service has lost the leadership that it needs."""
         if not self._plugin.leader_only:
-            await asyncio.Event().wait()  # for ever: the service needs no leadership
+            # This service needs no leadership, so wait for ever.
+            await asyncio.Event().wait()
 
         await started.wait()
         while await self._may_run(to_start=False):  # noqa: ASYNC110 - polls another process
@@ -104,13 +110,14 @@ class ServiceRunner:
         """
         try:
             status = await self._store.status()
-        except RequestError:  # the node is down, so it does not lead
+        except RequestError:
+            # The node is down, so it is not the leader.
             return False
         if to_start and not status["ready"]:
             return False
         return status["role"] == "leader" or not self._plugin.leader_only
 
-    async def _recover(self) -> None:
+    async def _clear_failure_after_delay(self) -> None:
         await asyncio.sleep(RECOVERED_S)
         while not await self._report_findings(self._source, []):  # noqa: ASYNC110 - polls another process
             await asyncio.sleep(POLL_INTERVAL_S)

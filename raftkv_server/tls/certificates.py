@@ -21,7 +21,8 @@ def read_certificates(file: str) -> list[x509.Certificate]:
     """Return the certificates of a PEM file, at least one. Raises OSError or ValueError."""
     try:
         found = x509.load_pem_x509_certificates(Path(file).read_bytes())
-        _ = found[0].extensions  # they are parsed at first use
+        # Extensions are parsed on first use, so this reveals malformed ones now.
+        _ = found[0].extensions
     except _MALFORMED as error:
         raise ValueError(str(error)) from error
     return found

@@ -42,33 +42,40 @@ class TlsMonitor:
         self._files: dict[str, Reloading[Inspection | str]] = {}
         self._errors: dict[str, str] = {}
         """Why the present files are unusable, by table."""
-        self._found: dict[str, Inspection] = {}
+        self._inspections: dict[str, Inspection] = {}
         """The inspection results of the files in use, by table."""
         self._shares_authority: list[str] = []
         """The transports whose clients have certificates that the members trust too."""
-        self._engine = f"consensus.{config.consensus.name}"
+        self._consensus_table = f"consensus.{config.consensus.name}"
         self._logged_at: dict[str, float] = {}
         node = config.node
-        engine = config.consensus.settings
         member_hosts = _hosts([config.cluster.members.get(node.id) or node.raft_advertise or node.raft_bind])
-        self._members = "none"
-        if "replicated" in capabilities(config, registry):
-            has_tls = self._follow(self._engine, engine, MEMBER_KEYS, member_hosts)
-            self._members = "tls" if has_tls else "clear"
-            if engine.get("tls_accept_clear_text"):
-                self._members = "both"
+        self._member_encryption = self._monitor_member_files(registry, member_hosts)
+        self._clients_have_tls = self._monitor_listener_files(registry, member_hosts)
 
-        self._clients_have_tls = False
-        bound = listeners(config, registry)
-        for transport in config.transports:
-            its_listeners = [listener for name, listener in bound if name == transport.name]
-            hosts = _hosts(each.advertise for each in its_listeners) or _client_hosts(
-                [each.bind for each in its_listeners], member_hosts
-            )
-            if self._follow(f"transport.{transport.name}", transport.settings, LISTENER_KEYS, hosts):
-                self._clients_have_tls = True
+    def _monitor_member_files(self, registry: Registry, member_hosts: list[str]) -> str:
+        """Start monitoring the TLS files for traffic between members; return how that traffic is protected."""
+        if "replicated" not in capabilities(self._config, registry):
+            return "none"
+        settings = self._config.consensus.settings
+        has_tls = self._monitor_files(self._consensus_table, settings, MEMBER_KEYS, member_hosts)
+        if settings.get("tls_accept_clear_text"):
+            return "both"
+        return "tls" if has_tls else "clear"
 
-    def _follow(self, table: str, settings: Mapping[str, Any], keys: TlsFiles, hosts: list[str]) -> bool:
+    def _monitor_listener_files(self, registry: Registry, member_hosts: list[str]) -> bool:
+        """Start monitoring the TLS files of each transport's listeners; return whether any transport uses TLS."""
+        any_has_tls = False
+        all_listeners = listeners(self._config, registry)
+        for transport in self._config.transports:
+            its_listeners = [listener for name, listener in all_listeners if name == transport.name]
+            advertised_hosts = _hosts(each.advertise for each in its_listeners)
+            hosts = advertised_hosts or _client_hosts([each.bind for each in its_listeners], member_hosts)
+            if self._monitor_files(f"transport.{transport.name}", transport.settings, LISTENER_KEYS, hosts):
+                any_has_tls = True
+        return any_has_tls
+
+    def _monitor_files(self, table: str, settings: Mapping[str, Any], keys: TlsFiles, hosts: list[str]) -> bool:
         """Start monitoring the TLS files of a configuration table; return False if it names none."""
         files = TlsFiles(*(settings.get(key) or "" for key in keys))
         if not (files.certificate and files.key):
@@ -85,32 +92,39 @@ class TlsMonitor:
             return False
 
         self._errors.pop(table, None)
-        before = self._found.get(table)
-        self._found[table] = found
-        members = self._found.get(self._engine)
+        before = self._inspections.get(table)
+        self._inspections[table] = found
+        members = self._inspections.get(self._consensus_table)
         if found is not before and members:
             self._shares_authority = [
-                name for name, each in self._found.items() if each is not members and members.trusts_peers_of(each)
+                name
+                for name, each in self._inspections.items()
+                if each is not members and members.trusts_peers_of(each)
             ]
         return found is not before
 
     def poll(self, logger: Any) -> None:
-        """Check the TLS files. Log replaced files, and log each problem at most once per `LOG_INTERVAL_S`."""
+        """Reload the TLS files of each configuration table. Log new files, and each problem once per interval."""
         for table in self._files:
-            if self._reload(table):
-                ends = map(_date, self._found[table].ends.values())
-                logger.info("new TLS files are in use", table=table, expires=min(ends, default=""))
+            was_replaced = self._reload(table)
+            if was_replaced:
+                expiry_dates = map(_date, self._inspections[table].ends.values())
+                logger.info("new TLS files are in use", table=table, expires=min(expiry_dates, default=""))
 
         now = self._now_s()
-        errors = [f"[{table}] {error}" for table, error in self._errors.items()]
+        problems = [finding.summary for finding in self.findings()]
+        problems += [f"[{table}] {error}" for table, error in self._errors.items()]
+        # Forgetting old entries makes a lasting problem be logged again.
         self._logged_at = {text: at for text, at in self._logged_at.items() if now - at < LOG_INTERVAL_S}
-        for text in (*(finding.summary for finding in self.findings()), *errors):
-            if text not in self._logged_at:
-                self._logged_at[text] = now
-                logger.warning(text)
+        for problem in problems:
+            if problem not in self._logged_at:
+                self._logged_at[problem] = now
+                logger.warning(problem)
 
     def _expiries(self) -> Iterator[tuple[str, float]]:
-        return ((f"{table}.{key}", end) for table, found in self._found.items() for key, end in found.ends.items())
+        return (
+            (f"{table}.{key}", end) for table, found in self._inspections.items() for key, end in found.ends.items()
+        )
 
     def _expiring(self) -> Iterator[tuple[str, float]]:
         """Yield (setting, expiry time) for each certificate or CA that has expired or expires soon."""
@@ -139,14 +153,14 @@ class TlsMonitor:
         yield from (alarm("critical", summary) for summary in self.expired())
         yield from (alarm("warning", summary) for summary in self._due_for_replacement())
         yield from map(config_finding, self._risks())
-        if self._members == "clear" and self._clients_have_tls:
+        if self._member_encryption == "clear" and self._clients_have_tls:
             yield self._members_in_clear()
 
     def _members_in_clear(self) -> Finding:
         """Build the finding for a cluster whose clients use TLS while its members do not."""
         engine_supports_tls = MEMBER_KEYS.certificate in self._config.consensus.settings
         remedy = (
-            f"set {', '.join(MEMBER_KEYS)} in [{self._engine}]"
+            f"set {', '.join(MEMBER_KEYS)} in [{self._consensus_table}]"
             if engine_supports_tls
             else "keep them on a private network"
         )
@@ -171,16 +185,16 @@ class TlsMonitor:
 
     def _risks(self) -> list[str]:
         """Describe certificate defects, and settings that leave peer traffic unprotected."""
-        found = [f"TLS: {table}.{fault}" for table, each in self._found.items() for fault in each.faults]
+        found = [f"TLS: {table}.{fault}" for table, each in self._inspections.items() for fault in each.faults]
         found += [
             f"TLS: the certificate of {table} is not valid before {_date(each.begins)}; check this machine's clock"
-            for table, each in self._found.items()
+            for table, each in self._inspections.items()
             if each.begins > self._now_s()
         ]
-        if self._members == "both":
+        if self._member_encryption == "both":
             found.append(
-                f"TLS: {self._engine}.tls_accept_clear_text lets members talk in clear text; once all of them have "
-                "certificates, remove it and restart them one by one"
+                f"TLS: {self._consensus_table}.tls_accept_clear_text lets members talk in clear text; once all of "
+                "them have certificates, remove it and restart them one by one"
             )
         if not self._config.cluster.secret_file:
             found += [
@@ -210,7 +224,7 @@ class TlsMonitor:
         `members` is "tls", "both", "clear", or "none" without replication.
         """
         return {
-            "members": self._members,
+            "members": self._member_encryption,
             "certificates": [
                 {"setting": setting, "expires": int(end), "left_s": int(end - self._now_s())}
                 for setting, end in self._expiries()

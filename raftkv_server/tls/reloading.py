@@ -35,8 +35,10 @@ class Reloading(Generic[T]):
         """
         contents = self._read()
         if contents != self._contents:
-            self._contents = contents  # read before the load, so that a change during it is seen next time
-            with suppress(ConfigError):  # the node's `TlsMonitor` reports it, once for all processes
+            # These contents were read before the load, so a change during the load is noticed next time.
+            self._contents = contents
+            # The node's `TlsMonitor` reports unusable files, once for all processes.
+            with suppress(ConfigError):
                 self._loaded = self._load()
         return self._loaded
 
@@ -47,5 +49,6 @@ class Reloading(Generic[T]):
 def _content(file: Path) -> bytes | None:
     try:
         return file.read_bytes()
-    except OSError:  # `load` names the file and the cause
+    except OSError:
+        # Loading the file fails too, with an error that names the file and the cause.
         return None

@@ -82,6 +82,7 @@ class MemberTlsSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only
         for context in contexts:
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             load_into(context, self.tls_files, MEMBER_KEYS)
-        contexts.server.num_tickets = 0  # a resumed session would skip the check of the certificate
+        # Session tickets are off, because a resumed session would skip the check of the certificate.
+        contexts.server.num_tickets = 0
         contexts.client.hostname_checks_common_name = False
         return contexts

@@ -67,38 +67,32 @@ class DataDirectory(Layout):
             )
 
         try:
+            # This reads which cluster, node and engines the directory belongs to, and raises on a mismatch.
             identity = identify(layout, config)
-            if layout.recovery_file.exists() and not recovering:
-                raise DataDirectoryError(
-                    f"the recovery of data directory {layout.path} was interrupted; complete it with: raftkv "
-                    "recover --force-new-cluster --config CONFIG"
-                )
-
-            layout.refuse_if_overtaken()
-            unfinished_migration = None if migrating else read_migration(layout)
-            if unfinished_migration:
-                raise DataDirectoryError(
-                    f"the engine migration in data directory {layout.path} was interrupted; complete it with: raftkv "
-                    f"migrate --config CONFIG --to {unfinished_migration.to}"
-                )
-
-            for folder in (layout.log, layout.storage, layout.consensus, layout.streams, layout.run):
-                folder.mkdir(mode=0o700, exist_ok=True)
+            _refuse_if_blocked(layout, recovering=recovering, migrating=migrating)
             data = cls(layout.path, lock, identity)
-            if restoring:
-                data.mark_unrestored()
-            if config.node.auto_join and not layout.holds_data():
-                data.begin_joining()
-            if identity != read_identity(layout):
-                layout.write_using_reserve(layout.identity_file, data._write_identity)
-            layout.write_using_reserve(layout.pid_file, lambda: note_pid(layout.pid_file))
+            data._write_initial_files(restoring=restoring, auto_join=config.node.auto_join)
         except BaseException:
             if restoring:
+                # Remove what was written, so that the restore can be repeated into an empty directory.
                 layout.forget()
             lock.close()
             raise
 
         return data
+
+    def _write_initial_files(self, *, restoring: bool, auto_join: bool) -> None:
+        """Create the subdirectories, and write the markers, the identity and the pid of a node that starts."""
+        for folder in (self.log, self.storage, self.consensus, self.streams, self.run):
+            folder.mkdir(mode=0o700, exist_ok=True)
+        # The markers precede the identity file, because the directory no longer counts as new once that exists.
+        if restoring:
+            self.mark_unrestored()
+        if auto_join and not self.holds_data():
+            self.begin_joining()
+        if self.identity != read_identity(self):
+            self.write_using_reserve(self.identity_file, self._write_identity)
+        self.write_using_reserve(self.pid_file, lambda: note_pid(self.pid_file))
 
     def adopt_cluster_id(self, cluster_id: str) -> None:
         """Store the cluster's id (32 hex digits) durably. Once set, it can never change."""
@@ -188,12 +182,14 @@ class DataDirectory(Layout):
         """Remove the socket and pid file, then release the lock. May be called twice."""
         if self._lock is None:
             return
-        with suppress(OSError):  # a failed disk has been reported already; the next start cleans up
+        # A failed disk has been reported already, and the next start cleans up.
+        with suppress(OSError):
             if self._socket:
                 socketdir.remove(self._socket)
                 self.socket_file.unlink(missing_ok=True)
             self.pid_file.unlink(missing_ok=True)
-        lock, self._lock = self._lock, None  # first, as another thread may fork
+        # Forget the lock before closing it, because another thread may fork in between.
+        lock, self._lock = self._lock, None
         lock.close(for_children=for_children)
 
     def leave_to_parent(self) -> None:
@@ -210,6 +206,23 @@ class DataDirectory(Layout):
 
     def _write_identity(self) -> None:
         write_file(self.identity_file, _document(self.identity))
+
+
+def _refuse_if_blocked(layout: Layout, *, recovering: bool, migrating: bool) -> None:
+    """Raise DataDirectoryError if a marker file forbids opening the directory, except to complete its operation."""
+    if layout.recovery_file.exists() and not recovering:
+        raise DataDirectoryError(
+            f"the recovery of data directory {layout.path} was interrupted; complete it with: raftkv "
+            "recover --force-new-cluster --config CONFIG"
+        )
+
+    layout.refuse_if_overtaken()
+    unfinished_migration = None if migrating else read_migration(layout)
+    if unfinished_migration:
+        raise DataDirectoryError(
+            f"the engine migration in data directory {layout.path} was interrupted; complete it with: raftkv "
+            f"migrate --config CONFIG --to {unfinished_migration.to}"
+        )
 
 
 def _document(content: msgspec.Struct) -> bytes:

@@ -88,9 +88,11 @@ def read_migration(layout: Layout) -> Migration | None:
 
 
 def identify(layout: Layout, config: Config) -> DirectoryIdentity:
-    """Return the directory's identity, or a new one for an empty directory. Raises IdentityMismatch if it belongs to
-    another cluster, node or engine."""
-    wanted = DirectoryIdentity(
+    """Return the identity stored in a data directory, or a new one for an empty directory.
+
+    Raises IdentityMismatch if the directory belongs to another cluster, node or engine than the configured ones.
+    """
+    configured = DirectoryIdentity(
         format=FORMAT,
         directory_id=os.urandom(16).hex(),
         cluster_id=config.cluster.id,
@@ -98,26 +100,28 @@ def identify(layout: Layout, config: Config) -> DirectoryIdentity:
         storage=config.storage.name,
         consensus=config.consensus.name,
     )
-    found = read_identity(layout)
-    if found is None:
-        return wanted
-    if found.format != FORMAT:
+    stored = read_identity(layout)
+    if stored is None:
+        return configured
+    if stored.format != FORMAT:
         raise IdentityMismatch(
-            f"data directory {layout.path} has format {found.format}, but this release supports format {FORMAT}; "
+            f"data directory {layout.path} has format {stored.format}, but this release supports format {FORMAT}; "
             f"use the release that wrote it. {_IF_DAMAGED}"
         )
 
-    for what, there, here in (
-        ("cluster", found.cluster_id, wanted.cluster_id),
-        ("node", found.node_id, wanted.node_id),
-        ("storage", found.storage, wanted.storage),
-        ("consensus", found.consensus, wanted.consensus),
+    for field, stored_value, configured_value in (
+        ("cluster", stored.cluster_id, configured.cluster_id),
+        ("node", stored.node_id, configured.node_id),
+        ("storage", stored.storage, configured.storage),
+        ("consensus", stored.consensus, configured.consensus),
     ):
-        if there and here and there != here:  # a cluster id may not be known yet
-            raise IdentityMismatch(describe_mismatch(layout, what, there, here))
+        # The cluster id is empty on either side as long as it is not known.
+        if stored_value and configured_value and stored_value != configured_value:
+            raise IdentityMismatch(describe_mismatch(layout, field, stored_value, configured_value))
 
-    found.directory_id = found.directory_id or wanted.directory_id  # the first release did not write it
-    return found
+    # Directories of the first release have no id yet.
+    stored.directory_id = stored.directory_id or configured.directory_id
+    return stored
 
 
 _IF_DAMAGED: Final = "If identity.json is damaged instead, replace this node"

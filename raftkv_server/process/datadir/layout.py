@@ -97,20 +97,27 @@ class Layout:
         self.write_using_reserve(path, lambda: write_file(path, data))
 
     def write_using_reserve(self, path: Path, write: Callable[[], None]) -> None:
-        """Call `write` to create `path`; if the disk is full, release the log's reserved space and retry."""
-        for is_last in (False, True):
-            try:
-                write()
-            except OSError as error:
-                if error.errno not in _NO_SPACE_ERRNOS:
-                    raise
-                if is_last:
-                    raise DirectoryFull(
-                        f"no space left for {path}; free some space on its file system, then start again"
-                    ) from error
-                self.log_reserve.unlink(missing_ok=True)
-            else:
-                return
+        """Call `write` to create `path`. If the disk is full, delete the log's reserve file, and try once more.
+
+        That file holds no data; it only keeps disk space in reserve. Raises DirectoryFull.
+        """
+        try:
+            write()
+        except OSError as error:
+            if error.errno not in _NO_SPACE_ERRNOS:
+                raise
+        else:
+            return
+
+        self.log_reserve.unlink(missing_ok=True)
+        try:
+            write()
+        except OSError as error:
+            if error.errno not in _NO_SPACE_ERRNOS:
+                raise
+            raise DirectoryFull(
+                f"no space left for {path}; free some space on its file system, then start again"
+            ) from error
 
     def holds_data(self) -> bool:
         """Return whether a node has ever written here: an identity file, or anything in the subdirectories."""

@@ -65,8 +65,11 @@ class DirectoryLock:
                 raise unusable_directory_error(layout.path, error) from error
 
             lock = cls((guard, file), owner)
-            lock._restore_ownership()  # now too, so that the next command still finds the owner if this one is killed
-            if layout.identity_file.exists() or read_pid(file) is not None:  # otherwise the file is not RaftKV's
+            # Do this now as well as in `close`, so that the next command still finds the owner if this one is killed.
+            lock._restore_ownership()
+            # Without an identity or an earlier pid, the file may belong to another program, and must not be
+            # overwritten.
+            if layout.identity_file.exists() or read_pid(file) is not None:
                 layout.write_using_reserve(layout.lock_file, lambda: write_pid(file))
             undo.pop_all()
 
@@ -74,16 +77,20 @@ class DirectoryLock:
 
     @classmethod
     def inherit(cls, layout: Layout, environ: Mapping[str, str]) -> DirectoryLock | None:
-        """Return the lock that the supervisor passed on, or None if there is none."""
+        """Adopt the data directory's lock from the parent process, the supervisor; None if it has passed on no lock.
+
+        An environment variable lists the inherited file descriptors that hold the lock.
+        """
         numbers = environ.get(LOCK_FD)
         if numbers is None:
             return None
 
         descriptors = [int(number) for number in numbers.split(",")]
         for descriptor in descriptors:
+            # A program that this process starts must not keep the directory locked.
             os.set_inheritable(descriptor, False)
 
-        # The first descriptor is the directory's, except from a supervisor of 0.1.5, which passes only the file's.
+        # The supervisor passes descriptors of the directory and of its lock file; release 0.1.5 passed only the file.
         expected = layout.path if len(descriptors) > 1 else layout.lock_file
         if not os.path.samestat(os.fstat(descriptors[0]), expected.stat()):
             raise DataDirectoryError(f"${LOCK_FD} is not a descriptor of the lock on {layout.path}; unset it")
@@ -98,7 +105,8 @@ class DirectoryLock:
         try:
             self._restore_ownership()
         finally:
-            descriptors, self.descriptors = self.descriptors, ()  # first, as another thread may fork
+            # Forget the descriptors before closing them, because another thread may fork in between.
+            descriptors, self.descriptors = self.descriptors, ()
             for descriptor in descriptors:
                 if for_children:
                     system.unlock_copies(descriptor)
