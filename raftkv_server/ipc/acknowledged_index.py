@@ -114,7 +114,8 @@ class IndexReader:
         descriptor = os.open(place, os.O_RDONLY | os.O_CLOEXEC)
         try:
             memory = mmap.mmap(descriptor, _WORDS_BYTES + TOKEN_BYTES, prot=mmap.PROT_READ)
-        except ValueError as error:  # the file is too short
+        except ValueError as error:
+            # The file is too short.
             raise OSError(f"shared memory {place} was not created by this node's process: {error}") from error
         finally:
             os.close(descriptor)
@@ -123,10 +124,13 @@ class IndexReader:
             memory.close()
             raise OSError(f"shared memory {place} was not created by this node's process")
 
-        self._connection = os.dup(connection)  # a copy, so that its number is not reused
+        # A duplicate of the descriptor cannot be closed and reused by other code.
+        self._connection = os.dup(connection)
         self._poll = select.poll()
-        self._poll.register(self._connection, 0)  # a closed connection is reported without asking for it
-        self._index = self._floor = memoryview(memory)[:_WORDS_BYTES].cast("Q")  # keeps the mapping alive
+        # The event mask is empty, because poll always reports a closed connection.
+        self._poll.register(self._connection, 0)
+        # The view also keeps the mapping alive.
+        self._index = self._floor = memoryview(memory)[:_WORDS_BYTES].cast("Q")
 
     def index(self) -> int:
         """Return a log index that covers all writes acknowledged so far, or 0 if the node must be queried."""
@@ -141,7 +145,8 @@ class IndexReader:
 
     def is_unchanged(self, key: bytes, after: int, until: int) -> bool:
         """Return whether the key is known to have no change above the revision `after`, up to `until`."""
-        words = self._floor  # read in the opposite order of `mark`
+        # The words must be read in the opposite order to that in which `mark` writes them.
+        words = self._floor
         return until <= words[_MARKED_UNTIL] and words[crc32(key) % SLOTS] <= after >= words[_MARKED_AFTER]
 
     def end(self) -> None:

@@ -74,22 +74,25 @@ GRACE_S: Final = 0.25
 The node enforces deadlines itself, and its errors are more precise.
 """
 
-COMMANDS_TARGET: Final = 32
+BATCH_COMMANDS_MAX: Final = 32
 """Number of commands sent at once without waiting for the end of the loop iteration.
 
 The node can then process them while this process still reads other requests; with one frame per iteration, the two
 would wait for each other. Fewer make smaller groups, and thus more syncs.
 """
 
-LARGE_BYTES: Final = 16 << 10
-AHEAD_BYTES: Final = 256 << 10
+LARGE_COMMAND_BYTES: Final = 16 << 10
+LARGE_BYTES_PER_FLUSH: Final = 256 << 10
 """Approximate bytes of large commands written at a time, because renewals and reads queue behind them."""
+
+_FUTURE: Final = 0
+"""Position of the future in an entry of `NodeClient._requests`."""
 
 ResultT = TypeVar("ResultT")
 
 
-_Gathered = tuple[bytes, int, float, asyncio.Future[Outcome]]
-"""A command that was not written yet, its timeout in ms, when that began, and the future of its outcome."""
+_UnsentCommand = tuple[bytes, int, float, asyncio.Future[Outcome]]
+"""A command that was not written yet, its timeout in ms, when it was queued, and the future of its outcome."""
 
 
 class NodeClient:
@@ -119,7 +122,7 @@ class NodeClient:
         """Called for the first store and whenever the node replaces its store, before messages about that store are
         handled."""
 
-        self._generation = 0
+        self._store_generation = 0
         self._deadlines = Deadlines(self._loop)
         self._pause_detector = PauseDetector()
         self._protocol: _NodeProtocol | None = None
@@ -130,8 +133,8 @@ class NodeClient:
         self._tasks: list[asyncio.Task[None]] = []
 
         self._next_id = 1
-        self._gathered: list[_Gathered] = []
-        self._commands: dict[int, asyncio.Future[Outcome]] = {}
+        self._unsent_commands: list[_UnsentCommand] = []
+        self._sent_commands: dict[int, asyncio.Future[Outcome]] = {}
         self._requests: dict[int, tuple[asyncio.Future[Any], bool]] = {}
         """The pending requests by id: each one's future, and whether it may modify state."""
         self._streams: dict[int, IncomingSnapshot] = {}
@@ -243,7 +246,9 @@ class NodeClient:
         """Start using a connection whose handshake has succeeded, and renew all subscriptions on it."""
         self._protocol = protocol
         self.node_pid = welcome.pid
-        with suppress(OSError):  # the node is in another container, or of an older release: reads must ask it
+        # If the node is in another container or of an older release, its memory cannot be mapped. Reads then request
+        # the index from the node.
+        with suppress(OSError):
             self.index_reader.begin(welcome.place, welcome.token, protocol.descriptor)
         self._changed.set()
         if self.notifier.watched:
@@ -251,36 +256,44 @@ class NodeClient:
         self.feed.connected()
 
     def lost(self, protocol: _NodeProtocol | None, reason: str, unsent: Collection[int] = ()) -> None:
-        """Fail everything that waits on the lost connection. `unsent` has the ids of calls that were never written to
-        it."""
+        """Handle the loss of the connection `protocol`: forget the node's state, and fail everything that waits.
+
+        A write that was sent fails with OutcomeUnknown, and all else with Unavailable, which is safe to retry.
+        `unsent` has the ids of requests that never reached the socket.
+        """
         if protocol is not self._protocol:
+            # That connection was never in use, or its loss has been handled already.
             return
         self._protocol = None
         self._disconnect_reason = reason
-        self._is_node_stuck = False
-        self._generation = 0  # after a repair, another store may have the same number
-        self.index_reader.end()
-        self.leader_monitor.update(LeaderState.PRESENT)  # requests now fail with `node_away`
-        gathered = self._gathered
-        self._gathered = []
-        for *_request, future in gathered:
+        self._forget_node_state()
+
+        unsent_commands, self._unsent_commands = self._unsent_commands, []
+        for *_command, future in unsent_commands:
             _fail(future, self.unavailable())
 
-        commands = self._commands
-        self._commands = {}
-        for future in commands.values():
-            _fail(future, _disconnected())
+        sent_commands, self._sent_commands = self._sent_commands, {}
+        for future in sent_commands.values():
+            _fail(future, _outcome_unknown_error())
 
-        requests = self._requests
-        self._requests = {}
-        for request_id, (request, changes) in requests.items():
-            _fail(request, _disconnected() if changes and request_id not in unsent else self.unavailable())
+        requests, self._requests = self._requests, {}
+        for request_id, (future, is_write) in requests.items():
+            may_be_applied = is_write and request_id not in unsent
+            _fail(future, _outcome_unknown_error() if may_be_applied else self.unavailable())
 
-        streams = self._streams
-        self._streams = {}
+        streams, self._streams = self._streams, {}
         for stream in streams.values():
             stream.put(self.unavailable())
         self._fail_waiters()
+
+    def _forget_node_state(self) -> None:
+        """Reset what this client has learned from the node, after the connection was lost."""
+        self._is_node_stuck = False
+        # After a repair, another store may have the same generation number.
+        self._store_generation = 0
+        self.index_reader.end()
+        # Requests must now fail because the node is unreachable, not because it had no leader.
+        self.leader_monitor.update(LeaderState.PRESENT)
 
     # ---------------------------------------------------------------- sending
 
@@ -296,19 +309,22 @@ class NodeClient:
         """
         if self._protocol is None or self._is_node_silent:
             raise self.unavailable()
-        if len(self._commands) + len(self._gathered) >= self._pending_max:
+        if len(self._sent_commands) + len(self._unsent_commands) >= self._pending_max:
             raise Overloaded(f"this worker already has {self._pending_max} commands waiting; retry later")
         if timeout_s is None:
             timeout_s = self._timeout_s
 
         future: asyncio.Future[Outcome] = self._loop.create_future()
-        if not self._gathered:
+        if not self._unsent_commands:
+            # The first command of a batch schedules its sending.
             self._loop.call_soon(self.flush)
 
-        began = self._loop.time()
-        self._gathered.append((command, max(1, int(timeout_s * 1_000)), began, future))
-        self._deadlines.watch((began + timeout_s + GRACE_S, future, self._fail_timed_out))
-        if len(self._gathered) >= COMMANDS_TARGET:
+        queued_at = self._loop.time()
+        self._unsent_commands.append((command, max(1, int(timeout_s * 1_000)), queued_at, future))
+        # The node enforces the timeout itself. This later deadline only catches a node that does not respond.
+        self._deadlines.watch((queued_at + timeout_s + GRACE_S, future, self._command_timeout_error))
+        if len(self._unsent_commands) >= BATCH_COMMANDS_MAX:
+            # A full batch goes out at once, so that the node works on it while this process reads more requests.
             self.flush()
         return await future
 
@@ -319,7 +335,7 @@ class NodeClient:
         """
         request_id, future = self._request(timeout_s, changes=False)
         if self._protocol is not None:
-            # Sent at once: the readers are already gathered, and each further loop iteration would delay them.
+            # Sent at once: the readers are already batched, and each further loop iteration would delay them.
             self._protocol.flush(
                 BarrierRequest(request_id, max(1, int(timeout_s * 1_000)), level == "lease", places, level == "stale")
             )
@@ -359,57 +375,61 @@ class NodeClient:
         self._streams.pop(stream_id, None)
 
     def flush(self) -> None:
-        """Send the batched commands. If the socket is full, this happens once it is writable again.
+        """Send the queued commands to the node, in batches of consecutive commands that have the same timeout.
 
-        Consecutive commands with the same timeout share a message. Large commands beyond `AHEAD_BYTES` wait for the
-        next event loop iteration, and their timeout is shortened by the time that they have waited.
+        If the socket is full, this is called again once it is writable. Only a limited amount of large commands is
+        sent per call, so that they do not delay small ones; the rest waits for the next event loop iteration.
         """
         protocol = self._protocol
-        if protocol is None or not self._gathered or not protocol.writable:
+        if protocol is None or not self._unsent_commands or not protocol.writable:
             return
-        if protocol.has_ended():  # `lost` follows, and fails them as not applied; once written, they would be unknown
+        if protocol.has_ended():
+            # Unsent commands will fail as safe to retry, whereas the outcome of sent ones would be unknown.
             return
 
-        gathered = self._gathered
-        self._gathered = []
+        unsent_commands = self._unsent_commands
+        self._unsent_commands = []
         now = self._pause_detector.check()
         if now < self._pause_detector.distrusted_until:
-            for *_request, future in gathered:
+            # This process was suspended, so the clients may have given up and written newer values elsewhere.
+            for *_request, future in unsent_commands:
                 _fail(future, self._pause_detector.refusal())
             return
 
         messages: list[WorkerMessage] = []
         batch: list[bytes] = []
-        size = large_bytes = 0
+        batch_bytes = large_bytes = 0
         batch_timeout_ms = 0
         first_id = self._next_id
-        for command, allowed_ms, began, future in gathered:
-            if future.done():  # timed out or cancelled before it was sent
+        for command, allowed_ms, queued_at, future in unsent_commands:
+            if future.done():
+                # The command has timed out or was cancelled before it was sent.
                 continue
             command_timeout_ms = allowed_ms
-            if len(command) > LARGE_BYTES:
-                if large_bytes >= AHEAD_BYTES:
-                    self._gathered.append((command, allowed_ms, began, future))
+            if len(command) > LARGE_COMMAND_BYTES:
+                if large_bytes >= LARGE_BYTES_PER_FLUSH:
+                    self._unsent_commands.append((command, allowed_ms, queued_at, future))
                     continue
                 large_bytes += len(command)
-                command_timeout_ms = max(1, allowed_ms - int((self._loop.time() - began) * 1_000))
+                # A large command may have been postponed, so deduct the time that it has waited.
+                command_timeout_ms = max(1, allowed_ms - int((self._loop.time() - queued_at) * 1_000))
 
-            if batch and (command_timeout_ms != batch_timeout_ms or size + len(command) > FRAME_BYTES_TARGET):
+            if batch and (command_timeout_ms != batch_timeout_ms or batch_bytes + len(command) > FRAME_BYTES_TARGET):
                 messages.append(Propose(first_id, batch_timeout_ms, batch, now))
                 batch = []
-                size = 0
+                batch_bytes = 0
                 first_id = self._next_id
 
             batch_timeout_ms = command_timeout_ms
             batch.append(command)
-            size += len(command)
-            self._commands[self._next_id] = future
+            batch_bytes += len(command)
+            self._sent_commands[self._next_id] = future
             self._next_id += 1
 
         if batch:
             messages.append(Propose(first_id, batch_timeout_ms, batch, now))
         protocol.flush(*messages)
-        if self._gathered:
+        if self._unsent_commands:
             self._loop.call_soon(self.flush)
 
     def _request(self, timeout_s: float, *, changes: bool) -> tuple[int, asyncio.Future[Any]]:
@@ -427,8 +447,8 @@ class NodeClient:
         self._deadlines.watch((deadline, future, _write_timeout_error if changes else _read_timeout_error))
         return request_id, future
 
-    def _fail_timed_out(self, future: asyncio.Future[Outcome]) -> RequestError:
-        if any(waiting is future for *_request, waiting in self._gathered):
+    def _command_timeout_error(self, future: asyncio.Future[Outcome]) -> RequestError:
+        if any(waiting is future for *_request, waiting in self._unsent_commands):
             return Unavailable("the node was too busy to take the command in time; retry")
         return _write_timeout_error(future)
 
@@ -444,39 +464,50 @@ class NodeClient:
     # ---------------------------------------------------------------- receiving
 
     def received(self, frame: NodeFrame) -> None:
-        """Take over the node's state from a frame, and deliver each of its messages."""
+        """Process a frame from the node: copy the node's state from its header, and deliver each of its messages.
+
+        A response whose future is missing or done is dropped, because its caller has timed out or was cancelled.
+        """
         self._is_node_silent = False
+        # The standing (Raft term, log id and compacted revision) is sent only when it has changed.
         self.standing = frame.standing or self.standing
         self.user_changes = frame.user_changes
         self.leader_monitor.impairment = frame.impairment
         if frame.leader_state is not self.leader_monitor.state:
             self.leader_monitor.update(frame.leader_state)
 
-        if frame.generation != self._generation:
-            self._generation = frame.generation
+        if frame.generation != self._store_generation:
+            # The node has replaced its store, for example with a snapshot.
+            self._store_generation = frame.generation
             self.on_store_replaced()
 
         for message in frame.messages:
             if isinstance(message, Outcomes):
+                # These are the results of commands with consecutive ids.
                 for request_id, outcome in enumerate(message.outcomes, message.first_id):
-                    future = self._commands.pop(request_id, None)
+                    future = self._sent_commands.pop(request_id, None)
                     if future is not None and not future.done():
                         future.set_result(outcome)
             elif isinstance(message, (Reached, Result)):
+                # `Reached` answers a read barrier with a log index, and `Result` a method call with its value.
                 request = self._requests.pop(message.id, None)
-                if request is not None and not request[0].done():
-                    request[0].set_result(message.index if isinstance(message, Reached) else message.value)
+                if request is not None and not request[_FUTURE].done():
+                    request[_FUTURE].set_result(message.index if isinstance(message, Reached) else message.value)
             else:
                 self._handle_other_message(message)
 
     def _handle_other_message(self, message: NodeMessage) -> None:
-        """Handle a message other than a command's outcome or a request's result."""
+        """Dispatch a message from the node that is not the successful response to a request.
+
+        The feed serves this worker's watches: it gets changes before they are stored (`Applied`), notices of stored
+        ones (`Changed`), and confirmations (`Watching`). `News` announces a revision. `Chunk` is part of a snapshot.
+        """
         if isinstance(message, Applied):
             self.feed.applied(message.wanted, message.after, message.page)
         elif isinstance(message, Changed):
             self.feed.changed(message.revision, message.stretches)
         elif isinstance(message, Failed):
-            self._refused(message)
+            self._fail_rejected(message)
         elif isinstance(message, News):
             self.notifier.announce(message.revision)
         elif isinstance(message, Watching):
@@ -486,17 +517,20 @@ class NodeClient:
         elif isinstance(message, Chunk) and message.id in self._streams:
             self._streams[message.id].put(message)
 
-    def _refused(self, message: Failed) -> None:
-        """Fail the commands, requests or snapshot transfers that the node has rejected."""
+    def _fail_rejected(self, message: Failed) -> None:
+        """Fail the commands, requests or snapshot transfers that the node has rejected, given as a range of ids.
+
+        All three kinds share one sequence of ids. An id that is no longer pending is ignored.
+        """
         if message.count > self._pending_max:
             raise FrameError(f"IPC error: the node rejected {message.count} requests, more than can be pending")
         for request_id in range(message.first_id, message.first_id + message.count):
-            command = self._commands.pop(request_id, None)
+            command = self._sent_commands.pop(request_id, None)
             request = self._requests.pop(request_id, None)
             if command is not None:
                 _fail(command, to_error(message))
             elif request is not None:
-                _fail(request[0], to_error(message))
+                _fail(request[_FUTURE], to_error(message))
             elif request_id in self._streams:
                 self._streams[request_id].put(to_error(message))
 
@@ -520,17 +554,18 @@ class _NodeProtocol(FrameProtocol[NodeFrame, WorkerMessage]):
             raise
 
     def frame_received(self, frame: NodeFrame) -> None:
-        """Complete the handshake with the first frame, and pass frames on to the client."""
-        if not self._welcome.done():
-            first = frame.messages[0] if frame.messages else None
-            if isinstance(first, Welcome):
-                self._client.on_welcome(self, first)
-                self._welcome.set_result(None)
-                self.frame_received = self._client.received  # type: ignore[method-assign]  # for all later frames
-            else:
-                reason = first.reason if isinstance(first, Refusal) else "the node did not respond to the handshake"
+        """Pass a frame on to the client. The first frame must begin with the node's `Welcome` to the handshake."""
+        is_handshake_pending = not self._welcome.done()
+        if is_handshake_pending:
+            reply = frame.messages[0] if frame.messages else None
+            if not isinstance(reply, Welcome):
+                reason = reply.reason if isinstance(reply, Refusal) else "the node did not respond to the handshake"
                 self._welcome.set_exception(Unavailable(reason))
                 return
+            self._client.on_welcome(self, reply)
+            self._welcome.set_result(None)
+            # Later frames bypass this method, which saves a call for each of them.
+            self.frame_received = self._client.received  # type: ignore[method-assign]
 
         self._client.received(frame)
 
@@ -553,10 +588,11 @@ _BACKUP_HEADER: Final[msgspec.msgpack.Decoder[tuple[int, int, int]]] = msgspec.m
 def _fail(future: asyncio.Future[Any], error: RequestError) -> None:
     if not future.done():
         future.set_exception(error)
-        future.exception()  # marks the exception as retrieved, in case the waiter is gone
+        # Retrieving the exception keeps asyncio from logging it if the waiter is gone.
+        future.exception()
 
 
-def _disconnected() -> OutcomeUnknown:
+def _outcome_unknown_error() -> OutcomeUnknown:
     return OutcomeUnknown(f"the connection to the node was lost after the command was sent; {UNKNOWN_REMEDY}")
 
 

@@ -30,7 +30,7 @@ UNDECODABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """The exceptions that a msgspec decoder raises for malformed input."""
 
 _LENGTH: Final = Struct(">I")
-_HEAD: Final = _LENGTH.size
+_LENGTH_BYTES: Final = _LENGTH.size
 
 FrameT = TypeVar("FrameT")
 MessageT = TypeVar("MessageT")
@@ -91,23 +91,27 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         self._outbox.append(message)
 
     def flush(self, *last: MessageT) -> None:
-        """Send the queued messages now, followed by `last`."""
+        """Send the queued messages now, followed by `last`, as one length-prefixed frame if they fit.
+
+        A subclass may set `frame_of` to wrap the list of messages, for example in a header.
+        """
         messages = [*self._outbox, *last]
         self._outbox = []
         if not messages or self._transport is None:
             return
 
-        frame = bytearray(_HEAD)
-        self._encoder.encode_into(self.frame_of(messages) if self.frame_of else messages, frame, _HEAD)
-        if len(frame) > FRAME_BYTES_TARGET:  # send it in halves, if it can be split
-            halves = _halves(messages)
+        frame = bytearray(_LENGTH_BYTES)
+        self._encoder.encode_into(self.frame_of(messages) if self.frame_of else messages, frame, _LENGTH_BYTES)
+        if len(frame) > FRAME_BYTES_TARGET:
+            # Discard this frame and send two smaller ones. A message that cannot be split is sent as it is.
+            halves = _split_in_half(messages)
             if halves is not None:
                 self.frame_dropped()
                 for half in halves:
                     self.flush(*half)
                 return
 
-        _LENGTH.pack_into(frame, 0, len(frame) - _HEAD)
+        _LENGTH.pack_into(frame, 0, len(frame) - _LENGTH_BYTES)
         self._transport.write(frame)
 
     def close(self) -> None:
@@ -154,7 +158,8 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
     # asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
+        # The cast is needed because uvloop's transport is not a subclass of asyncio's.
+        self._transport = cast(asyncio.Transport, transport)
         self.connected()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -172,47 +177,49 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         self.writable_changed()
 
     def data_received(self, data: bytes) -> None:
-        """Decode and deliver each complete frame, and buffer an incomplete one for the next call."""
+        """Decode and deliver each complete length-prefixed frame, and buffer an incomplete one for the next call."""
+        # Without a leftover from the last call, `data` is parsed in place, which saves a copy.
         buffer: bytes | bytearray = data
         if self._buffer:
             self._buffer += data
             buffer = self._buffer
 
-        at = 0
-        end = len(buffer)
+        consumed = 0
+        available = len(buffer)
         view = memoryview(buffer)
         try:
-            while end - at >= _HEAD:
-                (length,) = _LENGTH.unpack_from(view, at)
+            while available - consumed >= _LENGTH_BYTES:
+                (length,) = _LENGTH.unpack_from(view, consumed)
                 if length > self._frame_bytes_max:
                     raise FrameError(f"IPC frame of {length} bytes exceeds the limit of {self._frame_bytes_max}")
-                start = at + _HEAD
-                if start + length > end:
+                body_start = consumed + _LENGTH_BYTES
+                if body_start + length > available:
                     break
-                at = start + length
-                self.frame_received(self._decoder.decode(view[start:at]))
+                consumed = body_start + length
+                self.frame_received(self._decoder.decode(view[body_start:consumed]))
                 if self._transport is None or self._transport.is_closing():
+                    # The frame's handler has closed the connection.
                     return
         except (FrameError, *UNDECODABLE) as error:
             self.refuse(f"malformed IPC frame: {error}")
             return
 
-        if buffer is data and at == end:
-            return  # only whole frames, as usual
-        is_first = buffer is data or at > 0
-        if is_first:
-            # A new buffer: decoded values may refer to the old one (`msgspec.Raw`), which therefore cannot be
-            # shortened.
-            self._buffer = bytearray(view[at:])
-        if at < end:
-            self.frame_part_received(is_first=is_first)
+        if buffer is data and consumed == available:
+            # Nothing was buffered, and nothing is left over.
+            return
+        rest_starts_new_frame = buffer is data or consumed > 0
+        if rest_starts_new_frame:
+            # Decoded values may still point into the old buffer, so the rest is copied instead of trimming that.
+            self._buffer = bytearray(view[consumed:])
+        if consumed < available:
+            self.frame_part_received(is_first=rest_starts_new_frame)
 
     def refuse(self, reason: str) -> None:  # noqa: ARG002 - kept for subclasses that log it
         """Abort the connection, because the peer broke the protocol."""
         self.abort()
 
 
-def _halves(messages: list[Any]) -> tuple[list[Any], list[Any]] | None:
+def _split_in_half(messages: list[Any]) -> tuple[list[Any], list[Any]] | None:
     """Split messages that are too large for one frame into two equivalent lists; None if they cannot be split."""
     if len(messages) > 1:
         middle = len(messages) // 2

@@ -40,7 +40,7 @@ PARSERS = [
     ("members", "raftkv_consensus_pysyncobj.peer_transport._Inbox.frame_received"),
     ("processes", "raftkv_consensus_sidecar_grpc.fsm_service.entries_of"),
     ("processes", "raftkv_server.ipc.calls.Calls.run"),
-    ("processes", "raftkv_server.ipc.client.NodeClient._refused"),
+    ("processes", "raftkv_server.ipc.client.NodeClient._fail_rejected"),
 ]
 
 

@@ -31,7 +31,7 @@ from raftkv_server._util.pause_detector import boottime
 from raftkv_server.frontend import worker
 from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.ipc.calls import Calls, StatusCall
-from raftkv_server.ipc.client import COMMANDS_TARGET, NodeClient
+from raftkv_server.ipc.client import BATCH_COMMANDS_MAX, NodeClient
 from raftkv_server.ipc.messages import FRAME_BYTES_MAX, PROTOCOL, News
 from raftkv_server.node import in_process_store, ipc_server
 from raftkv_server.node.runtime import NodeRuntime
@@ -156,10 +156,10 @@ def test_full_batch_of_commands_is_sent_before_the_event_loop_iteration_ends(
                 flush(*messages)
 
             monkeypatch.setattr(client._protocol, "flush", record)
-            put = (client.propose(commands.put(b"%d" % n, b"v")) for n in range(COMMANDS_TARGET + 4))
+            put = (client.propose(commands.put(b"%d" % n, b"v")) for n in range(BATCH_COMMANDS_MAX + 4))
             futures = [asyncio.ensure_future(each) for each in put]
             await asyncio.sleep(0)
-            assert sum(sent) == COMMANDS_TARGET, "before this tick ends"
+            assert sum(sent) == BATCH_COMMANDS_MAX, "before this tick ends"
             assert len({outcome.revision for outcome in await asyncio.gather(*futures)}) == len(futures)
 
     run(work())
