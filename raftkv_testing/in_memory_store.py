@@ -56,7 +56,7 @@ from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.fsm.storage.prefix_usage import read_usage
 from raftkv_server.node.user_distribution import UserPublisher
 from raftkv_server.node.writes.idempotency_lookup import recall
-from raftkv_server.rates.exemptions import Waivers
+from raftkv_server.rates.exemptions import RateLimitExemptions
 from raftkv_server.rates.token_buckets import Ledger
 from raftkv_server.reads.leader_loss import Monitor
 
@@ -140,7 +140,9 @@ class MachineStore:
         self.tell_use = ledger.tell_use
         self.draw = ledger.draw
         self.count_watches = ledger.count_watches
-        self.waive = Waivers(self._machine, boottime, partial(recall, self._machine), lambda _command: False).waive
+        self.waive = RateLimitExemptions(
+            self._machine, boottime, partial(recall, self._machine), lambda _command: False
+        ).waive
         self.closed = False
         self.apply(commands.genesis(_CLUSTER, _EPOCH, DEFAULTS))
 

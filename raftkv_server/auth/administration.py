@@ -27,6 +27,7 @@ REMOVE_TIMEOUT_S: Final = 30.0
 REPORTS_TIMEOUT_S: Final = 2.0
 RETRY_INTERVAL_S: Final = 0.05
 TTL_MAX_S: Final = 100 * 365 * 86_400
+_NEVER_EXPIRES: Final = 0
 
 
 class Administration:
@@ -53,8 +54,9 @@ class Administration:
     ) -> dict[str, Any]:
         """Create a user, or add permissions or credentials to an existing user.
 
-        With `token`, a new token is issued, which appears only in this result. With `ttl_s`, that token expires, and
-        the result says when.
+        `read` and `write` are key patterns, and `subject` is the common name of a client certificate. With `token`, a
+        new token is issued, which appears only in this result; with `ttl_s`, it expires. The result's `unconfirmed`
+        lists the cluster members that may not enforce the change yet.
         """
         if ttl_s is not None and not token:
             raise InvalidRequest(
@@ -64,14 +66,14 @@ class Administration:
             raise InvalidRequest(f"a token's TTL must be 1 second to 100 years, not {ttl_s} s", code="bad_ttl")
 
         now_s = int(time.time())
-        expires_s = now_s + ttl_s if ttl_s else 0
+        expires_s = now_s + ttl_s if ttl_s else _NEVER_EXPIRES
         secret = make_token(expires_s) if token else b""
         digest = digest_of(secret) if token else b""
         rights: dict[str, Any] = {"admin": admin, "metrics": metrics, "backup": backup, "subject": subject}
         command = commands.name_add(name, read, write, **rights, digest=digest, now_s=now_s, expires_s=expires_s)
         unconfirmed = await self.change(command)
-        made = {"token": secret.decode(), "id": digest[:TOKEN_ID_BYTES].hex(), **_expiry(expires_s)}
-        return {"name": name, **made, "unconfirmed": unconfirmed}
+        token_fields = {"token": secret.decode(), "id": digest[:TOKEN_ID_BYTES].hex(), **_expiry(expires_s)}
+        return {"name": name, **token_fields, "unconfirmed": unconfirmed}
 
     async def remove(
         self,
@@ -112,7 +114,8 @@ class Administration:
         user's limits, and whether the user is an admin, to whom none applies.
         """
         command = commands.name_limit(name, limits)
-        known = (await self._read_table()).users.get(name) or User(0)  # first, as nothing may fail after the change
+        # Read the user first, because an error after the change would make the change look failed.
+        known = (await self._read_table()).users.get(name) or User(0)
         unconfirmed = await self.change(command)
 
         merged = {**dict(known.limit_rows), **limits}
@@ -166,7 +169,8 @@ class Administration:
             if withdraws:
                 return await self._store.names_unconfirmed(number, timeout_s=REMOVE_TIMEOUT_S)
             return await await_reachable(self._store, number, ADD_TIMEOUT_S)
-        except RequestError:  # the change is applied, so this must not look like a failure
+        except RequestError:
+            # The change is applied, so this error must not look like a failure.
             return ["all members"]
 
     async def _propose(self, command: bytes) -> Outcome:
@@ -184,9 +188,9 @@ class Administration:
         return await self._store.propose(command)
 
     async def can(self, name: str, right: str, key: bytes = b"") -> dict[str, Any]:
-        """Return whether a user has a permission, and which key pattern and role grant it.
+        """Return whether a user has the permission `right`, and which key pattern (`rule`) and role grant it.
 
-        `read` and `write` need a key.
+        `read` and `write` apply to `key`. The other permissions are global, so they have no key pattern.
         """
         if right not in get_args(Right):
             raise InvalidRequest(
@@ -195,24 +199,28 @@ class Administration:
             )
 
         table = await self._read_table()
-        known = table.users.get(name)
-        if known is None:
+        user = table.users.get(name)
+        if user is None:
             raise Refused(
                 f"there is no user {safe_repr(name)}; `raftkv token list` shows the users", code="no_such_name"
             )
 
-        caller = Caller(Validity(inf), name, known, roles=table.roles)
-        flags = caller.flags()
-        if right in flags:
-            return {"allowed": flags[right], "rule": ""}
+        caller = Caller(Validity(until=inf), name, user, roles=table.roles)
+        global_permissions = caller.flags()
+        if right in global_permissions:
+            return {"allowed": global_permissions[right], "rule": ""}
 
         commands.check_key(key)
         rule, role = caller.rule_that_allows(cast(Right, right), key)
-        return {"allowed": bool(rule), "rule": rule, **({"role": role} if role else {})}
+        result = {"allowed": bool(rule), "rule": rule}
+        if role:
+            result["role"] = role
+        return result
 
     async def _read_table(self) -> UserTable:
         """Return users and roles, including every change acknowledged before this call."""
-        await self._store.get_many([])  # a read barrier
+        # An empty read is a read barrier: it waits until this node has applied all acknowledged changes.
+        await self._store.get_many([])
         return decode_users((await self._store.names()).row)
 
     async def list(self) -> dict[str, Any]:
@@ -239,18 +247,22 @@ class Administration:
         return {"names": rows}
 
 
-async def await_reachable(store: Store, number: int, timeout_s: float) -> list[str]:
-    """Wait until reachable members enforce version `number` of the user list; return all unconfirmed members."""
+async def await_reachable(store: Store, users_version: int, timeout_s: float) -> list[str]:
+    """Wait until all reachable cluster members enforce this version of the user list, or until the timeout.
+
+    Returns the ids of the members that have not confirmed the version, including the unreachable ones.
+    """
     deadline = boottime() + timeout_s
     while True:
         try:
-            late = await store.names_unconfirmed(number, timeout_s=RETRY_INTERVAL_S)
-            if not late or boottime() >= deadline:
-                return late
-            unreachable = {each.node_id for each in await store.members() if each.reachable is False}
-            if unreachable.issuperset(late):
-                return late
-        except Unavailable:  # a busy node may miss so short a timeout
+            unconfirmed = await store.names_unconfirmed(users_version, timeout_s=RETRY_INTERVAL_S)
+            if not unconfirmed or boottime() >= deadline:
+                return unconfirmed
+            unreachable = {member.node_id for member in await store.members() if member.reachable is False}
+            if unreachable.issuperset(unconfirmed):
+                return unconfirmed
+        except Unavailable:
+            # A node that is merely busy can miss the short timeout of one poll, so retry until the deadline.
             if boottime() >= deadline:
                 raise
             await asyncio.sleep(RETRY_INTERVAL_S)
@@ -264,22 +276,23 @@ def _permissions_of(role: str, read: Sequence[str], write: Sequence[str]) -> lis
 
 
 def _describe_role(name: str, role: Role) -> dict[str, Any]:
-    """Describe a role for JSON: key patterns under `read` and `write`, other ranges in words under `ranges`."""
-    row: dict[str, Any] = {
-        "role": name,
-        "admin": name == ROOT_ROLE,
-        "read": [],
-        "write": [],
-        "ranges": [],
-        "users": [],
-    }
-    for permission in () if name == ROOT_ROLE else role.permissions:
-        right = "write" if permission.writes else "read"
-        rule = permission.as_rule()
-        if rule:
-            row[right].append(rule)
+    """Describe a role for JSON, with an empty list of `users` for the caller to fill.
+
+    Permissions are key patterns under `read` and `write`. Those that no pattern can express are text under `ranges`.
+    """
+    is_admin = name == ROOT_ROLE
+    row: dict[str, Any] = {"role": name, "admin": is_admin, "read": [], "write": [], "ranges": [], "users": []}
+    if is_admin:
+        # An admin may access every key, so there is nothing to list.
+        return row
+
+    for permission in role.permissions:
+        access = "write" if permission.writes else "read"
+        key_pattern = permission.as_rule()
+        if key_pattern:
+            row[access].append(key_pattern)
         else:
-            row["ranges"].append(f"{right} {permission.describe()}")
+            row["ranges"].append(f"{access} {permission.describe()}")
 
     return row
 

@@ -13,7 +13,7 @@ from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth.caller_permissions import SignInPending
 from raftkv_server.auth.token_format import digest_of
 
-__all__ = ["WaitingSignIn"]
+__all__ = ["AsyncSignInCache"]
 
 TIMEOUT_S: Final = 5.0
 PENDING_QUERIES_MAX: Final = 64
@@ -30,13 +30,13 @@ FAILURE_KEEP_S: Final = 1.0
 
 
 class _CachedResult(NamedTuple):
-    ask_at: float = -inf
-    until: float = -inf
+    refresh_at: float = -inf
+    valid_until: float = -inf
     identity: SignedIn | None = None
     error: tuple[type[InvalidRequest | Unavailable], str] | None = None
 
 
-class WaitingSignIn:
+class AsyncSignInCache:
     def __init__(
         self, name: str, identify: Callable[[bytes], Awaitable[SignedIn | None]], log_fault: Callable[[str], str]
     ) -> None:
@@ -48,65 +48,78 @@ class WaitingSignIn:
         self._identify = identify
         self._log_fault = log_fault
         self._accepted: dict[bytes, _CachedResult] = {}
-        self._others: dict[bytes, _CachedResult] = {}
-        self.asking: dict[bytes, asyncio.Task[None]] = {}
+        self._not_accepted: dict[bytes, _CachedResult] = {}
+        self.pending_queries: dict[bytes, asyncio.Task[None]] = {}
 
     def identify(self, credential: bytes) -> SignedIn | None:
-        """Return the cached identity for `credential`, and refresh it in the background when due.
+        """Return the authentication plugin's cached result for `credential`; refresh it in the background when due.
 
-        Raises SignInPending until the plugin has delivered a result.
+        The result is an identity, None for a credential that the plugin does not recognize, or an error that is
+        raised again. Without a valid result, raises SignInPending, on which the caller can wait for the plugin.
         """
         digest = digest_of(credential)
         now = boottime()
-        result = self._accepted.get(digest) or self._others.get(digest) or _CachedResult()
-        pending_max = 2 * PENDING_QUERIES_MAX if result.identity else PENDING_QUERIES_MAX
-        has_capacity = len(self.asking) < pending_max
-        if now >= result.ask_at and digest not in self.asking and has_capacity:
-            self.asking[digest] = asyncio.ensure_future(self._query_plugin(credential, digest))
+        cached = self._accepted.get(digest) or self._not_accepted.get(digest) or _CachedResult()
+        # Accepted credentials get extra capacity, so that a flood of unknown ones cannot block their refresh.
+        pending_max = 2 * PENDING_QUERIES_MAX if cached.identity else PENDING_QUERIES_MAX
+        has_capacity = len(self.pending_queries) < pending_max
+        needs_query = now >= cached.refresh_at and digest not in self.pending_queries
+        if needs_query and has_capacity:
+            self.pending_queries[digest] = asyncio.ensure_future(self._query_plugin(credential, digest))
 
-        if now < result.until:
-            if result.error is not None:
-                error_type, message = result.error
+        if now < cached.valid_until:
+            if cached.error is not None:
+                error_type, message = cached.error
                 raise error_type(message)
-            return result.identity
+            return cached.identity
 
-        if digest not in self.asking:
+        if digest not in self.pending_queries:
             raise Unavailable(f"sign-in plugin {self._name} is checking too many tokens; retry")
         pending = SignInPending(f"sign-in plugin {self._name} is checking the token; retry")
-        pending.answered = self.asking[digest]
+        pending.answered = self.pending_queries[digest]
         raise pending
 
     async def _query_plugin(self, credential: bytes, digest: bytes) -> None:
-        """Ask the plugin about a credential, and cache its identity or the error."""
-        began = boottime()
-        result = _CachedResult(began + REVALIDATE_S, began + KEEP_S)
+        """Have the authentication plugin verify a credential, and cache the identity or error under its `digest`."""
+        started_at = boottime()
+        result = _CachedResult(refresh_at=started_at + REVALIDATE_S, valid_until=started_at + KEEP_S)
         try:
-            result = result._replace(identity=await asyncio.wait_for(self._identify(credential), TIMEOUT_S))
-        except InvalidRequest as error:
-            result = result._replace(error=(InvalidRequest, str(error)))
+            identity = await asyncio.wait_for(self._identify(credential), TIMEOUT_S)
+            result = result._replace(identity=identity)
+        except InvalidRequest as rejection:
+            result = result._replace(error=(InvalidRequest, str(rejection)))
         except asyncio.TimeoutError:
-            result = self._failure(digest, f"sign-in plugin {self._name} timed out after {TIMEOUT_S:g} s; retry")
-        except Exception as error:  # noqa: BLE001 - the issuer may be down; the credential may be valid
-            why = str(error) if isinstance(error, Unavailable) else self._log_fault(self._name)
-            result = self._failure(digest, why)
+            message = f"sign-in plugin {self._name} timed out after {TIMEOUT_S:g} s; retry"
+            result = self._result_after_outage(digest, message)
+        except Unavailable as error:
+            result = self._result_after_outage(digest, str(error))
+        except Exception:  # noqa: BLE001
+            # A failure of the plugin does not mean that the credential is invalid.
+            message = self._log_fault(self._name)
+            result = self._result_after_outage(digest, message)
         finally:
-            del self.asking[digest]
+            del self.pending_queries[digest]
 
+        self._cache_result(digest, result)
+
+    def _cache_result(self, digest: bytes, result: _CachedResult) -> None:
+        """Replace a credential's cached result, evicting the oldest entry if the cache is full."""
         self._accepted.pop(digest, None)
-        self._others.pop(digest, None)
-        cache = self._accepted if result.identity else self._others
+        self._not_accepted.pop(digest, None)
+        cache = self._accepted if result.identity else self._not_accepted
         if len(cache) >= CACHED_RESULTS_MAX:
-            del cache[next(iter(cache))]  # the oldest
+            oldest = next(iter(cache))
+            del cache[oldest]
         cache[digest] = result
 
-    def _failure(self, digest: bytes, why: str) -> _CachedResult:
+    def _result_after_outage(self, digest: bytes, why: str) -> _CachedResult:
         """Return what to cache for a credential after the authentication plugin failed to verify it.
 
         That is the earlier result while it remains valid, and otherwise a short-lived Unavailable error with the text
         `why`.
         """
         retry_at = boottime() + FAILURE_KEEP_S
-        earlier = self._accepted.get(digest) or self._others.get(digest) or _CachedResult()
-        if earlier.until > retry_at:
-            return earlier._replace(ask_at=retry_at)
+        earlier = self._accepted.get(digest) or self._not_accepted.get(digest) or _CachedResult()
+        if earlier.valid_until > retry_at:
+            return earlier._replace(refresh_at=retry_at)
         return _CachedResult(retry_at, retry_at, error=(Unavailable, why))

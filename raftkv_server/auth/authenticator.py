@@ -16,18 +16,18 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server._util.renamed_arguments import renamed_arguments
 from raftkv_server._util.resolved_config import own_config
-from raftkv_server.auth.async_sign_in import WaitingSignIn
+from raftkv_server.auth.async_sign_in import AsyncSignInCache
 from raftkv_server.auth.authorized_store import LimitedStore, OpenStore
 from raftkv_server.auth.caller_permissions import Caller, Unauthorized, Validity
 from raftkv_server.auth.passwords import Passwords
-from raftkv_server.auth.plugin_runner import SignIns, require_unexpired, selected_sign_ins
+from raftkv_server.auth.plugin_runner import SignInRunner, require_unexpired, selected_sign_ins
 from raftkv_server.auth.token_exchange import Exchanged, exchange
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.auth.token_format import TOKEN_PREFIX, is_current_exchange
 from raftkv_server.auth.user_cache import UserCache
 from raftkv_server.auth.write_checks import checks_of
 from raftkv_server.locks import Claims
-from raftkv_server.rates.usage_reporter import Meter
+from raftkv_server.rates.usage_reporter import UsageReporter
 
 __all__ = ["Access", "Authenticator", "subject_of"]
 
@@ -66,12 +66,14 @@ class Access:
         """
         self._store = store
         sign_ins = selected_sign_ins() if sign_ins is None else sign_ins
-        self._sign_ins = SignIns(store, sign_ins)
-        self._files = _token_files_of_node() if sign_ins else []
+        self._sign_ins = SignInRunner(store, sign_ins)
+        self._all_token_files = _token_files_of_node() if sign_ins else []
         self._users = UserCache(store, checks_of(store).shown_rules, self._sign_ins.report_untrusted_issuers)
-        self._new_tokens = WaitingSignIn("exchange", lambda _token: self._users.catch_up(), self._sign_ins.log_fault)
+        self._new_tokens = AsyncSignInCache(
+            "exchange", lambda _token: self._users.catch_up(), self._sign_ins.log_fault
+        )
         self._passwords = Passwords(store, self._users)
-        self._meter = Meter(store)
+        self._meter = UsageReporter(store)
         self._claims: dict[bytes, Claims] = {}
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -84,7 +86,7 @@ class Access:
 
     async def close(self) -> None:
         """Stop the background tasks. Call this before the store is closed."""
-        tasks = [*self._tasks, *self._sign_ins.questions(), *self._new_tokens.asking.values()]
+        tasks = [*self._tasks, *self._sign_ins.pending_queries(), *self._new_tokens.pending_queries.values()]
         self._tasks = []
         for task in tasks:
             task.cancel()
@@ -96,26 +98,28 @@ class Access:
         await self._users.reported()
 
     def door(self, *, token_file: str = "", names: bool = False) -> Authenticator:
-        """Create the authenticator of one listener.
+        """Create the authenticator of one listener. Raises ConfigError if `token_file` is unusable.
 
-        It admits anonymous clients unless there is a `token_file`, or `names` requires users. Raises ConfigError for
-        an unusable file.
+        `token_file` holds admin tokens, and `names` requires authentication even without that file, as a stored user.
+        With neither, the listener admits anonymous clients.
         """
-        store_class = LimitedStore if token_file or names else OpenStore
+        requires_authentication = bool(token_file or names)
+        store_class = LimitedStore if requires_authentication else OpenStore
         make_store = partial(store_class, self._store, self._users, self._claims, meter=self._meter)
-        file = TokenFile(Path(token_file), may_be_empty=names) if token_file else None
-        if file:
-            self._files.append(file)
+        admin_tokens = TokenFile(Path(token_file), may_be_empty=names) if token_file else None
+        if admin_tokens:
+            # Tokens from these files are never passed to an authentication plugin, even at another listener.
+            self._all_token_files.append(admin_tokens)
 
         config = own_config()
-        label = config.security.audit_admin_name if config else ""
+        audit_admin_name = config.security.audit_admin_name if config else ""
         return Authenticator(
             self._users,
             make_store,
-            file,
+            admin_tokens,
             names=names,
             find=self._find,
-            label=label,
+            label=audit_admin_name,
             exchange=self._exchange,
             catch_up=self._new_tokens.identify,
             passwords=self._passwords,
@@ -129,12 +133,16 @@ class Access:
         """
         if not token or token.startswith(TOKEN_PREFIX):
             return self._users.caller(token, subject)
-        if any(file.allows(token) for file in self._files):
-            raise self._sign_ins.unknown()
+        if any(file.allows(token) for file in self._all_token_files):
+            raise self._sign_ins.unknown_token_error()
         return self._users.signed_in(require_unexpired(self._sign_ins.identify(token)))
 
     async def _exchange(self, credential: bytes) -> Exchanged | None:
-        if not credential or credential.startswith(TOKEN_PREFIX) or any(f.allows(credential) for f in self._files):
+        if (
+            not credential
+            or credential.startswith(TOKEN_PREFIX)
+            or any(f.allows(credential) for f in self._all_token_files)
+        ):
             return None
         identity = self._sign_ins.identify(credential)
         return await exchange(self._store, self._users, credential, identity)
@@ -164,57 +172,65 @@ class Authenticator:
         that token.
         """
         self._exchange = exchange
-        self._catch_up = catch_up
+        self._require_fresh_users = catch_up
         self._passwords = passwords
         self._sweep_at = 0.0
         self._label = label
         self._find = find or users.caller
         self._users = users
-        self._limit = limit
+        self._make_store = limit
         self._file = file
         self.is_open = file is None and not names
         """Whether authentication is off: every client is an admin, and credentials are ignored."""
         self._anonymous_store = limit(partial(Caller, Validity(inf))) if self.is_open else None
-        self._callers: dict[bytes | str, LimitedStore] = {}
+        self._cached_stores: dict[bytes | str, LimitedStore] = {}
 
     def enter(self, token: bytes = b"", subject: str = "", address: str = "") -> LimitedStore:
-        """Authenticate a caller, and return a store restricted to its permissions.
+        """Authenticate a caller by `token`, or else by certificate `subject`; return a store with its permissions.
 
-        A token takes precedence over the certificate's `subject`. The audit log records the client's `address`, and
-        `raftkv top` shows it for anonymous callers.
+        The client's `address` goes to the audit log, and identifies a caller without a user name in usage statistics.
 
-        Raises Unauthorized for a bad credential, and Unavailable while this node cannot confirm that its user list is
-        current. Raises SignInPending if the caller must wait and try again: an authentication plugin is still
-        querying its identity provider, or a newly issued token has not reached this process yet.
+        Raises Unauthorized for a bad credential, Unavailable while this node cannot confirm that its user list is
+        current, and SignInPending if the credential is still being checked, so the caller must wait and try again.
         """
         if self._anonymous_store is not None:
+            # Authentication is off.
             return self._anonymous_store.at(address)
         credential = token or subject
-        store = self._callers.get(credential)
-        if store is not None and boottime() <= store.trust.until:  # cached, and still valid
+        store = self._cached_stores.get(credential)
+        if store is not None and boottime() <= store.trust.until:
+            # The cached permissions are still valid.
             return store if store.name else store.at(address)
 
         try:
             if store is None:
-                store = self._limit(partial(self._caller, token, subject))
+                store = self._make_store(partial(self._authenticate, token, subject))
             else:
                 store.refresh_caller()
         except Unauthorized as error:
-            if store is None and self._catch_up and is_current_exchange(token, time()):
-                self._catch_up(token)  # another worker or member may just have made it
-            self._callers.pop(credential, None)
-            self._users.refused(error, "", address=address)
+            if store is None and self._require_fresh_users and is_current_exchange(token, time()):
+                # The token is unexpired and of a kind that logins issue, perhaps just now in another process.
+                # Until the user list has been reloaded, this raises SignInPending instead of rejecting the token.
+                self._require_fresh_users(token)
+            self._cached_stores.pop(credential, None)
+            self._users.audit_refusal(error, name="", address=address)
             raise
 
-        now = boottime()
-        if now >= self._sweep_at:  # evict stale entries, such as those of removed or expired tokens
-            self._sweep_at = now + SWEEP_INTERVAL_S
-            self._callers = {each: its for each, its in self._callers.items() if now <= its.trust.until}
-
-        if len(self._callers) >= CACHED_CALLERS_MAX:
-            self._callers.clear()
-        self._callers[credential] = store
+        self._cache_store(credential, store)
         return store if store.name else store.at(address)
+
+    def _cache_store(self, credential: bytes | str, store: LimitedStore) -> None:
+        """Cache a credential's store, and periodically evict stale ones, such as those of expired tokens."""
+        now = boottime()
+        if now >= self._sweep_at:
+            self._sweep_at = now + SWEEP_INTERVAL_S
+            self._cached_stores = {
+                key: cached for key, cached in self._cached_stores.items() if now <= cached.trust.until
+            }
+
+        if len(self._cached_stores) >= CACHED_CALLERS_MAX:
+            self._cached_stores.clear()
+        self._cached_stores[credential] = store
 
     async def exchange(self, credential: bytes, address: str = "") -> Exchanged | None:
         """Exchange an external credential for a longer-lived token; return None if that is not allowed.
@@ -224,14 +240,15 @@ class Authenticator:
         try:
             return await self._exchange(credential) if self._exchange and not self.is_open else None
         except Unauthorized as error:
-            self._users.refused(error, "", address=address)
+            self._users.audit_refusal(error, "", address=address)
             raise
 
     async def log_in(self, name: str, password: bytes, address: str = "") -> bytes | None:
         """Verify a user's password and return a session token; None if the password is wrong. Raises like a write."""
         if self._passwords is None or self.is_open or password.startswith(TOKEN_PREFIX):
             return None
-        if self._file is not None and self._file.allows(password):  # it must work without a leader
+        if self._file is not None and self._file.allows(password):
+            # A token from the file must work without a leader, which a password login needs.
             return None
         return await self._passwords.log_in(name, password, address)
 
@@ -253,7 +270,7 @@ class Authenticator:
         assert self._passwords is not None, "only an authenticator from `Access.door` can check passwords"
         return await self._passwords.hash_password(name, password)
 
-    def _caller(self, token: bytes, subject: str) -> Caller:
+    def _authenticate(self, token: bytes, subject: str) -> Caller:
         file = self._file
         if token and file is not None and file.allows(token):
             return Caller(Validity(boottime() + file.unchanged_s()), label=self._label)

@@ -46,7 +46,7 @@ from raftkv_server.rates.costs import BYTES_PER_READ, STATUS_READS, cost_of, rea
 from raftkv_server.rates.messages import Use
 from raftkv_server.rates.metered_store import SKIPPED_PER_READ, begin_request
 from raftkv_server.rates.top_response import top_of
-from raftkv_server.rates.usage_reporter import Meter
+from raftkv_server.rates.usage_reporter import UsageReporter
 from raftkv_server.rates.watch_count import OpenWatch
 from raftkv_server.reads.status_fields import Audience, visible_to
 
@@ -64,7 +64,7 @@ Further ones count together until the table is cleared, at most this often.
 
 ResultT = TypeVar("ResultT")
 
-_PUT_HEADS: Final = (bytes((0x97, Op.PUT)), SEQUENCED_HEAD + bytes((0x97, Op.PUT)))
+_ENCODED_PUT_PREFIXES: Final = (bytes((0x97, Op.PUT)), SEQUENCED_HEAD + bytes((0x97, Op.PUT)))
 
 
 class _CheckedSnapshot:
@@ -101,7 +101,7 @@ class LimitedStore:
         claims: dict[bytes, Claims],
         find: Callable[[], Caller],
         *,
-        meter: Meter | None = None,
+        meter: UsageReporter | None = None,
         address: str = "",
     ) -> None:
         """Wrap `store` for one caller, and load the caller's permissions.
@@ -109,10 +109,10 @@ class LimitedStore:
         `find` looks the caller up, or raises. `claims` (the interfaces to locks, elections and semaphores) and
         `meter` (usage accounting) are shared by all callers of the process.
         """
-        self._meter = meter or Meter(store)
+        self._meter = meter or UsageReporter(store)
         self._address = address
         self._by_address: dict[str, LimitedStore] = {}
-        self._addresses_until = 0.0
+        self._keep_addresses_until = 0.0
         self.common = self
         """The credential's store, shared by all client addresses.
 
@@ -142,19 +142,22 @@ class LimitedStore:
     """The name of `refresh_caller` in release 0.1.2."""
 
     def at(self, address: str) -> LimitedStore:
-        """Return a store that attributes an anonymous caller's usage to the client address `address`."""
+        """Return a cached copy of this store that attributes an anonymous caller's usage to the client `address`.
+
+        Returns this store itself if the address is unknown (""), or if the cache is full.
+        """
         try:
             return self._by_address[address]
         except KeyError:
             pass
 
-        # A full table is cleared once it is old enough. Until then, further addresses share this store.
-        if len(self._by_address) >= ADDRESSES_MAX and boottime() > self._addresses_until:
+        if len(self._by_address) >= ADDRESSES_MAX and boottime() > self._keep_addresses_until:
+            # Clearing makes room for new clients. It is rare, so that many addresses cannot thrash the cache.
             self._by_address.clear()
         if not address or len(self._by_address) >= ADDRESSES_MAX:
             return self
         if not self._by_address:
-            self._addresses_until = boottime() + ADDRESSES_KEEP_S
+            self._keep_addresses_until = boottime() + ADDRESSES_KEEP_S
 
         store = type(self)(self._store, self._users, self._claims, self._find, meter=self._meter, address=address)
         store.common = self
@@ -166,9 +169,9 @@ class LimitedStore:
             self.refresh_caller()
         return self._caller
 
-    def _refusal(self, error: Forbidden) -> Forbidden:
-        self._metered.tally.count_refusal()
-        self._users.refused(error, **self._caller.audit_facts, right=error.right)
+    def _record_refusal(self, error: Forbidden) -> Forbidden:
+        self._metered.usage.count_refusal()
+        self._users.audit_refusal(error, **self._caller.audit_facts, right=error.right)
         return error
 
     # ---------------------------------------------------------------- permissions
@@ -196,16 +199,18 @@ class LimitedStore:
         if caller.is_admin:
             return
         if right in ("read", "write"):
-            if key not in (caller.readable if right == "read" else caller.writable):
-                raise self._refusal(caller.lacks_keys(right, key, key + b"\x00"))
+            allowed_keys = caller.readable if right == "read" else caller.writable
+            if key not in allowed_keys:
+                next_key = key + b"\x00"
+                raise self._record_refusal(caller.lacks_keys(right, start=key, end=next_key))
         elif not caller.flags().get(right):
-            raise self._refusal(caller.lacks(right))
+            raise self._record_refusal(caller.lacks(right))
 
     def require_range(self, right: Right, start: bytes, end: bytes | None) -> None:
         """Raise Forbidden unless the caller may read, or write, all keys with start <= key < end."""
         caller = self._current_caller()
         if not (caller.readable if right == "read" else caller.writable).cover(start, end):
-            raise self._refusal(caller.lacks_keys(right, start, end))
+            raise self._record_refusal(caller.lacks_keys(right, start, end))
 
     def _guard(self, right: Right, start: bytes, end: bytes | None) -> Guard:
         return Guard(partial(self.require_range, right, start, end), self._users.guards)
@@ -257,7 +262,7 @@ class LimitedStore:
 
     def count_watches(self) -> int:
         """Return how many watches the caller has in this worker."""
-        return self._metered.tally.watches
+        return self._metered.usage.watches
 
     async def top(self) -> dict[str, Any]:
         """Return each caller's resource usage on all members, as in `/v1/top`. Only an admin sees other callers."""
@@ -306,7 +311,8 @@ class LimitedStore:
             outcome = await self._metered.query(decoded, timeout_s)
             await self._refresh_permissions()
             return outcome
-        finally:  # errors may reveal data too
+        finally:
+            # An error may reveal data too, so the check also runs after one.
             now = self._current_caller()
             if now.head != caller.head:
                 self._check_query(now, decoded)
@@ -319,7 +325,7 @@ class LimitedStore:
             if not caller.readable.bounds:
                 raise caller.lacks("read", f"{caller.name} may not read any key, so it cannot send transactions")
         except Forbidden as error:
-            raise self._refusal(error) from None
+            raise self._record_refusal(error) from None
 
     async def changes(
         self, after: int, *, start: bytes = b"", end: bytes | None = None, **options: Any
@@ -389,7 +395,8 @@ class LimitedStore:
                 with guard:
                     ready = [await anext(pages)]
                     await self._refresh_permissions()
-                yield ready.pop()  # the caller can then free the page while its slow client still reads
+                # Popping leaves no reference here, so the caller can free the page while its slow client still reads.
+                yield ready.pop()
 
     async def progress(self) -> int:
         self._current_caller()
@@ -412,7 +419,7 @@ class LimitedStore:
         if found is not None:
             return found._replace(keys=[key for key in found.keys if key in caller.readable]), info
         if not caller.is_admin and (await self._store.lease(lease, **options))[0] is not None:
-            raise self._refusal(caller.lacks("lease", f"lease {lease:x} does not belong to {caller.name}"))
+            raise self._record_refusal(caller.lacks("lease", f"lease {lease:x} does not belong to {caller.name}"))
         return None, info
 
     async def leases(self, first: int = 1, **options: Any) -> tuple[list[Lease], ReadInfo]:
@@ -428,63 +435,74 @@ class LimitedStore:
     # ---------------------------------------------------------------- writes
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:  # noqa: PLR0912 - hot path
-        """Authorize a command, and propose it in the caller's name; repeat that if its permissions changed meanwhile.
+        """Authorize an encoded command, and propose it to the Raft log in the caller's name.
 
-        A permitted put of a caller without limits takes a fast path. All else goes through `_check_and_propose`.
+        `caller.head` is the prefix that names the caller and the version of its permissions. A `status` of 0 is
+        success. Failures are counted for health checks. Every put runs this method, so the fast path is inlined.
         """
         while True:
             if boottime() > self.trust.until:
-                await self._await_caller()
+                await self._reauthenticate()
             caller = self._caller
-            tally = self._metered.tally
-            if not caller.writable.bounds:  # it may only read, so it never reaches the log
+            usage = self._metered.usage
+            if not caller.writable.bounds:
+                # A read-only user must not be able to fill the log.
                 return await self._propose_as_reader(caller, command, timeout_s)
 
-            began = self._failures.now()
+            started_at = self._failures.now()
             try:
+                # The fast path is for a permitted put without rate limits, which need not be decoded.
                 if self.is_limited:
-                    is_permitted_put = False
+                    takes_fast_path = False
                 elif caller.is_admin:
-                    is_permitted_put = command.startswith(_PUT_HEADS)
+                    takes_fast_path = command.startswith(_ENCODED_PUT_PREFIXES)
                 else:
-                    key = key_of_put(command)  # the next line is `key in caller.writable`, without the call
-                    is_permitted_put = bisect_right(caller.writable.bounds, key) % 2 == 1 if key else False
+                    key = key_of_put(command)
+                    # Starts and ends of ranges alternate in the bounds, so an odd position is inside a range.
+                    takes_fast_path = key != b"" and bisect_right(caller.writable.bounds, key) % 2 == 1
 
-                if is_permitted_put:  # fast path: it is decoded only if a write check covers it
-                    tally.puts += 1
-                    tally.put_bytes += len(command)
-                    if tally.puts >= tally.gap:
-                        tally.sample_puts(cost_of(Command(command)).key)
+                if takes_fast_path:
+                    usage.puts += 1
+                    usage.put_bytes += len(command)
+                    if usage.puts >= usage.sample_interval:
+                        # Usage statistics by key prefix need the key, so a sample of puts is decoded after all.
+                        usage.sample_puts(cost_of(Command(command)).key)
                     outcome = await self._store.propose(caller.head + command, timeout_s=timeout_s)
                 else:
                     outcome = await self._check_and_propose(caller, Command(command, caller.head), timeout_s)
             except Forbidden as error:
-                raise self._refusal(error) from None
+                raise self._record_refusal(error) from None
             except BaseException as error:
                 if isinstance(error, RequestError):
                     self._count_if_refused(error.code)
-                self._failures.add_error(error, self._failures.now() - began, timeout_s)
+                self._failures.add_error(error, self._failures.now() - started_at, timeout_s)
                 raise
 
             if not outcome.status:
+                # A success ends the streak of failures.
                 self._failures.state.count = 0
                 return outcome
-
-            if outcome.status == Status.DEDUPE_FULL:
-                self._failures.add(str(outcome.payload))
-            if outcome.status == Status.FORBIDDEN and caller.name:
-                raise self._refusal(caller.lacks("lease", outcome.payload))
-
             if outcome.status != Status.RIGHTS_CHANGED or not caller.name:
-                self._count_if_refused(outcome.status)
+                self._record_rejection(caller, outcome)
                 return outcome
-
-            # Nothing was applied: check again with the new permissions.
+            # The user's permissions have changed, and nothing was applied. Try again with the new ones.
             await await_new_rights(caller, self._current_caller)
+
+    def _record_rejection(self, caller: Caller, outcome: Outcome) -> None:
+        """Count a command that the state machine rejected.
+
+        Raises Forbidden if a user may not use the command's lease, which only the state machine can check.
+        """
+        if outcome.status == Status.FORBIDDEN and caller.name:
+            raise self._record_refusal(caller.lacks("lease", outcome.payload))
+        if outcome.status == Status.DEDUPE_FULL:
+            # A full table of idempotency keys counts as a failure of the server, not as the client's mistake.
+            self._failures.add(str(outcome.payload))
+        self._count_if_refused(outcome.status)
 
     def _count_if_refused(self, why: str | int) -> None:
         if why in ("check_refused", "check_failed", Status.QUOTA_EXCEEDED):
-            self._metered.tally.count_refusal()
+            self._metered.usage.count_refusal()
 
     async def _check_and_propose(self, caller: Caller, command: Command, timeout_s: float | None) -> Outcome:
         """Enforce permissions, rate limits and write checks, in this order, and then propose the command."""
@@ -495,7 +513,7 @@ class LimitedStore:
         if earlier:
             return earlier
         outcome = await self._checks.submit(command, timeout_s)
-        await self._metered.settle(cost, outcome)
+        await self._metered.charge_outcome(cost, outcome)
         return outcome
 
     async def preview(self, command: bytes, *, timeout_s: float | None = None) -> list[str]:
@@ -511,7 +529,7 @@ class LimitedStore:
         reads = cost.writes + len(command) // BYTES_PER_READ
         return await self._metered.read_keys(cost.key, reads, partial(self._checks.preview, decoded, timeout_s))
 
-    async def _await_caller(self) -> None:
+    async def _reauthenticate(self) -> None:
         """Re-authenticate the caller, waiting for an authentication plugin if necessary.
 
         A keepalive stream may have been idle for longer than the plugin's result is cached.
@@ -533,14 +551,15 @@ class LimitedStore:
         outcome = await self.query(command, timeout_s=timeout_s)
         if only_reads(command) or command.startswith(SEQUENCED_HEAD):
             return outcome
-        raise self._refusal(
+        raise self._record_refusal(
             caller.lacks("write", f"{caller.name} may not write any key, so it cannot give up a write")
         )
 
     # ---------------------------------------------------------------- the node and the cluster
 
     async def status(self) -> dict[str, Any]:
-        if self._current_caller().sees_metrics:  # a refusal would make monitoring take the node for dead
+        if self._current_caller().sees_metrics:
+            # Monitoring is not rate-limited, because a refusal would make the node look dead.
             return self._visible(await self._store.status())
         return self._visible(await self._metered.read_keys(b"", STATUS_READS, self._store.status))
 
@@ -645,7 +664,8 @@ class OpenStore(LimitedStore):
     """The store of a listener without authentication. Its reads skip the permission checks."""
 
     def get(self, key: bytes, **options: Any) -> Coroutine[Any, Any, tuple[Record | None, ReadInfo]]:
-        self._metered.tally.count_gets(key, 1)  # it has no rate limit, so the most frequent read saves a call
+        # This store has no rate limit, so the most frequent read can skip the call to `MeteredStore.get`.
+        self._metered.usage.count_gets(key, 1)
         return self._store.get(key, **options)
 
     def get_many(

@@ -74,10 +74,10 @@ class Caller:
     """A snapshot of an authenticated user's permissions. Token files and open listeners yield an anonymous admin."""
 
     __slots__ = (
+        "_direct_patterns",
         "_expires_s",
-        "_known",
         "_roles",
-        "_rules",
+        "_user",
         "audit_name",
         "head",
         "is_admin",
@@ -104,40 +104,51 @@ class Caller:
         shown_rules: Sequence[str] = (),
         roles: Mapping[str, Role] = MappingProxyType({}),
     ) -> None:
-        """Compute the permissions of the user record `known` and its roles.
+        """Compute the permissions of the user record `known` and its roles. Without one, the caller is an admin.
 
-        A caller whose credential expires is looked up again after `keep_s` at the latest. `label` names an anonymous
-        admin in the audit log. `shown_rules` are the rule prefixes of checks with `WriteCheck.shows_rules`.
+        `trust` says how long the result may be cached. A credential that expires (at `expires_s`; 0: never) shortens
+        that, to at most `keep_s`. The audit log shows `label` for a caller without a `name`, and also `person`, an
+        external identity. `shown_rules` are the key prefixes under which write validators keep readable rules.
         """
-        self.person = person
-        self._known = known = known or User(0, admin=True)
+        user = known or User(0, admin=True)
+        self._user = user
+        self._roles = {role: roles[role] for role in user.roles}
         self._expires_s = int(expires_s)
         self.trust = _DatedValidity(trust, min(expires_s, time() + keep_s)) if expires_s else trust
         self.name = name
-        self.audit_name = sender = name or label
-        self.is_admin = known.admin
-        self.limits = known.limits
-        self.sees_metrics = known.admin or known.metrics
-        self.may_back_up = known.admin or known.backup
-        write = ("*",) if known.admin else known.write
-        self._rules = {"read": sorted({*known.read, *write}), "write": sorted(write)}
-        self._roles = {role: roles[role] for role in known.roles}
+        self.audit_name = name or label
+        self.person = person
+        self.limits = user.limits
+        self.is_admin = user.admin
+        self.sees_metrics = user.admin or user.metrics
+        self.may_back_up = user.admin or user.backup
 
-        # A caller may also read the write checks' rules that govern the keys it may read.
-        rules = [*self._rules["read"], *self._rules_of_roles("read")] if shown_rules else []
-        shown = [folder + each for folder in shown_rules for rule in rules for each in _rule_and_parents(rule)]
-        self.readable = Rules([*self._rules["read"], *shown], self._permissions("read"))
-        self.writable = Rules(write, self._permissions("write"))
-        self.head = principal_head(encode_principal(sender, known.rights_version), person) if sender else b""
-        """The prefix that attributes a command to this caller."""
+        write_patterns = ("*",) if user.admin else user.write
+        read_patterns = sorted({*user.read, *write_patterns})
+        self._direct_patterns = {"read": read_patterns, "write": sorted(write_patterns)}
+        write_check_patterns = self._patterns_of_check_rules(shown_rules)
+        self.readable = Rules([*read_patterns, *write_check_patterns], self._role_permissions("read"))
+        self.writable = Rules(write_patterns, self._role_permissions("write"))
+
+        self.head = b""
+        """The prefix that attributes a command to this caller; empty for an anonymous one."""
+        if self.audit_name:
+            self.head = principal_head(encode_principal(self.audit_name, user.rights_version), person)
+
+    def _patterns_of_check_rules(self, rule_prefixes: Sequence[str]) -> list[str]:
+        """Return key patterns for those write check rules that govern the keys that this caller may read."""
+        if not rule_prefixes:
+            return []
+        readable = [*self._direct_patterns["read"], *self._role_patterns("read")]
+        return [prefix + each for prefix in rule_prefixes for rule in readable for each in _rule_and_parents(rule)]
 
     @property
     def tokens(self) -> list[Token]:
-        return self._known.tokens
+        return self._user.tokens
 
     @property
     def password_hash(self) -> str:
-        return self._known.password_hash or ""
+        return self._user.password_hash or ""
 
     @property
     def audit_facts(self) -> dict[str, str]:
@@ -149,9 +160,9 @@ class Caller:
 
     def describe(self) -> dict[str, Any]:
         """Return the caller's name, permissions, limits and roles, for `LimitedStore.whoami`."""
-        write_by_role = self._rules_of_roles("write")
-        read = sorted({*self._known.read, *(self._rules_of_roles("read") - write_by_role)})
-        write = sorted({*self._known.write, *write_by_role})
+        write_by_role = self._role_patterns("write")
+        read = sorted({*self._user.read, *(self._role_patterns("read") - write_by_role)})
+        write = sorted({*self._user.write, *write_by_role})
         facts: dict[str, Any] = {"name": self.name, **self.flags(), "read": read, "write": write}
         facts["expires"] = self._expires_s or None
         if self.limits:
@@ -160,7 +171,7 @@ class Caller:
             facts["roles"] = [*self._roles]
         return facts
 
-    def _permissions(self, right: Right) -> dict[Permission, str]:
+    def _role_permissions(self, right: Right) -> dict[Permission, str]:
         """Map each read or write permission that the caller has through a role to the name of such a role."""
         found = {}
         for name, role in self._roles.items():
@@ -169,17 +180,20 @@ class Caller:
                     found[permission] = name
         return found
 
-    def _rules_of_roles(self, right: Right) -> set[str]:
+    def _role_patterns(self, right: Right) -> set[str]:
         """Return the caller's role permissions as key patterns, omitting ranges that no pattern can express."""
-        return {each.as_rule() for each in self._permissions(right)} - {""}
+        return {each.as_rule() for each in self._role_permissions(right)} - {""}
 
     def rule_that_allows(self, right: Right, key: bytes) -> tuple[str, str]:
-        """Return the (key pattern, role) that lets the caller read or write `key`; "" for each that is absent."""
-        for rule in self._rules[right]:
-            if key in Rules([rule]):
-                return rule, ""
-        for permission, role in self._permissions(right).items():
-            if key in Rules([], [permission]):
+        """Return the (key pattern, role) that lets the caller read or write `key`.
+
+        The role is "" if the pattern was granted directly to the user. Both are "" if access is denied.
+        """
+        for pattern in self._direct_patterns[right]:
+            if key in Rules([pattern]):
+                return pattern, ""
+        for permission, role in self._role_permissions(right).items():
+            if key in Rules([], permissions=[permission]):
                 return permission.describe(), role
         return "", ""
 
@@ -191,25 +205,35 @@ class Caller:
         return error
 
     def lacks_keys(self, right: Right, start: bytes, end: bytes | None, place: str = "") -> Forbidden:
-        """Build the Forbidden error for a key or range. `place` identifies the part of a transaction."""
-        rule = rule_for(start, end)
-        message = f"{self.name} may not {right} "
-        if end == start + b"\x00":
-            return self.lacks(right, f"{message}{_quoted(start)}{place}", rule)
+        """Build the Forbidden error for the keys from `start` to `end`. `place` names the part of a transaction."""
+        needed_pattern = rule_for(start, end)
+        is_single_key = end == start + b"\x00"
+        if is_single_key:
+            return self.lacks(right, f"{self.name} may not {right} {_quoted(start)}{place}", needed_pattern)
 
-        own_rules = [*self._rules[right], *(each.describe() for each in self._permissions(right))]
-        allowed = ", ".join(map(repr, own_rules[:_RULES_SHOWN]))
-        if len(own_rules) > _RULES_SHOWN:
-            allowed += " and more"
+        keys = _describe_range(start, end, needed_pattern)
+        allowed = self._describe_allowed_keys(right)
+        return self.lacks(
+            right, f"{self.name} may not {right} {keys}{place}; it may {right} {allowed}", needed_pattern
+        )
 
-        is_exactly_rule = Rules([rule]).bounds == ([start] if end is None else [start, end])
-        if is_exactly_rule:
-            keys = f"all of {rule!r}"
-        elif end is None:
-            keys = f"all keys from {_quoted(start)} on"
-        else:
-            keys = f"all keys from {_quoted(start)} to {_quoted(end)}"
-        return self.lacks(right, f"{message}{keys}{place}; it may {right} {allowed or 'no key'}", rule)
+    def _describe_allowed_keys(self, right: Right) -> str:
+        """List the first few key patterns that the caller may read or write, for an error message."""
+        patterns = [*self._direct_patterns[right], *(each.describe() for each in self._role_permissions(right))]
+        listed = ", ".join(map(repr, patterns[:_RULES_SHOWN]))
+        if len(patterns) > _RULES_SHOWN:
+            listed += " and more"
+        return listed or "no key"
+
+
+def _describe_range(start: bytes, end: bytes | None, pattern: str) -> str:
+    """Describe a key range for an error message: as the key `pattern` if that is exact, otherwise by its bounds."""
+    bounds = [start] if end is None else [start, end]
+    if Rules([pattern]).bounds == bounds:
+        return f"all of {pattern!r}"
+    if end is None:
+        return f"all keys from {_quoted(start)} on"
+    return f"all keys from {_quoted(start)} to {_quoted(end)}"
 
 
 def _rule_and_parents(rule: str) -> Iterator[str]:

@@ -44,24 +44,25 @@ class Passwords:
     def __init__(self, store: Store, users: UserCache) -> None:
         self._store = store
         self._users = users
-        self._key = secrets.token_bytes(32)
+        self._fingerprint_key = secrets.token_bytes(32)
         self._thread = ThreadPoolExecutor(1, "passwords")
         self._hashing_thread = ThreadPoolExecutor(1, "new passwords")
         """Hashes new passwords. It is separate from the login thread, so that neither waits for the other."""
         self._throttles: dict[tuple[str, str], _LoginThrottle] = {}
         self._verified: dict[str, tuple[bytes, bytes]] = {}
         """Per user: an HMAC of the last correct password and its stored hash, and the secret derived from it."""
-        self._wrong: dict[bytes, None] = {}
+        self._wrong_fingerprints: dict[bytes, None] = {}
         """The HMACs of wrong passwords, oldest first. Only `_thread` changes this and the previous attribute."""
-        self._issuing = asyncio.Lock()
+        self._token_creation_lock = asyncio.Lock()
 
     async def log_in(self, name: str, password: bytes, address: str) -> bytes | None:
         """Return a session token; None if the user has no password or `password` is wrong. Raises RequestError."""
-        while (caller := self._users.with_password(name)) is not None:  # repeats if the password changes meanwhile
-            secret = await self._check(caller, password, address)
+        # The loop repeats only if the password is changed during the login.
+        while (caller := self._users.with_password(name)) is not None:
+            secret = await self._verify_throttled(caller, password, address)
             if secret is None:
                 return None
-            token = await self._find_token(name, caller.password_hash, secret)
+            token = await self._get_or_create_token(name, caller.password_hash, secret)
             if token:
                 return token
         return None
@@ -82,16 +83,20 @@ class Passwords:
         self._hashing_thread.shutdown(wait=False, cancel_futures=True)
         self._thread.shutdown(wait=False, cancel_futures=True)
 
-    async def _find_token(self, name: str, password_hash: str, secret: bytes) -> bytes | None:
-        """Return the user's session token, storing it if necessary. None if the password has changed meanwhile."""
+    async def _get_or_create_token(self, name: str, password_hash: str, secret: bytes) -> bytes | None:
+        """Return the user's session token, derived from the password's `secret`; store one if there is none.
+
+        Returns None if the user's password is no longer the one with `password_hash`.
+        """
         caller = self._users.with_password(name)
         token = find_login(caller, secret) if caller else None
         if token:
             return token
 
-        async with self._issuing:
+        async with self._token_creation_lock:
             while True:
-                await self._users.catch_up()  # another process may just have stored it
+                # Reloading the users finds a token that another process, or the previous iteration, has stored.
+                await self._users.catch_up()
                 caller = self._users.with_password(name)
                 if caller is None or caller.password_hash != password_hash:
                     return None
@@ -100,39 +105,52 @@ class Passwords:
                     return token
                 await store_login(self._store, self._users, caller, secret)
 
-    async def _check(self, caller: Caller, password: bytes, address: str) -> bytes | None:
-        """Verify a password with throttling; return the secret derived from it, or None if it is wrong."""
+    async def _verify_throttled(self, caller: Caller, password: bytes, address: str) -> bytes | None:
+        """Verify a password, and return the secret derived from it; None if the password is wrong.
+
+        After a wrong guess, the next attempt for this user from this address waits. Results are cached by a keyed
+        hash (fingerprint), and repeating a known wrong password fails at once, because it is no new guess.
+        """
         loop = asyncio.get_running_loop()
-        stored = caller.password_hash.encode()
-        fingerprint = hmac.digest(self._key, stored + password, "sha256")
-
-        def recall() -> bytes | None:
-            verified_fingerprint, secret = self._verified.get(caller.name, (b"", b""))
-            return secret if hmac.compare_digest(verified_fingerprint, fingerprint) else None
-
-        def compute() -> bytes | None:
-            """Run bcrypt and cache the result for a retry, because in a long queue most clients time out."""
-            if fingerprint in self._wrong:
-                return None
-            secret = recall() or _derive_secret(password[:_HASHED_BYTES], stored)
-            if secret is None:
-                self._remember_wrong(fingerprint)
-            else:
-                self._verified[caller.name] = fingerprint, secret
-            return secret
-
-        if fingerprint in self._wrong:
+        fingerprint = hmac.digest(self._fingerprint_key, caller.password_hash.encode() + password, "sha256")
+        if fingerprint in self._wrong_fingerprints:
             return None
+
         throttle = self._find_throttle(caller.name, address)
         async with throttle.lock:
-            if fingerprint in self._wrong:  # an earlier queued attempt had the same password
+            if fingerprint in self._wrong_fingerprints:
+                # An attempt that was ahead in the queue had the same password.
                 return None
             await asyncio.sleep(throttle.not_before - loop.time())
-            throttle.not_before = loop.time() + GUESS_INTERVAL_S  # set first, because the client may disconnect early
-            secret = recall() or await loop.run_in_executor(self._thread, compute)
+            # Assume a wrong guess until proven otherwise, so that disconnecting early does not avoid the delay.
+            throttle.not_before = loop.time() + GUESS_INTERVAL_S
+            secret = self._cached_secret(caller.name, fingerprint)
+            if not secret:
+                secret = await loop.run_in_executor(
+                    self._thread, self._verify_and_cache, caller, password, fingerprint
+                )
             if secret is not None:
                 throttle.not_before = 0.0
 
+        return secret
+
+    def _cached_secret(self, name: str, fingerprint: bytes) -> bytes | None:
+        """Return the secret of the user's last correct password, if that password has this fingerprint."""
+        verified_fingerprint, secret = self._verified.get(name, (b"", b""))
+        return secret if hmac.compare_digest(verified_fingerprint, fingerprint) else None
+
+    def _verify_and_cache(self, caller: Caller, password: bytes, fingerprint: bytes) -> bytes | None:
+        """Run bcrypt, and cache the result for a retry, because in a long queue most clients time out."""
+        if fingerprint in self._wrong_fingerprints:
+            return None
+        stored_hash = caller.password_hash.encode()
+        secret = self._cached_secret(caller.name, fingerprint) or _derive_secret(
+            password[:_HASHED_BYTES], stored_hash
+        )
+        if secret is None:
+            self._remember_wrong(fingerprint)
+        else:
+            self._verified[caller.name] = fingerprint, secret
         return secret
 
     def _find_throttle(self, name: str, address: str) -> _LoginThrottle:
@@ -144,9 +162,9 @@ class Passwords:
         return self._throttles.setdefault((name, address), _LoginThrottle())
 
     def _remember_wrong(self, fingerprint: bytes) -> None:
-        self._wrong[fingerprint] = None
-        if len(self._wrong) > WRONG_PASSWORDS_MAX:
-            del self._wrong[next(iter(self._wrong))]
+        self._wrong_fingerprints[fingerprint] = None
+        if len(self._wrong_fingerprints) > WRONG_PASSWORDS_MAX:
+            del self._wrong_fingerprints[next(iter(self._wrong_fingerprints))]
 
 
 def _hash(password: bytes, stored: str) -> str:
@@ -167,5 +185,6 @@ def _derive_secret(password: bytes, stored: bytes) -> bytes | None:
     if not checkpw(password, stored):
         return None
     version_and_cost = stored.rpartition(b"$")[0]
-    salt = sha256(stored).hexdigest()[:21] + "."  # bcrypt's 22nd letter holds only two bits
+    # The last of a bcrypt salt's 22 characters holds only two bits, so it cannot be an arbitrary digit.
+    salt = sha256(stored).hexdigest()[:21] + "."
     return hashpw(password, b"%b$%b" % (version_and_cost, salt.encode()))

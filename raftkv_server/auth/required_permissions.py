@@ -19,43 +19,65 @@ _Requirement = tuple[Right, bytes, bytes | None, str]
 """A permission, the range of keys it must cover, and the part of the command that needs it."""
 
 _PUT_HEAD: Final = bytes((0x97, Op.PUT))
+_PUT_HEAD_BYTES: Final = len(_PUT_HEAD)
 _NIL: Final = 0xC0
-_SHORT_BYTES: Final = 0xC4
-_PLAIN_PUT_HEAD: Final = _PUT_HEAD + bytes((_NIL, _SHORT_BYTES))
+_BIN8: Final = 0xC4
+_BIN8_HEAD_BYTES: Final = 2
+_PLAIN_PUT_HEAD: Final = _PUT_HEAD + bytes((_NIL, _BIN8))
 """The start of a put without an idempotency key. The key's length follows, then the key."""
-_PLAIN_KEY: Final = len(_PLAIN_PUT_HEAD) + 1
-_NOT_FOR_USERS: Final = (Sender.ADMIN, Sender.NODE)
+_PLAIN_LENGTH_OFFSET: Final = len(_PLAIN_PUT_HEAD)
+_PLAIN_KEY_OFFSET: Final = _PLAIN_LENGTH_OFFSET + 1
+_PRIVILEGED_SENDERS: Final = (Sender.ADMIN, Sender.NODE)
 
 
 def key_of_put(command: bytes) -> bytes:
-    """Return the key of a put without decoding it; b"" for other commands, and for keys over 255 bytes."""
-    if command[:4] == _PLAIN_PUT_HEAD and len(command) > _PLAIN_KEY:
-        return command[_PLAIN_KEY : _PLAIN_KEY + command[4]]
+    """Return the key of a put without decoding it; b"" for other commands, and for keys over 255 bytes.
 
-    # Walk the msgpack: the array and opcode, the idempotency key, then the key. Short bytes are a tag, a length
-    # byte and the data.
-    at = INNER_OFFSET if command[:INNER_OFFSET] == SEQUENCED_HEAD else 0
-    try:
-        if command[at : at + 2] != _PUT_HEAD or command[at + 2] not in (_NIL, _SHORT_BYTES):
-            return b""
-        # Skip the put's head (2 bytes) and the idempotency key: nil (1), or short bytes (2 and their length).
-        at += 3 if command[at + 2] == _NIL else 4 + command[at + 3]
-        return command[at + 2 : at + 2 + command[at + 1]] if command[at] == _SHORT_BYTES else b""
-    except IndexError:
+    A put is the msgpack array [opcode, idempotency key or nil, key, ...], optionally inside a sequence number's
+    wrapper. Short byte strings have msgpack's format bin 8: a tag, a length byte and the data.
+    """
+    is_plain_put = command[:_PLAIN_LENGTH_OFFSET] == _PLAIN_PUT_HEAD and len(command) > _PLAIN_KEY_OFFSET
+    if is_plain_put:
+        # Without a wrapper or an idempotency key, the key is at a fixed offset.
+        return command[_PLAIN_KEY_OFFSET : _PLAIN_KEY_OFFSET + command[_PLAIN_LENGTH_OFFSET]]
+
+    offset = INNER_OFFSET if command[:INNER_OFFSET] == SEQUENCED_HEAD else 0
+    if command[offset : offset + _PUT_HEAD_BYTES] != _PUT_HEAD:
         return b""
+    offset += _PUT_HEAD_BYTES
+    try:
+        idempotency_key_tag = command[offset]
+        if idempotency_key_tag == _NIL:
+            offset += 1
+        elif idempotency_key_tag == _BIN8:
+            offset += _BIN8_HEAD_BYTES + command[offset + 1]
+        else:
+            return b""
+        key_tag, key_length = command[offset], command[offset + 1]
+    except IndexError:
+        # The command is truncated.
+        return b""
+
+    key_start = offset + _BIN8_HEAD_BYTES
+    return command[key_start : key_start + key_length] if key_tag == _BIN8 else b""
 
 
 def check_command(caller: Caller, command: Command) -> None:
-    """Raise Forbidden unless the caller may execute every part of the command, whichever branches it would take."""
-    if command.operation.sender is Sender.WRITER and not caller.writable.bounds:
+    """Raise Forbidden unless a non-admin caller may execute every part of the command, in both of its branches."""
+    is_read_only_user = not caller.writable.bounds
+    is_lease_operation = command.operation.sender is Sender.WRITER
+    if is_lease_operation and is_read_only_user:
         raise caller.lacks("write", f"{caller.name} may not write any key, so it cannot have leases")
     try:
-        for right, start, end, path in _requirements(command.operation, ""):
+        for right, start, end, path in _requirements(command.operation, path=""):
             if right == "admin":
                 raise caller.lacks(right)
-            rules = caller.readable if right == "read" else caller.writable
-            is_write_by_reader = right != "read" and not rules.bounds  # refused even for an empty range
-            if not rules.cover(start, end) or is_write_by_reader:
+            if right == "read":
+                is_allowed = caller.readable.cover(start, end)
+            else:
+                # An empty range is always covered, but a read-only user may not write even that.
+                is_allowed = caller.writable.cover(start, end) and not is_read_only_user
+            if not is_allowed:
                 place = f" ({path.lstrip('.')} of the transaction)" if path else ""
                 raise caller.lacks_keys(right, start, end, place)
     except MALFORMED as error:
@@ -63,17 +85,22 @@ def check_command(caller: Caller, command: Command) -> None:
 
 
 def _requirements(operation: TypedOperation, path: str) -> Iterator[_Requirement]:
-    """Yield each permission that an operation needs, with its key range and its path within a transaction."""
-    if operation.sender in _NOT_FOR_USERS:
-        yield "admin", b"", None, path
+    """Yield (permission, start key, end key, path) for everything that an operation needs.
+
+    The path locates a part within a transaction, such as `.then[0]`, for error messages.
+    """
+    if operation.sender in _PRIVILEGED_SENDERS:
+        all_keys = b"", None
+        yield "admin", *all_keys, path
     elif isinstance(operation, Transaction):
-        for number, compare in enumerate(operation.compares):
-            yield "read", *compare.bounds(), f"{path}.compare[{number}]"
+        for index, compare in enumerate(operation.compares):
+            yield "read", *compare.bounds(), f"{path}.compare[{index}]"
         for branch, parts in (("then", operation.then), ("else", operation.otherwise)):
-            for number, part in enumerate(parts):
-                yield from _requirements(part, f"{path}.{branch}[{number}]")
+            for index, part in enumerate(parts):
+                yield from _requirements(part, f"{path}.{branch}[{index}]")
     else:
         for compare in operation.all_compares():
             yield "read", *compare.bounds(), path
-        for each in operation.key_operations():
-            yield "write" if each.writes else "read", *each.bounds(), path
+        for key_operation in operation.key_operations():
+            right: Right = "write" if key_operation.writes else "read"
+            yield right, *key_operation.bounds(), path

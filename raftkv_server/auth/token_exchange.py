@@ -6,10 +6,11 @@ DESIGN.md has the reasons.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from functools import partial
 from itertools import chain
 from time import time
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftkv_core import commands
 from raftkv_core.errors import Refused
@@ -18,6 +19,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Status, raise_for_status
 from raftkv_server.auth.administration import await_reachable
 from raftkv_server.auth.authorized_store import await_new_rights
+from raftkv_server.auth.caller_permissions import Caller
 from raftkv_server.auth.plugin_runner import EXPIRES_MAX_S, require_unexpired
 from raftkv_server.auth.token_format import derive_token, derive_tokens, digest_of
 from raftkv_server.auth.user_cache import UserCache
@@ -37,7 +39,7 @@ SALTS: Final = 64
 
 A salt is not stored, so a login tries all.
 """
-_FORMAT: Final = 8
+_FORMAT_WITH_ORIGIN: Final = 8
 """From this format on, tokens record issuer and person, and no member runs 0.1.5."""
 
 
@@ -48,28 +50,74 @@ class Exchanged(NamedTuple):
 
 
 async def exchange(store: Store, users: UserCache, credential: bytes, identity: SignedIn) -> Exchanged | None:
-    """Return the RaftKV token for an external credential, creating it if necessary.
+    """Exchange a verified external credential, such as a JWT, for a RaftKV token; reuse an earlier one if possible.
 
-    Returns None if a new token is needed but is not allowed for the credential's issuer. Raises RequestError.
+    The token outlives the credential by `identity.exchange_s`. If that is 0, the issuer allows no exchange, and an
+    unexpired credential yields None. An expired one can still retrieve its earlier token. Raises RequestError.
     """
     expires_s = int(min(identity.expires_s + identity.exchange_s, EXPIRES_MAX_S))
     has_expired = identity.expires_s <= time()
-    if not (identity.exchange_s or has_expired):
+    if not identity.exchange_s and not has_expired:
         return None
 
     caller = users.signed_in(identity)
+    # The salt varies with the version of the user list, so that a revoked token is not issued again.
     salt = users.number % SALTS
+    earlier = await _find_earlier_token(caller, credential, identity, expires_s, any_expiry=has_expired)
+    if earlier:
+        return earlier
 
-    # Return the token from an earlier exchange of this credential, trying those with the expected expiry first.
-    for stored in sorted(caller.tokens, key=lambda each: each.expires_s != expires_s):
-        # An expired credential gets no new token, so look for one from before a change of exchange_s too.
-        if stored.expires_s > time() and (stored.expires_s == expires_s or has_expired):
+    require_unexpired(identity)
+    _require_room_for_token(caller)
+    now_s = int(time())
+    can_record_origin, has_legacy_members = _cluster_support(await store.status())
+    if has_legacy_members:
+        # Members of release 0.1.5 can derive only unsalted tokens, and the client may log in again at one of them.
+        token = derive_token(credential, expires_s, identity.person)
+    else:
+        [token] = derive_tokens(credential, now_s, expires_s, identity.person, [salt])
+
+    add_with_origin = partial(commands.name_add_exchanged, issuer=identity.issuer, person=identity.person)
+    add_token = add_with_origin if can_record_origin else commands.name_add
+    command = add_token(caller.name, digest=digest_of(token), now_s=now_s, expires_s=expires_s)
+    # The command is sent in the user's name, so that it fails rather than recreates a user who was just removed.
+    outcome = await store.propose(caller.head + command)
+    if outcome.status == Status.RIGHTS_CHANGED:
+        # The expiry of another of the user's tokens also causes this, so start over with the updated user.
+        await await_new_rights(caller, lambda: users.signed_in(identity))
+        return await exchange(store, users, credential, identity)
+
+    users_version = raise_for_status(outcome).payload
+    if has_legacy_members:
+        # Those members reject a token until they have applied it.
+        await await_reachable(store, users_version, OLDER_MEMBERS_TIMEOUT_S)
+    elif users.number < users_version:
+        # With an outdated user cache, the next login here would store a second token.
+        await users.catch_up()
+    return Exchanged(caller.name, token, expires_s)
+
+
+async def _find_earlier_token(
+    caller: Caller, credential: bytes, identity: SignedIn, expires_s: int, *, any_expiry: bool
+) -> Exchanged | None:
+    """Return the unexpired token from an earlier exchange of `credential`, if the user still has it.
+
+    Only tokens that expire at `expires_s` are tried. With `any_expiry`, the others follow, because the configured
+    lifetime may have changed since the exchange.
+    """
+    expected_expiry_first = sorted(caller.tokens, key=lambda stored: stored.expires_s != expires_s)
+    for stored in expected_expiry_first:
+        if stored.expires_s > time() and (stored.expires_s == expires_s or any_expiry):
             token = _derive_again(credential, stored.person or identity.person, stored)
             if token:
                 return Exchanged(caller.name, token, stored.expires_s)
+            # Each attempt computes many hashes, so let other requests run in between.
             await asyncio.sleep(0)
+    return None
 
-    require_unexpired(identity)
+
+def _require_room_for_token(caller: Caller) -> None:
+    """Raise Refused if the user already has the maximum number of unexpired tokens."""
     unexpired_count = sum(not 0 < each.expires_s <= time() for each in caller.tokens)
     if unexpired_count >= TOKENS_MAX:
         raise Refused(
@@ -77,32 +125,14 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
             code="too_many_tokens",
         )
 
-    now_s = int(time())
-    status = await store.status()
+
+def _cluster_support(status: Mapping[str, Any]) -> tuple[bool, bool]:
+    """Return whether tokens can record their issuer and person, and whether members of 0.1.5 may still run."""
     # A new store may use its format before the leader has raised it. Until all members have reported that they read
     # that format, the node refuses the command as retryable.
-    can_record_origin = max(status["format"], status.get("new_cluster_format", 0)) >= _FORMAT
-    has_older_members = not can_record_origin and bool(status.get("members_to_upgrade"))
-    if has_older_members:  # the job may log in again at a member of 0.1.5
-        token = derive_token(credential, expires_s, identity.person)
-    else:
-        [token] = derive_tokens(credential, now_s, expires_s, identity.person, [salt])
-
-    with_origin = partial(commands.name_add_exchanged, issuer=identity.issuer, person=identity.person)
-    add = with_origin if can_record_origin else commands.name_add
-    command = add(caller.name, digest=digest_of(token), now_s=now_s, expires_s=expires_s)
-    # Sent as the user itself, so the state machine rejects it rather than recreate a removed user or token.
-    outcome = await store.propose(caller.head + command)
-    if outcome.status == Status.RIGHTS_CHANGED:  # also when another job's token has just expired
-        await await_new_rights(caller, lambda: users.signed_in(identity))
-        return await exchange(store, users, credential, identity)
-
-    number = raise_for_status(outcome).payload
-    if has_older_members:
-        await await_reachable(store, number, OLDER_MEMBERS_TIMEOUT_S)
-    elif users.number < number:  # or the next login here would store a second token
-        await users.catch_up()
-    return Exchanged(caller.name, token, expires_s)
+    can_record_origin = max(status["format"], status.get("new_cluster_format", 0)) >= _FORMAT_WITH_ORIGIN
+    has_legacy_members = not can_record_origin and bool(status.get("members_to_upgrade"))
+    return can_record_origin, has_legacy_members
 
 
 def _derive_again(credential: bytes, person: str, stored: Token) -> bytes | None:

@@ -37,6 +37,8 @@ REFUSALS_PER_S_MAX: Final = 10
 The next line that is written counts the omitted ones.
 """
 
+_UNKNOWN_CREDENTIAL: Final = ("", 0)
+
 _logger = logging.getLogger("raftkv.transport")
 
 
@@ -106,7 +108,7 @@ class UserCache:
         self._roles: dict[str, Role] = {}
         self._credentials: dict[bytes | str, tuple[str, int]] = {}
         """Maps each token's digest, and each subject, to its user and its expiry, or 0."""
-        self._used: set[bytes | str] = set()
+        self._used_credentials: set[bytes | str] = set()
         """The credentials that clients have presented to this process."""
         self._refused_subjects: set[str] = set()
         self._catching_up = asyncio.Lock()
@@ -123,26 +125,29 @@ class UserCache:
         self._left_out: Counter[str] = Counter()
 
     def caller(self, token: bytes, subject: str) -> Caller:
-        """Authenticate by token, or by certificate subject if there is no token.
+        """Authenticate by token, or by certificate subject if there is no token; return the user's permissions.
 
-        Returns the user with its permissions. Raises Unauthorized for an unknown or expired credential. Raises
-        Unavailable if the cached user list may be out of date, because this node has no contact with a leader.
+        Raises Unauthorized for an unknown or expired credential. Raises Unavailable if the cached user list may be
+        out of date, because this node has no contact with a leader.
         """
         credential = digest_of(token) if token else subject
-        name, expires_s = self._credentials.get(credential, ("", 0))
-        if 0 < expires_s <= time():
+        name, expires_s = self._credentials.get(credential, _UNKNOWN_CREDENTIAL)
+        can_expire = expires_s > 0
+        if can_expire and expires_s <= time():
+            # An expired token is invalid however old the cache is.
             raise refusal_of(token, time())
 
-        self._require_confirmed(name)
-        if token and not name:
+        self._require_fresh_cache(name)
+        if name:
+            self._used_credentials.add(credential)
+            return self._make_caller(name, expires_s, person=person_in(token))
+
+        if token:
             raise refusal_of(token, time())
-        if not name and subject in self._users:
+        if subject in self._users:
+            # A user has this name, but has not been allowed to log in by certificate.
             raise self._refuse_certificate(subject)
-        if not name:
-            raise Unauthorized(f"no user has the certificate's subject {subject!r}")
-
-        self._used.add(credential)
-        return self._make_caller(name, expires_s, person=person_in(token))
+        raise Unauthorized(f"no user has the certificate's subject {subject!r}")
 
     def _refuse_certificate(self, name: str) -> Unauthorized:
         """Build the error for a user who may not log in by certificate alone, and log it once per user.
@@ -161,7 +166,7 @@ class UserCache:
     def signed_in(self, identity: SignedIn) -> Caller:
         """Look up the user that an authentication plugin has identified. Raises like `caller`."""
         name = identity.name
-        self._require_confirmed(name)
+        self._require_fresh_cache(name)
         if name not in self._users:
             raise Unauthorized(
                 f"the token stands for the user {safe_repr(name)}, which does not exist; an admin adds it with "
@@ -176,7 +181,7 @@ class UserCache:
         """
         if not (name in self._users and self._users[name].password_hash):
             return None
-        self._require_confirmed(name)
+        self._require_fresh_cache(name)
         return self._make_caller(name)
 
     def _make_caller(self, name: str, expires_s: float = 0, *, keep_s: float = inf, person: str = "") -> Caller:
@@ -204,11 +209,11 @@ class UserCache:
     def unused_logins(self) -> dict[str, list[Token]]:
         """Return each user's password session tokens that no client has used at this process, oldest first."""
         return {
-            name: [each for each in known.tokens if each.is_login and each.digest not in self._used]
+            name: [each for each in known.tokens if each.is_login and each.digest not in self._used_credentials]
             for name, known in self._users.items()
         }
 
-    def _require_confirmed(self, name: str) -> None:
+    def _require_fresh_cache(self, name: str) -> None:
         if boottime() > self._trust.until and not (name in self._users and _only_monitors(self._users[name])):
             raise Unavailable(
                 "this node cannot confirm that users and permissions are up to date, because it has no contact with "
@@ -223,9 +228,11 @@ class UserCache:
         """
         asked_at = boottime()
         async with self._catching_up:
-            if self._caught_up_at <= asked_at:  # otherwise a request that began after this call has finished
+            # A concurrent call that began after this one may already have done the work.
+            if self._caught_up_at <= asked_at:
                 began = boottime()
-                await self._store.get_many([])  # a read barrier
+                # An empty read waits until the node has applied all acknowledged changes.
+                await self._store.get_many([])
                 self._update(await self._store.names())
                 self._caught_up_at = began
 
@@ -249,7 +256,8 @@ class UserCache:
     async def follow(self) -> None:
         try:
             await self._follow()
-        finally:  # without updates, no user can be trusted
+        finally:
+            # Without updates, the cached permissions cannot be trusted.
             self._trust.until = -inf
 
     async def _follow(self) -> None:
@@ -263,7 +271,8 @@ class UserCache:
                 if self._on_issuers and self.number and reported_issuers != self._issuers:
                     reported_issuers = self._issuers
                     await self._on_issuers(reported_issuers)
-            except RequestError:  # the node is down; its last response expires by itself
+            except RequestError:
+                # The node is down. The validity of its last response expires by itself.
                 known = -1
                 reported_issuers = None
                 self.has_asked.set()
@@ -290,8 +299,9 @@ class UserCache:
             }
             self._issuers = {each.issuer for _name, known in names for each in known.tokens if each.issuer}
             self._credentials.update((known.subject, (name, 0)) for name, known in names if known.subject)
-            self._used.intersection_update(self._credentials)
-            self._trust.until = -inf  # all callers are looked up again
+            self._used_credentials.intersection_update(self._credentials)
+            # Expiring the old validity makes every cached caller be looked up again.
+            self._trust.until = -inf
             self._trust = Validity(until)
             self._review()
         else:
@@ -308,7 +318,7 @@ class UserCache:
 
     # ---------------------------------------------------------------- the audit log
 
-    def refused(self, error: RequestError, name: str, **facts: Any) -> None:
+    def audit_refusal(self, error: RequestError, name: str, **facts: Any) -> None:
         """Record an authentication or permission failure in the audit log, subject to a rate limit."""
         second = int(boottime())
         if second != self._second:

@@ -22,7 +22,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from raftkv_core._util.plugin_output import allow_diversion
+from raftkv_core._util.plugin_output import allow_diversion as allow_stdout_diversion
 from raftkv_server.cli.errors import ExitCode, report
 
 __all__ = ["main"]
@@ -33,17 +33,18 @@ _YOUNG_OBJECTS: Final = 50_000
 
 def main(args: Sequence[str] | None = None) -> int:
     """Run `raftkv` with these arguments (the process's own by default) and return the exit code."""
-    if args is None:  # the process is ours
-        allow_diversion()
-        gc.set_threshold(_YOUNG_OBJECTS)
-        atexit.register(gc.freeze)  # skips the collections at its end
+    is_standalone_program = args is None
+    if is_standalone_program:
+        # These settings affect the whole process, so they are not applied to a program that embeds this function.
+        allow_stdout_diversion()
+        _minimize_garbage_collection()
 
-    words = list(sys.argv[1:] if args is None else args)
+    arguments = list(sys.argv[1:] if args is None else args)
     try:
-        with _early_signals(words):
-            from raftkv_server.cli.root import run  # noqa: PLC0415 - the slowest import
+        with _ignoring_signals_if_serving(arguments):
+            from raftkv_server.cli.root import run  # noqa: PLC0415 - slow, so signals are set up first
 
-            status = run(words)
+            status = run(arguments)
     except KeyboardInterrupt:
         return ExitCode.INTERRUPTED
     except Exception as error:  # noqa: BLE001  (top level: report instead of a traceback)
@@ -52,8 +53,14 @@ def main(args: Sequence[str] | None = None) -> int:
     return status if isinstance(status, int) else ExitCode.OK
 
 
+def _minimize_garbage_collection() -> None:
+    """Speed up short commands: collect rarely during imports, and skip the collections at exit."""
+    gc.set_threshold(_YOUNG_OBJECTS)
+    atexit.register(gc.freeze)
+
+
 @contextmanager
-def _early_signals(words: list[str]) -> Iterator[None]:
+def _ignoring_signals_if_serving(words: list[str]) -> Iterator[None]:
     """For `serve`, ignore SIGHUP and user signals from the start.
 
     A certificate renewal tool may send SIGHUP while the modules are still being imported.

@@ -6,7 +6,8 @@ import asyncio
 import os
 import shutil
 import sys
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
@@ -36,7 +37,8 @@ MinRevision = Annotated[
         "--min-revision",
         help="Start above this revision: the highest that any cluster with this data has reached.",
         min=0,
-        max=(1 << 53) - 1,  # larger numbers lose digits in programs that read JSON numbers as floats
+        # Larger numbers lose digits in programs that read JSON numbers as floats.
+        max=(1 << 53) - 1,
         show_default=False,
     ),
 ]
@@ -102,36 +104,54 @@ def backup(
     Older values cannot be read after a restore, but the file contains them as long as the store keeps them, deleted
     values included: protect the file like the data.
     """
-    to_output = str(file) == "-"
+    to_stdout = str(file) == "-"
     exists_error = ConfigError(f"{file} exists; choose another file, or pass --force")
-    if file.exists() and not force and not to_output:
+    if file.exists() and not force and not to_stdout:
         raise exists_error
-    if not url and os.environ.get("RAFTKV_URL", "").startswith("file:"):  # a cluster has another port for backups
-        url = os.environ["RAFTKV_URL"]
+    client_url = os.environ.get("RAFTKV_URL", "")
+    if not url and client_url.startswith("file:"):
+        # Only a local store's URL can serve as the default: a cluster serves backups on another port than clients.
+        url = client_url
     if not (config or url):
         raise ConfigError("Missing option '--config', or '--url' for a node on another machine")
 
-    with exiting_on_sigterm(), scratch_folder() if to_output else nullcontext() as folder:
-        path = file if folder is None else Path(folder, "backup")
+    with exiting_on_sigterm(), _backup_path(file, to_stdout=to_stdout) as path:
         try:
             with progress_bar("backup") as progress:
                 if config:
-                    made = asyncio.run(make_backup(_resolve(config)[0], path, progress, stale=stale, replace=force))
+                    resolved, _registry = _load_config_and_plugins(config)
+                    saved = asyncio.run(make_backup(resolved, path, progress, stale=stale, replace=force))
                 else:
-                    from raftkv_server.cli.backup_download import download  # noqa: PLC0415 - only this needs the client
+                    from raftkv_server.cli.backup_download import download  # noqa: PLC0415 - imports the client
 
-                    made = download(url, token_file, ca_file, path, progress, stale=stale, replace=force)
-        except FileExistsError:  # another backup finished first
+                    saved = download(url, token_file, ca_file, path, progress, stale=stale, replace=force)
+        except FileExistsError:
+            # Another backup has created the file since the check above.
             raise exists_error from None
 
-        if to_output:  # only once it is complete
-            with path.open("rb") as whole:
-                shutil.copyfileobj(whole, sys.stdout.buffer)
+        if to_stdout:
+            with path.open("rb") as complete_backup:
+                shutil.copyfileobj(complete_backup, sys.stdout.buffer)
 
-    header = made.header
+    _print_summary(saved, file, to_stdout=to_stdout)
+
+
+@contextmanager
+def _backup_path(file: Path, *, to_stdout: bool) -> Iterator[Path]:
+    """Yield where to write the backup. Standard output gets only a complete one, so that needs a temporary file."""
+    if not to_stdout:
+        yield file
+        return
+    with scratch_folder() as folder:
+        yield Path(folder, "backup")
+
+
+def _print_summary(saved: Backup, file: Path, *, to_stdout: bool) -> None:
+    """Describe a new backup, on standard error if the backup itself went to standard output."""
+    header = saved.header
     about = f"revision {header.revision}, {header.length_bytes:,} bytes, cluster {header.cluster_id.hex()}"
-    typer.echo(f"{'backup' if to_output else file}: {about}", err=to_output)
-    _print_age(made, err=to_output)
+    typer.echo(f"{'backup' if to_stdout else file}: {about}", err=to_stdout)
+    _print_freshness(saved, err=to_stdout)
 
 
 def restore(
@@ -147,26 +167,32 @@ def restore(
     backup, so older revisions cannot be read, and nodes that still hold the old data cannot join. The new revisions
     are derived from the clock: if it is behind the backup's, --min-revision is required.
     """
-    resolved, registry = _resolve(config)
+    resolved, registry = _load_config_and_plugins(config)
     with progress_bar("restore") as progress:
         meta = make_restore(resolved, registry, file, progress, min_revision=min_revision, short=short_revisions)
 
     typer.echo(f"{resolved.node.data_dir}: {meta.state.keys:,} keys as of revision {meta.state.revision}")
-    _print_age(read_backup(file))
+    _print_freshness(read_backup(file))
+    has_revision_options = short_revisions or min_revision is not None
+    _print_next_steps(resolved, file, has_revision_options=has_revision_options)
+
+
+def _print_next_steps(resolved: Config, file: Path, *, has_revision_options: bool) -> None:
+    """After a restore, tell the operator what to do on the other nodes, and how to start the cluster."""
     if resolved.node.auto_join:
         typer.echo("Start this node; it bootstraps the cluster. Restore no other node: the empty ones join it.")
         return
 
-    others = [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]
-    if others:
-        how = ", with the same options," if short_revisions or min_revision is not None else ""
-        typer.echo(f"Restore the same file on {', '.join(others)} too{how} before you start the nodes.")
+    other_members = [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]
+    if other_members:
+        how = ", with the same options," if has_revision_options else ""
+        typer.echo(f"Restore the same file on {', '.join(other_members)} too{how} before you start the nodes.")
 
     if not resolved.node.bootstrap:
-        unless = " If another member has it, change nothing here." if others else ""
+        unless = " If another member has it, change nothing here." if other_members else ""
         typer.echo(f"For the first start, one node needs node.bootstrap = true, or BOOTSTRAP=true.{unless}")
 
-    advice = _members_advice([resolved.node.id, *others], read_members(file))
+    advice = _members_advice([resolved.node.id, *other_members], read_members(file))
     if advice:
         typer.echo(f"warning: {advice}", err=True)
 
@@ -202,7 +228,7 @@ def fewer_members(count: int, members: list[str]) -> str:
     return f"the backup's cluster had {len(members)} members ({named}), but the restored one will have only {count}"
 
 
-def _print_age(backup: Backup, *, err: bool = False) -> None:
+def _print_freshness(backup: Backup, *, err: bool = False) -> None:
     """Print which acknowledged writes the backup may lack, if it was made with --stale."""
     if backup.label is None:
         return
@@ -216,6 +242,6 @@ def _print_age(backup: Backup, *, err: bool = False) -> None:
         typer.echo(f"{made} or was copying from etcd, and may lack acknowledged writes of any age.", err=err)
 
 
-def _resolve(path: Path) -> tuple[Config, Registry]:
+def _load_config_and_plugins(path: Path) -> tuple[Config, Registry]:
     registry = Registry.discover()
     return load_config(path, registry=registry).config, registry

@@ -39,7 +39,8 @@ class _Receiver:
         """Write a chunk, report progress, and update the checksum with all but the last bytes (the trailer)."""
         try:
             self._file.write(part)
-        except OSError as error:  # the transfer would take it for a broken connection
+        except OSError as error:
+            # The transfer would mistake an OSError for a broken connection.
             raise ClientError(f"the backup cannot be written: {error.strerror}") from error
 
         self._done += len(part)

@@ -69,12 +69,14 @@ def new(
         values["storage.use"] = storage
 
     registry = installed_plugins()
-    needs_secret = str(path) != "-" and consensus in consensus_engines(registry)
+    to_stdout = str(path) == "-"
+    # The members of a replicated cluster authenticate each other with a secret, which is saved beside the file.
+    needs_secret = not to_stdout and consensus in consensus_engines(registry, "replicated")
     if needs_secret:
         values["cluster.secret_file"] = SECRET_FILE
 
     text = render(registry, values, title=_TITLE.format(node=node_id))
-    if str(path) == "-":
+    if to_stdout:
         typer.echo(text, nl=False)
         return
 
@@ -83,8 +85,11 @@ def new(
     except FileExistsError:
         raise ConfigError(f"{path} exists; pass --force to overwrite it, with a new cluster id") from None
 
-    if needs_secret and make_secret(path.parent / SECRET_FILE):
-        typer.echo(f"wrote {path.parent / SECRET_FILE}; copy it to every node of the cluster")
+    if needs_secret:
+        secret_path = path.parent / SECRET_FILE
+        was_created = make_secret(secret_path)
+        if was_created:
+            typer.echo(f"wrote {secret_path}; copy it to every node of the cluster")
     typer.echo(f"wrote {path}; start the node with: raftkv serve {path}")
 
 
@@ -93,7 +98,8 @@ def _save(path: Path, content: bytes, *, replace: bool) -> None:
 
     A file that is replaced keeps its mode, its owner and the links to it.
     """
-    if replace and path.exists() and not path.is_file():  # such as /dev/stdout
+    if replace and path.exists() and not path.is_file():
+        # A device such as /dev/stdout must be written in place, not replaced.
         path.write_bytes(content)
         return
     with saving(path.resolve() if replace else path, replace=replace, mode=0o666) as file:

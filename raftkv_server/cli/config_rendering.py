@@ -57,36 +57,40 @@ def fresh_cluster_id() -> str:
 
 
 def render(registry: Registry, values: Mapping[str, Any], *, title: str = "") -> str:
-    """Render a complete, commented TOML configuration.
-
-    Plugins are those in `<kind>.use` of `values`, or the defaults.
+    """Render a complete TOML configuration, with `values` (by dotted key) set and all other keys commented out.
 
     Raises ConfigError for an unknown key or an invalid value, PluginError for an unusable plugin.
     """
     writer = _Writer(values)
     lines = list(_comment(title)) if title else []
     for section in _ORDER:
-        if section in SECTIONS:
+        if section in PLUGIN_SECTIONS:
+            lines += _render_plugin_section(writer, registry, section)
+        else:
             lines += writer.table((section,), SECTIONS[section])
-            continue
-
-        if section in EXTENSION_KINDS and f"{section}.use" not in values:
-            # even an empty table would keep release 0.1.3 from reading the file
-            lines += [re.sub(r"^\[", "# [", line) for line in writer.table((section,), PLUGIN_SECTIONS[section])]
-            continue
-
-        defaults = registry.defaults(section)
-        chosen = writer.values.setdefault(
-            f"{section}.use", defaults[0] if section in {"storage", "consensus"} else defaults
-        )
-        lines += writer.table((section,), PLUGIN_SECTIONS[section])
-        for name in [chosen] if isinstance(chosen, str) else chosen:
-            lines += writer.table((section, name), registry.plugin(section, name).settings)
 
     for key in values:
-        if key not in writer.known:
-            raise ConfigError(f"{key} is not known; {choices(key, dict.fromkeys(writer.known))}")
+        if key not in writer.rendered_keys:
+            raise ConfigError(f"{key} is not known; {choices(key, dict.fromkeys(writer.rendered_keys))}")
     return "\n".join(lines).strip() + "\n"
+
+
+def _render_plugin_section(writer: _Writer, registry: Registry, kind: str) -> list[str]:
+    """Render a table such as `[storage]`, and a subtable for each plugin that its `use` key or default selects."""
+    use_key = f"{kind}.use"
+    is_unused_optional_kind = kind in EXTENSION_KINDS and use_key not in writer.values
+    if is_unused_optional_kind:
+        # The header is commented out too, because release 0.1.3 rejects even an empty table of this kind.
+        return [re.sub(r"^\[", "# [", line) for line in writer.table((kind,), PLUGIN_SECTIONS[kind])]
+
+    defaults = registry.defaults(kind)
+    takes_one_plugin = kind in {"storage", "consensus"}
+    selected = writer.values.setdefault(use_key, defaults[0] if takes_one_plugin else defaults)
+    lines = list(writer.table((kind,), PLUGIN_SECTIONS[kind]))
+    plugin_names = [selected] if isinstance(selected, str) else selected
+    for name in plugin_names:
+        lines += writer.table((kind, name), registry.plugin(kind, name).settings)
+    return lines
 
 
 def as_tables(config: Config) -> dict[str, Any]:
@@ -114,6 +118,7 @@ def toml_value(value: Any) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, str):
+        # A JSON string is valid TOML, except that TOML also requires the DEL character to be escaped.
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
     if isinstance(value, Mapping):
         inner = ", ".join(f"{_key(key)} = {toml_value(item)}" for key, item in value.items())
@@ -128,36 +133,31 @@ class _Writer:
 
     def __init__(self, values: Mapping[str, Any]) -> None:
         self.values = dict(values)
-        self.known: list[str] = []
+        self.rendered_keys: list[str] = []
 
     def table(self, path: tuple[str, ...], schema: type[msgspec.Struct]) -> Iterator[str]:
-        """Yield the lines of a table: its description, its header, its keys, and then its nested tables."""
-        below = fields(schema)
-        if not below and len(path) > 1:
+        """Yield the TOML lines of a table: its description, its header, its keys, and then its nested tables."""
+        table_fields = fields(schema).values()
+        is_empty_subtable = not table_fields and len(path) > 1
+        if is_empty_subtable:
             return
 
         yield ""
-        about = (schema.__doc__ or "").strip().splitlines()
-        # skip a docstring that only repeats the table's name, or that msgspec generated
-        if about and not about[0].startswith((schema.__name__, "`[")):
-            yield from _comment(about[0])
-
-        yield f"[{'.'.join(_key(part) for part in path)}]"
-        nested = []
-        for field in below.values():
+        yield from _table_description(schema)
+        yield _table_header(path)
+        for field in table_fields:
             if field.table is None:
-                yield from self._key(path, field)
-            else:
-                nested.append(field)
+                yield from self._render_key(path, field)
 
-        for field in nested:
-            assert field.table is not None
-            yield from self.table((*path, field.key), field.table)
+        # In TOML, a key after a nested table's header would belong to that table.
+        for field in table_fields:
+            if field.table is not None:
+                yield from self.table((*path, field.key), field.table)
 
-    def _key(self, path: tuple[str, ...], field: Field) -> Iterator[str]:
+    def _render_key(self, path: tuple[str, ...], field: Field) -> Iterator[str]:
         """Yield a key's description, then its value if one is set, or else its default as a comment."""
         name = ".".join((*path, field.key))
-        self.known.append(name)
+        self.rendered_keys.append(name)
         limits = hint(field)
         comment_parts = _sentence(field.description), f"({limits})" if limits else ""
         yield from _comment(" ".join(filter(None, comment_parts)))
@@ -167,6 +167,21 @@ class _Writer:
             yield f"# {_key(field.key)} =   (required)"
         else:
             yield f"# {_key(field.key)} = {toml_value(default_of(field))}"
+
+
+def _table_description(schema: type[msgspec.Struct]) -> tuple[str, ...]:
+    """Return the first line of a schema's docstring as comment lines, unless it only repeats a name."""
+    docstring_lines = (schema.__doc__ or "").strip().splitlines()
+    if not docstring_lines:
+        return ()
+    summary = docstring_lines[0]
+    is_generated_by_msgspec = summary.startswith(schema.__name__)
+    is_table_name = summary.startswith("`[")
+    return () if is_generated_by_msgspec or is_table_name else _comment(summary)
+
+
+def _table_header(path: tuple[str, ...]) -> str:
+    return f"[{'.'.join(_key(part) for part in path)}]"
 
 
 def _checked(name: str, field: Field, value: Any) -> Any:
@@ -189,25 +204,31 @@ def default_of(field: Field) -> Any:
 def _show_table(
     path: tuple[str, ...], table: Mapping[str, Any], origins: Mapping[str, str], with_origins: bool
 ) -> Iterator[str]:
-    """Yield the TOML lines of a table, and then those of the tables inside it."""
+    """Yield the TOML lines of a table, and then those of the tables inside it. Unset (None) values are left out.
+
+    `origins` maps each setting's dotted name to where its value came from; `with_origins` adds that as a comment.
+    """
     if not table:
         return
-    nested = []
+    subtable_keys = []
     yield ""
-    yield f"[{'.'.join(_key(part) for part in path)}]"
+    yield _table_header(path)
     for key, value in table.items():
-        name = ".".join((*path, key))
-        if isinstance(value, dict) and name not in origins:  # a table of keys, not a key that holds a table
-            nested.append(key)
+        dotted_name = ".".join((*path, key))
+        is_setting = dotted_name in origins
+        if isinstance(value, dict) and not is_setting:
+            subtable_keys.append(key)
         elif value is not None:
-            yield f"{_key(key)} = {toml_value(value)}" + (f"  # {origins.get(name, '')}" if with_origins else "")
+            comment = f"  # {origins.get(dotted_name, '')}" if with_origins else ""
+            yield f"{_key(key)} = {toml_value(value)}{comment}"
 
-    for key in nested:
+    for key in subtable_keys:
         yield from _show_table((*path, key), table[key], origins, with_origins)
 
 
-@cache  # the files of all nodes have the same comments
+@cache
 def _comment(text: str) -> tuple[str, ...]:
+    """Wrap text into TOML comment lines. The result is cached, as the files of all nodes have the same comments."""
     return tuple(f"# {part}".rstrip() for line in text.splitlines() for part in textwrap.wrap(line, _WIDTH) or [""])
 
 

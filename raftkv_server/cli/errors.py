@@ -45,10 +45,10 @@ class ExitCode(IntEnum):
 
 
 def exit_code_of(error: BaseException) -> int:
-    """Return the exit code for an error that ends a command."""
-    failures = _client_failures(error)
-    if failures:
-        return int(failures.exit_code_of(error))
+    """Return the exit code for an error that ends a command. The client library maps its own errors."""
+    client_reporter = _client_error_reporter(error)
+    if client_reporter:
+        return int(client_reporter.exit_code_of(error))
     if isinstance(error, InvalidRequest):
         return ExitCode.CONFIGURATION
     if isinstance(error, NotApplied):
@@ -59,29 +59,34 @@ def exit_code_of(error: BaseException) -> int:
 
 
 def report(error: BaseException) -> int:
-    """Print an error in one line and return the exit code."""
-    failures = _client_failures(error)
-    if failures:
-        return int(failures.report(error))
-    code = None if isinstance(error, RaftkvError) else _report_click(error)
-    if code is not None:
-        return code
+    """Print an error in one line and return the exit code.
+
+    Errors of the client library and of click, the argument parser, are reported in their own formats.
+    """
+    client_reporter = _client_error_reporter(error)
+    if client_reporter:
+        return int(client_reporter.report(error))
+    if not isinstance(error, RaftkvError):
+        click_exit_code = _report_click(error)
+        if click_exit_code is not None:
+            return click_exit_code
 
     if debugging():
         traceback.print_exception(type(error), error, error.__traceback__)
-
-    if isinstance(error, RaftkvError):
-        text = str(error)
-    elif isinstance(error, OSError) and error.strerror:
-        text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-    else:
-        text = f"unexpected {type(error).__name__}: {error}; run `raftkv --debug …` for a traceback"
-
-    print(f"raftkv: {' '.join(text.split())}", file=sys.stderr)  # noqa: T201
+    one_line = " ".join(_describe_error(error).split())
+    print(f"raftkv: {one_line}", file=sys.stderr)  # noqa: T201
     return exit_code_of(error)
 
 
-def _client_failures(error: BaseException) -> Any:
+def _describe_error(error: BaseException) -> str:
+    if isinstance(error, RaftkvError):
+        return str(error)
+    if isinstance(error, OSError) and error.strerror:
+        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    return f"unexpected {type(error).__name__}: {error}; run `raftkv --debug …` for a traceback"
+
+
+def _client_error_reporter(error: BaseException) -> Any:
     """Return the client's error-reporting module if `error` is a ClientError, as from a plugin's command; else None.
 
     Only a command that has imported the client can raise one. An older client beside this server lacks `report`.
@@ -97,25 +102,34 @@ def _report_click(error: Any) -> int | None:
     """Report one of click's own exceptions, and return the exit code; return None for any other exception.
 
     A process may hold two copies of click, one inside typer and one under a plugin's command, so this checks
-    attributes instead of classes.
+    names and attributes instead of classes.
     """
-    name = type(error).__name__
-    if name == "Exit" and hasattr(error, "exit_code"):
+    class_name = type(error).__name__
+    if class_name == "Exit" and hasattr(error, "exit_code"):
         return int(error.exit_code)
-    if name == "Abort" and isinstance(error, RuntimeError):
+    if class_name == "Abort" and isinstance(error, RuntimeError):
         return ExitCode.INTERRUPTED if isinstance(error.__cause__, KeyboardInterrupt) else ExitCode.ERROR
-    if not hasattr(error, "format_message"):
+    is_click_exception = hasattr(error, "format_message")
+    if not is_click_exception:
         return None
 
     is_usage_error = error.exit_code == ExitCode.CONFIGURATION
-    path = error.ctx.command_path if getattr(error, "ctx", None) else "raftkv"
-    text = error.format_message()
-    if name != "NoArgsIsHelpError":  # its text is the help itself
-        text = f"{path}: {_with_hint(' '.join(text.split()), error)}"
-        text = f"{text}{'' if text[-1] in '.?' else '.'} Try '{path} --help'." if is_usage_error else text
-
+    is_help_text = class_name == "NoArgsIsHelpError"
+    text = error.format_message() if is_help_text else _format_click_error(error, suggest_help=is_usage_error)
     print(text, file=sys.stderr)  # noqa: T201
     return ExitCode.CONFIGURATION if is_usage_error else ExitCode.ERROR
+
+
+def _format_click_error(error: Any, *, suggest_help: bool) -> str:
+    """Return click's error message in one line, after the name of the command."""
+    command = error.ctx.command_path if getattr(error, "ctx", None) else "raftkv"
+    one_line = " ".join(error.format_message().split())
+    text = f"{command}: {_with_hint(one_line, error)}"
+    if not suggest_help:
+        return text
+    if not text.endswith((".", "?")):
+        text += "."
+    return f"{text} Try '{command} --help'."
 
 
 def _with_hint(text: str, error: Any) -> str:

@@ -17,7 +17,7 @@ from raftkv_server.cli.offline.stopped_node import OfflineParts
 from raftkv_server.cli.terminal import confirm_by_name
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.assembly.store_selection import select_store
-from raftkv_server.node.corruption.failure_triage import Triage
+from raftkv_server.node.corruption.failure_triage import FailureTriage
 from raftkv_server.node.storage.log_consistency import StoreLost
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.structured_logging import configure_logging, get_logger
@@ -59,7 +59,7 @@ def forget_witness(
 
 def _open_parts(env: NodeEnvironment) -> OfflineParts:
     """Open the stopped node's components, even if its store is lost: a node that cannot start cannot repair it."""
-    triage = Triage(env.config, env.registry, env.data, env.logger)
+    triage = FailureTriage(env.config, env.registry, env.data, env.logger)
     if not triage.files.is_set_aside:
         with suppress(StoreLost):
             return OfflineParts(env)

@@ -18,9 +18,11 @@ def show_help(
     """List the commands, or show the options of one."""
     shown: Any = context.find_root()
     for word in command or ():
-        if not hasattr(shown.command, "resolve_command"):  # the other words are this command's arguments
+        if not hasattr(shown.command, "resolve_command"):
+            # This command has no subcommands, so the remaining words are its arguments.
             break
         name, found, _rest = shown.command.resolve_command(shown, [word])
-        shown = found.make_context(name, [], parent=shown, resilient_parsing=True)  # requires no argument
-        shown.resilient_parsing = False  # refuses an unknown subcommand
+        # Resilient parsing tolerates missing arguments. It is then switched off, to refuse an unknown subcommand.
+        shown = found.make_context(name, [], parent=shown, resilient_parsing=True)
+        shown.resilient_parsing = False
     typer.echo(shown.get_help())

@@ -35,6 +35,9 @@ __all__ = ["LazyGroup", "find_client_command", "installed_plugins", "names_of"]
 UsageError: type[Any] = typer.BadParameter.__mro__[1]
 """click's UsageError. Newer typers bundle click and older ones depend on it; this finds the class in both."""
 
+_ClickCommand: type[Any] = TyperCommand.__mro__[1]
+"""The base class of commands in the copy of click that typer uses."""
+
 CLIENT_COMMANDS: Final = "raftkv_transport_http_falcon.commands"
 """Module that lists the client commands shipped with `raftkv`. Scripts call them often, so they are imported
 directly: discovering all plugins takes longer than a request to a node."""
@@ -45,9 +48,18 @@ _SYNONYMS = {"set": "put", "rm": "delete", "del": "delete", "remove": "delete", 
 
 _HEADINGS: Final = ("Keys", "History and files", "Locks and leases", "Nodes", "Cluster", "Backup and repair")
 """The order of groups in the help, everyday ones first. Those that plugins add come after them."""
-_FIRST: Final = ("up", "put", "get", "ls", "status", "plugins", "help")
+_STARTER_COMMANDS: Final = ("up", "put", "get", "ls", "status", "plugins", "help")
 """The commands that a newcomer needs. The help lists them above all groups."""
-_RARE: Final = ("finish-upgrade", "begin", "shrink", "salvage", "recover", "forget-witness", "seal", "migrate")
+_RARE_COMMANDS: Final = (
+    "finish-upgrade",
+    "begin",
+    "shrink",
+    "salvage",
+    "recover",
+    "forget-witness",
+    "seal",
+    "migrate",
+)
 """The commands that the help lists below all groups."""
 
 _LINUX_ONLY: Final = (
@@ -88,7 +100,8 @@ def find_client_command(name: str) -> Any:
 
     Also returns None if any plugin is disabled, because that plugin may be the one that provides the command.
     """
-    if os.environ.get(_DISABLED) or name == "run":  # a plugin's own `run` replaces ours
+    if os.environ.get(_DISABLED) or name == "run":
+        # A plugin may replace `run` with its own command, so that one always needs discovery.
         return None
     for known, load, _help in _client_commands():
         if known == name:
@@ -112,7 +125,8 @@ def _with_plain_help(command: Any) -> Any:
     """
     command.rich_markup_mode = None
     for each in getattr(command, "commands", {}).values():
-        each.short_help = each.short_help or (each.help or "").partition("\n\n")[0]  # wrapped instead of cut off
+        # With an explicit short help, click wraps the first paragraph instead of cutting it off.
+        each.short_help = each.short_help or (each.help or "").partition("\n\n")[0]
         _with_plain_help(each)
     return command
 
@@ -135,12 +149,17 @@ class LazyCommand(TyperCommand):
             require_linux(f"`raftkv {self.name}`")
         command = as_command(load_object(self._plugin, self._distribution))
         command.name = self.name
-        if self._distribution == CORE:  # the help of other plugins may have rich's markup
+        is_built_in = self._distribution == CORE
+        if is_built_in:
+            # Third-party commands keep their help format, because their texts may contain rich's markup.
             _with_plain_help(command)
         else:
-            atexit.unregister(gc.freeze)  # see `main`: only those collections flush a file that a plugin leaves open
+            # Startup disabled the garbage collection at exit, but only that flushes a file that a plugin left open.
+            atexit.unregister(gc.freeze)
 
-        if not isinstance(command, TyperCommand.__mro__[1] | TyperGroup):  # from another copy of click
+        uses_typers_click = isinstance(command, _ClickCommand | TyperGroup)
+        if not uses_typers_click:
+            # Typer may bundle its own click. A command from another copy runs as a root, under its full name.
             info_name = f"{parent.command_path} {info_name}" if parent else info_name
             parent = None
         return command.make_context(info_name, args, parent=parent, **extra)
@@ -175,20 +194,26 @@ class LazyGroup(TyperGroup):
         return list(self.commands)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """List the commands by group. Within a group, RaftKV's own commands come first, in declaration order."""
-        names = self.list_commands(ctx)
-        groups: dict[str, list[str]] = {heading: [] for heading in _HEADINGS}
-        for name in dict.fromkeys([*(name for name, _load, _help in _client_commands()), *names]):
-            command = self.commands.get(name)
-            if isinstance(command, LazyCommand) and name not in (*_FIRST, *_RARE):
-                groups.setdefault(command.heading, []).append(name)
-
-        width = max(map(len, names))
-        for heading, listed in [("Start here", _FIRST), *groups.items(), ("Rarely needed", _RARE)]:
-            rows = [(name.ljust(width), self.commands[name].help or "") for name in listed if name in names]
+        """Write the help's list of commands in sections, leaving out those that are not installed."""
+        installed = self.list_commands(ctx)
+        groups = self._group_by_heading(installed)
+        sections = [("Start here", _STARTER_COMMANDS), *groups.items(), ("Rarely needed", _RARE_COMMANDS)]
+        name_width = max(map(len, installed))
+        for heading, names in sections:
+            rows = [(name.ljust(name_width), self.commands[name].help or "") for name in names if name in installed]
             if rows:
                 with formatter.section(heading):
                     formatter.write_dl(rows)
+
+    def _group_by_heading(self, names: Sequence[str]) -> dict[str, list[str]]:
+        """Group the commands that are neither for starters nor rare. Client commands come first, as declared."""
+        groups: dict[str, list[str]] = {heading: [] for heading in _HEADINGS}
+        client_names = [name for name, _load, _help in _client_commands()]
+        for name in dict.fromkeys([*client_names, *names]):
+            command = self.commands.get(name)
+            if isinstance(command, LazyCommand) and name not in (*_STARTER_COMMANDS, *_RARE_COMMANDS):
+                groups.setdefault(command.heading, []).append(name)
+        return groups
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name not in self.commands:
@@ -198,18 +223,25 @@ class LazyGroup(TyperGroup):
         return self.commands.get(cmd_name)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Find the command. For an unknown one, add a suggestion and any unusable plugins to click's error."""
+        """Find the command. For an unknown one, suggest another, and name broken plugins, which may provide it."""
         try:
             return super().resolve_command(ctx, args)
         except UsageError as error:
-            broken = [row for row in self._discover().rows if row.kind == "plugin" and row.reason]
-            meant = _SYNONYMS.get(args[0]) if args else None
-            if meant in self.commands:
-                error.message = f"No such command {args[0]!r}. Did you mean {meant!r}?"
-            elif "Did you mean" not in error.message and args:
-                error.message += did_you_mean(args[0], self.commands)
-            error.message += "".join(f" Not usable: {row.distribution}: {row.reason}." for row in broken)
+            broken_plugins = [row for row in self._discover().rows if row.kind == "plugin" and row.reason]
+            if args:
+                error.message = self._with_suggestion(error.message, args[0])
+            for plugin in broken_plugins:
+                error.message += f" Not usable: {plugin.distribution}: {plugin.reason}."
             raise
+
+    def _with_suggestion(self, message: str, unknown_name: str) -> str:
+        """Suggest a command in click's error message: a synonym, or else a similar name, unless click has one."""
+        synonym = _SYNONYMS.get(unknown_name)
+        if synonym in self.commands:
+            return f"No such command {unknown_name!r}. Did you mean {synonym!r}?"
+        if "Did you mean" in message:
+            return message
+        return message + did_you_mean(unknown_name, self.commands)
 
     def _discover(self) -> Registry:
         if self._registry is None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated
 
@@ -52,50 +51,49 @@ def migrate(
     """
     registry = Registry.discover()
 
-    def config_for(name: str | None) -> Config:
-        options: Mapping[str, str] = {} if name is None else {"consensus.use": name}
-        return load_config(config, options=options, registry=registry).config
+    def config_for(engine_name: str) -> Config:
+        return load_config(config, options={"consensus.use": engine_name}, registry=registry).config
 
-    current = config_for(None)
+    current = load_config(config, registry=registry).config
     if not (to or erase):
         raise ConfigError("Missing option '--to': name the consensus engine, which may be the current one")
 
     engine = to or current.consensus.name
     configure_logging(current.logging, node=current.node.id)
 
-    def confirm(found: SealedNode) -> None:
-        typer.echo(_describe(found, engine), err=True)
-        if digest and digest.lower() != found.digest:
+    def confirm(node: SealedNode) -> None:
+        typer.echo(_describe(node, engine), err=True)
+        if digest and digest.lower() != node.digest:
             raise ConfigError(
-                f"the digest of this node's data is {found.digest}, not {digest.lower()}; nothing was changed. Find "
+                f"the digest of this node's data is {node.digest}, not {digest.lower()}; nothing was changed. Find "
                 "out which node differs before you migrate any"
             )
-        confirm_by_name(found.cluster_name, yes=yes)
+        confirm_by_name(node.cluster_name, yes=yes)
 
-    changed = change_engine(config_for, engine, registry, get_logger("raftkv.migrate"), confirm, erase=erase)
-    if erase and not changed:
+    was_migrated = change_engine(config_for, engine, registry, get_logger("raftkv.migrate"), confirm, erase=erase)
+    if erase and not was_migrated:
         raise ConfigError(
             f"{current.node.data_dir} is not sealed (closed to writes), so this run erased nothing. Unless an "
             "earlier run did, start the nodes, run `raftkv seal`, stop them, and run this again"
         )
 
-    what = f"now uses {engine!r}" if changed else f"already uses {engine!r} and is not sealed; nothing to do"
+    summary = f"now uses {engine!r}" if was_migrated else f"already uses {engine!r} and is not sealed; nothing to do"
     if erase:
-        what += "; its log and its compacted history are erased"
-    typer.echo(f"{current.node.data_dir}: {what}")
+        summary += "; its log and its compacted history are erased"
+    typer.echo(f"{current.node.data_dir}: {summary}")
     if current.consensus.name != engine:
         typer.echo(f'Set [consensus] use = "{engine}" in {config} before you start the node.')
 
 
-def _describe(found: SealedNode, to: str) -> str:
-    index, term = found.sealed
+def _describe(node: SealedNode, to: str) -> str:
+    index, term = node.sealed
     return "\n".join(
         (
-            f"{found.node_id}, cluster {found.cluster_name}: from {found.engine} to {to}",
+            f"{node.node_id}, cluster {node.cluster_name}: from {node.engine} to {to}",
             f"  sealed at index {index:,}, term {term}",
-            f"  revision {found.revision:,}, {found.keys:,} keys, digest {found.digest}",
-            "  members " + ", ".join(f"{each.node_id} ({each.address})" for each in found.members),
-            f"  epoch {found.history_id} continues as {found.next_history_id}",
+            f"  revision {node.revision:,}, {node.keys:,} keys, digest {node.digest}",
+            "  members " + ", ".join(f"{each.node_id} ({each.address})" for each in node.members),
+            f"  epoch {node.history_id} continues as {node.next_history_id}",
             "All lines but the first must be the same on every node.",
         )
     )

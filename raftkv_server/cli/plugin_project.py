@@ -44,37 +44,44 @@ _PATTERNS: Final = ("*.md", "*.py", "*.toml", "tox.ini", "raftkv_*/*.py", "tests
 
 
 def write_project(kind: str, name: str, parent: Path) -> Path:
-    """Write the project into a new directory in `parent`, and return it. Raises ConfigError for bad input."""
+    """Create a plugin project in a new directory in `parent`, as a renamed copy of the example for that `kind`.
+
+    Returns the directory. Raises ConfigError for bad input.
+    """
     if kind not in EXAMPLES:
         raise ConfigError(
             f"there is no project for the kind {kind!r}; choose one of {', '.join(EXAMPLES)}."
             + did_you_mean(kind, EXAMPLES)
         )
 
-    example = EXAMPLES[kind]
+    example_project = EXAMPLES[kind]
+    example_name = example_project.rpartition("-")[2]
     files = example_files(kind)
-    old = example.rpartition("-")[2]
-    folder = parent / _rename(example, old, name)
-    fault = _name_error(kind, name, folder.name) or _clash_in(files, old, name)
-    if fault:
-        raise ConfigError(f"cannot name the plugin {name!r}: {fault}; choose another name")
+    folder = parent / _rename(example_project, example_name, name)
+    problem = _name_error(kind, name, folder.name) or _clash_in(files, example_name, name)
+    if problem:
+        raise ConfigError(f"cannot name the plugin {name!r}: {problem}; choose another name")
 
-    renamed = {_rename(path, old, name): _rename(text, old, name) for path, text in files.items()}
-    _require_this_raftkv(renamed)
+    renamed = {_rename(path, example_name, name): _rename(text, example_name, name) for path, text in files.items()}
+    _pin_raftkv_version(renamed)
+    _write_new_folder(folder, renamed)
+    return folder
+
+
+def _write_new_folder(folder: Path, files: dict[str, str]) -> None:
+    """Create `folder` with `files`, given as {path: text}. After a failure, no partial project is left."""
     try:
         folder.mkdir()
     except FileExistsError:
         raise ConfigError(f"{folder} exists and was not changed; move it away, or choose another name") from None
 
     try:
-        for path, text in renamed.items():
+        for path, text in files.items():
             (folder / path).parent.mkdir(exist_ok=True)
             (folder / path).write_text(text, "utf-8")
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
-
-    return folder
 
 
 def example_files(kind: str) -> dict[str, str]:
@@ -95,18 +102,18 @@ def example_files(kind: str) -> dict[str, str]:
 
 
 def _name_error(kind: str, name: str, distribution: str) -> str:
-    """Return why a new plugin cannot have this name, or ""."""
-    fault = name_error(name)
-    if fault:
-        return fault
+    """Return why a new plugin in the package `distribution` cannot have this name; "" if it can."""
+    syntax_error = name_error(name)
+    if syntax_error:
+        return syntax_error
     if len(name) > NAME_CHARACTERS_MAX:
         return f"it has more than {NAME_CHARACTERS_MAX} characters"
     if keyword.iskeyword(name):
         return "it is a keyword of Python"
 
-    row = Registry.discover().find(kind, name)
-    if row:
-        return f"{row.distribution} has a plugin of that name"
+    installed_plugin = Registry.discover().find(kind, name)
+    if installed_plugin:
+        return f"{installed_plugin.distribution} has a plugin of that name"
     module = distribution.replace("-", "_")
     if find_spec(module):
         return f"the module {module} exists already"
@@ -142,7 +149,7 @@ def _rename(text: str, old: str, name: str) -> str:
     return re.sub(pattern, lambda match: replacements[(match.lastindex or 1) - 1], text)
 
 
-def _require_this_raftkv(files: dict[str, str]) -> None:
+def _pin_raftkv_version(files: dict[str, str]) -> None:
     """Edit a new plugin project's `files` to depend on the running RaftKV release.
 
     tox is configured to install RaftKV from the same source as this installation.

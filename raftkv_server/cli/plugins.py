@@ -38,6 +38,7 @@ def plugins(
     command does not load engines; `raftkv config check` loads those that a file selects.
     """
     if context.invoked_subcommand:
+        # Typer also calls this function before a subcommand, such as `plugins new`.
         if as_json or config:
             raise ConfigError("--json and --config apply only to the list of plugins; leave them out")
         return
@@ -48,7 +49,7 @@ def plugins(
 
         choose_plugins(config, os.environ, registry)
 
-    rows = [_checked(row, registry) for row in registry.rows]
+    rows = [_validate_plugin(row, registry) for row in registry.rows]
     if as_json:
         typer.echo(json.dumps([{name: getattr(row, name) for name in _JSON_KEYS} for row in rows], indent=2))
     else:
@@ -76,35 +77,38 @@ def new(
     typer.echo(f"  pip install -e './{folder}[test]'\n  pytest -x {folder}")
 
 
-def _checked(row: PluginRow, registry: Registry) -> PluginRow:
-    """Validate a plugin's settings schema and defaults; return its row, marked "broken" or "incomplete" on failure.
+def _validate_plugin(row: PluginRow, registry: Registry) -> PluginRow:
+    """Validate a plugin's settings, which is too slow for discovery; return its row, updated on failure.
 
-    Only `raftkv plugins` does this, because it is slow.
+    A plugin is "broken" if its settings schema is invalid, and "incomplete" if it cannot run with its defaults.
     """
     from raftkv_core.config.loading import settings_of  # noqa: PLC0415
 
-    if row.status == "ok" and row.kind not in {"command", "plugin"}:
-        plugin = registry.plugin(row.kind, row.name)
-        try:
-            settings_of(plugin)
-            if isinstance(plugin, StoragePlugin | ConsensusPlugin):
-                defaults = _defaults(plugin)
-                if defaults is not None:
-                    plugin.check(defaults)
-        except PluginError as error:
-            return replace(row, status="broken", reason=str(error))
-        except ConfigError as error:
-            return replace(row, status="incomplete", reason=str(error))
+    # Commands have no settings, and the kind "plugin" marks an entry whose real kind is unknown.
+    has_settings = row.kind not in {"command", "plugin"}
+    if row.status != "ok" or not has_settings:
+        return row
 
+    plugin = registry.plugin(row.kind, row.name)
+    try:
+        # Loading the schema validates it.
+        settings_of(plugin)
+        if isinstance(plugin, StoragePlugin | ConsensusPlugin):
+            _check_defaults(plugin)
+    except PluginError as error:
+        return replace(row, status="broken", reason=str(error))
+    except ConfigError as error:
+        return replace(row, status="incomplete", reason=str(error))
     return row
 
 
-def _defaults(plugin: StoragePlugin | ConsensusPlugin) -> object:
-    """Return an engine's default settings; None if some are required."""
+def _check_defaults(plugin: StoragePlugin | ConsensusPlugin) -> None:
+    """Run an engine's own check on its default settings, unless some settings have no default."""
     try:
-        return plugin.settings()
+        defaults = plugin.settings()
     except TypeError:
-        return None
+        return
+    plugin.check(defaults)
 
 
 def _print_table(rows: list[PluginRow]) -> None:
@@ -115,31 +119,32 @@ def _print_table(rows: list[PluginRow]) -> None:
 
     console = Console(highlight=False)
     if console.is_terminal:
-        rows = _folded(rows)
+        rows = _merge_command_rows(rows)
     else:
-        console.width = 1_000  # a pipe has no width, and wrapped or merged rows are hard to parse
+        # Programs read piped output, so no row is wrapped or merged there.
+        console.width = 1_000
 
     table = Table(box=None, pad_edge=False)
     for title in ("kind", "name", "distribution", "version", "status", "capabilities"):
         table.add_column(title, overflow="fold")
 
-    faults = []
+    problems = []
     for row in rows:
         status = Text(row.status, style=_COLOURS.get(row.status, "red"))
         capabilities = Text(" ".join(row.capabilities) or "-")
         table.add_row(row.kind, Text(row.name), row.distribution, row.version, status, capabilities)
         if row.reason:
-            faults.append(f"{row.kind} {row.name} ({row.distribution}): {row.reason}")
+            problems.append(f"{row.kind} {row.name} ({row.distribution}): {row.reason}")
 
     console.print(table)
-    if faults:
+    if problems:
         console.print()
 
-    for fault in faults:
-        console.print(Text(fault), soft_wrap=True)
+    for problem in problems:
+        console.print(Text(problem), soft_wrap=True)
 
 
-def _folded(rows: list[PluginRow]) -> list[PluginRow]:
+def _merge_command_rows(rows: list[PluginRow]) -> list[PluginRow]:
     """Shorten the plugin table: list all usable command plugins of one distribution in a single row."""
     working = [row for row in rows if row.kind == "command" and row.status == "ok"]
     names = {

@@ -48,53 +48,57 @@ def recover(
     resolved = load_config(config, registry=registry).config
     configure_logging(resolved.logging, node=resolved.node.id)
 
-    def confirm(found: Survivor) -> None:
+    def confirm(survivor: Survivor) -> None:
+        """Show the node's data before any change. Without --force-new-cluster, the command ends here."""
         if as_json and not force_new_cluster:
-            _print_json(found)
+            _print_json(survivor)
             raise typer.Exit
-        typer.echo(_describe(found), err=True)
+        typer.echo(_describe(survivor), err=True)
         if not force_new_cluster:
             raise ConfigError(
                 "nothing was changed without --force-new-cluster. Compare the other surviving nodes, then pass that "
                 "flag on the one whose log ends with the highest term, and among those at the highest index"
             )
-        confirm_by_name(found.cluster_name, yes=yes)
+        confirm_by_name(survivor.cluster_name, yes=yes)
 
-    found = make_cluster(
+    survivor = make_cluster(
         resolved, registry, get_logger("raftkv.recover"), confirm, min_revision=min_revision, short=short_revisions
     )
     if as_json:
-        _print_json(found)
+        _print_json(survivor)
         return
 
-    what = "completed an interrupted recovery" if found is None else f"{found.keys:,} keys as of {found.revision:,}"
+    if survivor is None:
+        summary = "completed an interrupted recovery"
+    else:
+        summary = f"{survivor.keys:,} keys as of {survivor.revision:,}"
     typer.echo(
-        f"{resolved.node.data_dir}: {what}; start the node with `raftkv serve {config}`, then add others with new "
-        "node ids and empty data directories"
+        f"{resolved.node.data_dir}: {summary}; start the node with `raftkv serve {config}`, then add others with "
+        "new node ids and empty data directories"
     )
 
 
-def _print_json(found: Survivor | None) -> None:
+def _print_json(survivor: Survivor | None) -> None:
     """Print the node's data summary as JSON; `null` if this run only completed an interrupted recovery."""
     facts = None
-    if found is not None:
+    if survivor is not None:
         facts = {
-            "node_id": found.node_id,
-            "history_id": found.history_id,
-            "revision": found.revision,
-            "keys": found.keys,
-            "log_index": found.last.index,
-            "log_term": found.last.term,
+            "node_id": survivor.node_id,
+            "history_id": survivor.history_id,
+            "revision": survivor.revision,
+            "keys": survivor.keys,
+            "log_index": survivor.last.index,
+            "log_term": survivor.last.term,
         }
     typer.echo(json.dumps(facts))
 
 
-def _describe(found: Survivor) -> str:
+def _describe(survivor: Survivor) -> str:
     return "\n".join(
         (
-            f"{found.node_id}, cluster {found.cluster_name}, epoch {found.history_id or 'none'}",
-            f"  revision {found.revision:,}, {found.keys:,} keys, applied up to {found.applied:,}",
-            f"  the log ends at {found.last.index:,}, term {found.last.term}",
+            f"{survivor.node_id}, cluster {survivor.cluster_name}, epoch {survivor.history_id or 'none'}",
+            f"  revision {survivor.revision:,}, {survivor.keys:,} keys, applied up to {survivor.applied:,}",
+            f"  the log ends at {survivor.last.index:,}, term {survivor.last.term}",
             "The new cluster starts with this data and this node as its only member. Acknowledged writes that are "
             "not in this log are lost.",
             "Never start the other members on their old data: the new cluster refuses them. They can join with empty "

@@ -45,7 +45,8 @@ def root(
 
 def run(words: list[str]) -> Any:
     """Run a command line. Return the command's return value or its exit code; other exceptions pass through."""
-    if "_RAFTKV_COMPLETE" in os.environ:  # typer wraps descriptions, and fish takes each line for a word
+    if "_RAFTKV_COMPLETE" in os.environ:
+        # Typer wraps long descriptions, and fish would treat each wrapped line as another completion.
         os.environ["TERMINAL_WIDTH"] = "10000"
 
     client_command = find_client_command(words[0]) if words else None

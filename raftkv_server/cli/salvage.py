@@ -41,37 +41,46 @@ def salvage(
     if file.exists():
         raise ConfigError(f"{file} exists; choose another name")
 
-    found = Salvage()
+    salvaged = Salvage()
+    # The two flags allow a directory in which a recovery or a migration was interrupted.
     with DataDirectory.open(resolved, recovering=True, migrating=True) as data, saving(file, replace=False) as out:
-        for key, record in _read(found, resolved, registry, data):
+        for key, record in _read_records(salvaged, resolved, registry, data):
             out.write(_encode_line(key, record))
-        out.write(msgspec.json.encode({"end": True, "rows": found.keys}) + b"\n")
+        trailer = {"end": True, "rows": salvaged.keys}
+        out.write(msgspec.json.encode(trailer) + b"\n")
 
-    for line in _describe(found, file):
+    for line in _describe(salvaged, file):
         typer.echo(line)
-    if not found.is_complete:
+    if not salvaged.is_complete:
         raise typer.Exit(1)
 
 
-def _read(found: Salvage, config: Config, registry: Registry, data: DataDirectory) -> Iterator[tuple[bytes, Record]]:
+def _read_records(
+    salvaged: Salvage, config: Config, registry: Registry, data: DataDirectory
+) -> Iterator[tuple[bytes, Record]]:
     """Yield the readable keys from the store's files or snapshot file, also if it was set aside for repair."""
     is_durable = is_storage_durable(config, registry)
     files = RepairFiles(data, is_durable=is_durable)
     folder = files.damaged if files.is_set_aside else files.store
     if not is_durable:
-        yield from found.from_file(folder / FILE_NAME)
+        yield from salvaged.from_file(folder / FILE_NAME)
         return
     plugin = registry.storage(config.storage.name)
     settings = registry.settings(plugin, config.storage.settings)
-    yield from found.from_storage(partial(registry.load(plugin), folder, settings))
+    yield from salvaged.from_storage(partial(registry.load(plugin), folder, settings))
 
 
 def _encode_line(key: bytes, record: Record) -> bytes:
     """Encode a key as a line for `raftkv import`. Bytes that are not printable text become base64."""
     row: dict[str, Any] = {}
     for name, data in (("key", key), ("value", record.value)):
+        # Invalid UTF-8 becomes surrogates, which are not printable.
         text = data.decode(errors="surrogateescape")
-        row.update({name: text} if text.isprintable() else {f"{name}_base64": data})
+        if text.isprintable():
+            row[name] = text
+        else:
+            # msgspec encodes bytes as base64.
+            row[f"{name}_base64"] = data
     content_type = (record.attributes or {}).get("content_type")
     if content_type:
         row["content_type"] = content_type
@@ -80,17 +89,20 @@ def _encode_line(key: bytes, record: Record) -> bytes:
     return msgspec.json.encode(row) + b"\n"
 
 
-def _describe(found: Salvage, file: Path) -> Iterator[str]:
-    for key in dict.fromkeys(found.bad_keys):
+def _describe(salvaged: Salvage, file: Path) -> Iterator[str]:
+    """Yield the lines of the report: keys that are corrupt, lost or unverified, and then the total exported."""
+    distinct_bad_keys = dict.fromkeys(salvaged.bad_keys)
+    for key in distinct_bad_keys:
         yield f"damaged: {_quote(key)}"
-    for before, after in found.gaps:
+    for before, after in salvaged.gaps:
         yield f"unreadable: the keys between {_quote(before) or 'the start'} and {_quote(after) or 'the end'}"
-    if found.doubtful_keys:
-        yield f"doubtful: {found.doubtful_keys:,} of the exported keys have no checksum, so some of them may be wrong"
-    if found.state is None:
-        yield f"{file}: {found.keys:,} keys; the original key count is unreadable"
+    if salvaged.doubtful_keys:
+        count = salvaged.doubtful_keys
+        yield f"doubtful: {count:,} of the exported keys have no checksum, so some of them may be wrong"
+    if salvaged.state is None:
+        yield f"{file}: {salvaged.keys:,} keys; the original key count is unreadable"
     else:
-        yield f"{file}: {found.keys:,} of {found.state.keys:,} keys, as of revision {found.state.revision}"
+        yield f"{file}: {salvaged.keys:,} of {salvaged.state.keys:,} keys, as of revision {salvaged.state.revision}"
 
 
 def _quote(key: bytes) -> str:

@@ -31,7 +31,7 @@ from raftkv_server.node.writes.batches import FutureSink
 from raftkv_server.node.writes.client_urls import ClientUrlPublisher
 from raftkv_server.node.writes.format_gate import OBSERVERS_FORMAT, check_format
 from raftkv_server.process.datadir import Layout
-from raftkv_server.rates.exemptions import Waivers
+from raftkv_server.rates.exemptions import RateLimitExemptions
 from raftkv_server.reads.leader_loss import Monitor
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.reads.scheduler import ReadScheduler
@@ -87,7 +87,7 @@ class InProcessStore(ReadingStore):
         pause_detector: PauseDetector,
         now_s: Callable[[], float],
         users: UserPublisher,
-        waivers: Waivers,
+        waivers: RateLimitExemptions,
         audit: AuditLog,
         make_checks: MakeChecks,
         timeout_s: float,

@@ -65,30 +65,37 @@ def cost_of(command: Command) -> Cost:
 
 
 def _cost_of_keys(command: Command, compares: Sequence[TypedCompare], operations: Sequence[KeyOperation]) -> Cost:
-    """Return the cost of a command that reads or writes keys."""
-    compared = [each.bounds() for each in compares if each.end is not None] if compares else []
+    """Return the rate limit cost of a command that reads or writes keys. Every command costs at least one write.
+
+    A command counts as a scan if it covers key ranges, except for the queue of a lock that it acquires.
+    """
+    compared_ranges = [compare.bounds() for compare in compares if compare.end is not None] if compares else []
     ranges = []
     reads = 0
-    for each in () if isinstance(operations, PlainPuts) else operations:  # plain puts have no reads and no ranges
-        if not each.writes:
-            reads += 1
-        if each.is_range():
-            ranges.append(each.bounds())
+    # A batch of plain puts has no reads and no ranges, so it need not be iterated.
+    if not isinstance(operations, PlainPuts):
+        for operation in operations:
+            if not operation.writes:
+                reads += 1
+            if operation.is_range():
+                ranges.append(operation.bounds())
 
     first_key = operations[0].key if operations else b""
     return Cost(
         command,
-        first_key if type(first_key) is bytes else b"",
-        max(1, len(operations) - reads),
-        len(compares) + reads,
-        compared,
-        bool(compared or ranges),  # `has_ranges`
-        ranges if ranges and isinstance(command.operation, WideTxn) else (),
-        bool(compared or (ranges and {*ranges} - _claimed_locks(operations))),  # `is_scan`
+        # The command has not been validated yet, so its key may have any type.
+        key=first_key if type(first_key) is bytes else b"",
+        writes=max(1, len(operations) - reads),
+        reads=len(compares) + reads,
+        compared=compared_ranges,
+        has_ranges=bool(compared_ranges or ranges),
+        # These are charged if the transaction is rejected for covering too many rows.
+        wide_ranges=ranges if ranges and isinstance(command.operation, WideTxn) else (),
+        is_scan=bool(compared_ranges or (ranges and {*ranges} - _queues_of_acquired_locks(operations))),
     )
 
 
-def _claimed_locks(operations: Sequence[KeyOperation]) -> set[tuple[bytes, bytes]]:
+def _queues_of_acquired_locks(operations: Sequence[KeyOperation]) -> set[tuple[bytes, bytes]]:
     keys = (
         each.key for each in operations if isinstance(each, PutLeased) and is_claim(each.key, each.value, each.lease)
     )
@@ -107,23 +114,26 @@ def reads_of_page(page: Range) -> int:
 
 
 def rows_examined(operation: TypedOperation, result: Any) -> int:
-    """Return the extra read cost that only a command's result reveals: rows of ranges, and large values."""
-    if result is None:  # a retry, whose result was too large to be remembered
+    """Return the extra rate limit cost, in reads, that only a command's result reveals: ranges and large values."""
+    if result is None:
+        # The command was a retry, and the first attempt's result was too large to be kept.
         return 0
     if isinstance(operation, Transaction):
         succeeded, results = result
-        return sum(map(rows_examined, operation.then if succeeded else operation.otherwise, results))
+        executed_branch = operation.then if succeeded else operation.otherwise
+        return sum(map(rows_examined, executed_branch, results))
 
     if isinstance(operation, KeyDelete) and operation.is_range():
-        deleted, _records = result
-        return int(deleted)
+        deleted_count, _records = result
+        return int(deleted_count)
 
     if not isinstance(operation, KeyRead):
         return 0
-    rows, counted = operation.rows_in(result)
-    reads = sum(len(row) for _key, row in rows) // BYTES_PER_READ
+    returned_rows, counted_rows = operation.rows_in(result)
+    reads = sum(len(row) for _key, row in returned_rows) // BYTES_PER_READ
     if operation.is_range():
-        reads += counted or len(rows)  # apply counts slowly, row by row
+        # A transaction counts keys one by one, so a counted row costs as much as a returned one.
+        reads += counted_rows or len(returned_rows)
     return reads
 
 

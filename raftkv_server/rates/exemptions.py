@@ -19,7 +19,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.rates.costs import release_of
 from raftkv_server.rates.messages import Waiver
 
-__all__ = ["Waivers"]
+__all__ = ["RateLimitExemptions"]
 
 FREE_PER_TTL: Final = 6
 """Exempt keepalives per lease and TTL: twice what clients send."""
@@ -30,7 +30,9 @@ INTERVAL_S: Final = 0.2
 PRUNE_MIN: Final = 1_024
 
 
-class Waivers:
+class RateLimitExemptions:
+    """The node's decisions on which commands pass despite a rate limit."""
+
     def __init__(
         self,
         machine: StateMachine,
@@ -52,14 +54,15 @@ class Waivers:
         charged = self._charge_for(user_of(principal), decoded)
         if charged is not None or decoded.idempotency_key is None:
             return Waiver(charged)
-        is_in_flight = any(map(self._is_in_flight, {command, without_person(command)}))  # older formats have none
+        # Older formats of the log do not record the person, so the command may be in flight without it.
+        is_in_flight = any(map(self._is_in_flight, {command, without_person(command)}))
         return Waiver(None, self._recall(command), is_in_flight)
 
     def _charge_for(self, name: str, command: DecodedCommand) -> int | None:
         """Return how many writes an exempt command is still charged, usually 0; None if it is not exempt."""
         leases = self._machine.leases
         match command.operation, command.idempotency_key:
-            # the command's other leases are exempt too: clients renew all their leases together
+            # One exempt lease lets the whole command pass, because clients renew all their leases together.
             case LeaseKeepalive(renewed), _:
                 ttls_s = {lease: leases.ttl_ms_of(lease, name) / 1_000 for lease in renewed}
                 free = sum(self._spend(lease, ttl_s / FREE_PER_TTL) for lease, ttl_s in ttls_s.items() if ttl_s)
@@ -67,13 +70,15 @@ class Waivers:
             case LeaseRevoke(lease), _:
                 is_owner = leases.ttl_ms_of(lease, name) > 0
                 is_free = is_owner and self._spend((lease, b""))
-            case Txn([], [], []), bytes():  # cancels a write, as our client must before it releases a lock
+            case Txn([], [], []), bytes():
+                # An empty transaction cancels a write, as our client must before it releases a lock.
                 is_free = self._spend(name)
             case LeasedTxn([], [PutLeased(key=key, lease=lease, ttl_ms=ttl_ms), Get()], []), None if ttl_ms:
                 # The retry of a claim that was made. Apply refuses it, and the worker then continues that claim.
                 is_owner = leases.ttl_ms_of(lease, name) > 0
                 is_free = is_owner and leases.of_key(key) == lease and self._spend((lease, None))
-            case _:  # a lock release is exempt only if it would succeed, so that a put has paid for each
+            case _:
+                # A lock release is exempt only if it would succeed, so that a put has paid for each one.
                 release = release_of(command.operation)
                 if release is None:
                     return None

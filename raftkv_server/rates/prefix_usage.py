@@ -8,14 +8,14 @@ from typing import Final
 
 from raftkv_server.rates.messages import Use, add_counts
 
-__all__ = ["Tally"]
+__all__ = ["UsageCounters"]
 
 PREFIXES_MAX: Final = 16
 """Maximum two-segment prefixes per report.
 
 Further keys count under their first segment; after as many more, under "".
 """
-GAP_MAX: Final = 101
+SAMPLE_INTERVAL_MAX: Final = 101
 """Maximum sampling interval.
 
 It is prime, so that a caller cycling through keys is not always sampled at the same key.
@@ -24,10 +24,10 @@ It is prime, so that a caller cycling through keys is not always sampled at the 
 _FOLDERS: Final = re.compile(rb"(/?[^/]{1,64}/)?(?:[^/]{1,64}/)?")
 
 
-class Tally:
+class UsageCounters:
     """One caller's usage counters, attributed to key prefixes by sampling.
 
-    The owner increments `puts` and `put_bytes` directly, and calls `sample_puts` once `puts` reaches `gap`.
+    The owner increments `puts` and `put_bytes` directly, and calls `sample_puts` every `sample_interval` puts.
     """
 
     __slots__ = (
@@ -38,24 +38,24 @@ class Tally:
         "_refusals",
         "_samples",
         "address",
-        "gap",
         "gets",
         "name",
         "put_bytes",
         "puts",
+        "sample_interval",
         "watches",
     )
 
-    def __init__(self, name: str, address: str, on_use: Callable[[Tally, bool], None]) -> None:
+    def __init__(self, name: str, address: str, on_use: Callable[[UsageCounters, bool], None]) -> None:
         """Create zeroed usage counters for the user `name`, or for an anonymous client at `address`.
 
-        `on_use(tally, is_urgent)` is called when there is usage to report.
+        `on_use(usage, is_urgent)` is called when there is usage to report.
         """
         self.name = name
         self.address = address
         self._on_use = on_use
         self.puts = self.put_bytes = self.gets = self.watches = self._refusals = self._samples = 0
-        self.gap = 1
+        self.sample_interval = 1
         self._put_key = self._get_key = b""
         self._prefixes: dict[str, list[int]] = {}
 
@@ -70,11 +70,12 @@ class Tally:
 
         A read of several rows is always attributed to the key's prefix; single-row reads are attributed by sampling.
         """
-        if rows > 1:  # as a sample, a range read would also claim the preceding gets
+        if rows > 1:
+            # If a range read were a sample, the preceding gets would be attributed to its prefix too.
             self.add(key, 0, 0, rows)
             return
         self.gets += 1
-        if self.gets >= self.gap:
+        if self.gets >= self.sample_interval:
             self._sample_gets(key)
 
     def _sample_gets(self, key: bytes) -> None:
@@ -84,7 +85,7 @@ class Tally:
 
     def _sample(self, key: bytes, *counts: int) -> None:
         self._samples += 1
-        self.gap = min(1 + (self._samples // 4) ** 2, GAP_MAX)
+        self.sample_interval = min(1 + (self._samples // 4) ** 2, SAMPLE_INTERVAL_MAX)
         self.add(key, *counts)
 
     def add(self, key: bytes, *counts: int) -> None:
@@ -120,5 +121,5 @@ class Tally:
         self._prefixes = {}
         self._refusals = 0
         self._samples = 0
-        self.gap = 1
+        self.sample_interval = 1
         return use

@@ -44,7 +44,8 @@ class Ledger:
         """Deduct the debt `owed` from a token bucket. Return new credit, and the seconds to wait if there is none."""
         now = self._now()
         known_rate, spent_until = self._buckets.get((name, kind), (0, 0.0))
-        if known_rate != rate:  # a debt under the old limit must not delay the new one
+        if known_rate != rate:
+            # The limit has changed. Start with a full bucket, so that an old debt does not delay the new limit.
             spent_until = now - 1
 
         balance = min(now - spent_until, 1.0) * rate - owed

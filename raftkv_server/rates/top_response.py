@@ -33,40 +33,56 @@ def _busiest(prefixes: Mapping[str, list[int]]) -> list[tuple[str, list[int]]]:
 def shortened(uses: Sequence[Use]) -> list[Use]:
     """Shorten a usage report to the busiest callers, in order, and to the busiest key prefixes of each.
 
-    The remaining callers and prefixes are summed into catch-all entries.
+    A caller is a named user or an anonymous client's address. The rest is summed into an entry that has neither.
     """
     kept = []
-    others = Use("", "")
+    others = Use(name="", address="")
     free_rows = {"users": NAMES_MAX, "addresses": ADDRESSES_MAX}
-    for use in sorted(
-        uses, key=lambda use: (-_weight(use.totals) - use.refusals, -use.watches, use.name, use.address)
-    ):
+    for use in sorted(uses, key=_busiest_first):
+        is_single_caller = bool(use.name or use.address)
         kind = "users" if use.name else "addresses"
-        if (use.name or use.address) and free_rows[kind]:
+        if is_single_caller and free_rows[kind]:
             free_rows[kind] -= 1
             kept.append(use)
         else:
-            leases = others.leases + use.leases  # `add` takes the maximum, which suits only reports of one caller
-            others.add(use)
-            others.leases = leases
-            others.limits = {}
+            _add_to_others(others, use)
 
-    if others != Use("", ""):
+    has_others = others != Use(name="", address="")
+    if has_others:
         kept.append(others)
-
     for use in kept:
-        prefixes = _busiest(use.prefixes)
-        use.prefixes = dict(prefixes[:PREFIXES_MAX])
-        for _prefix, counts in prefixes[PREFIXES_MAX:]:
-            add_counts(use.prefixes, "", counts)
-
+        _keep_busiest_prefixes(use)
     return kept
 
 
+def _busiest_first(use: Use) -> tuple[float, int, str, str]:
+    return -_weight(use.totals) - use.refusals, -use.watches, use.name, use.address
+
+
+def _add_to_others(others: Use, use: Use) -> None:
+    """Add a caller's usage to the entry for all remaining callers, which has no limits."""
+    # `add` takes the maximum of the leases, which is right only for reports about the same caller.
+    leases = others.leases + use.leases
+    others.add(use)
+    others.leases = leases
+    others.limits = {}
+
+
+def _keep_busiest_prefixes(use: Use) -> None:
+    """Sum all but a caller's busiest key prefixes under the empty prefix."""
+    prefixes = _busiest(use.prefixes)
+    use.prefixes = dict(prefixes[:PREFIXES_MAX])
+    for _prefix, counts in prefixes[PREFIXES_MAX:]:
+        add_counts(use.prefixes, "", counts)
+
+
 def top_of(statuses: Mapping[str, Mapping[str, Any]], only: Use | None) -> dict[str, Any]:
-    """Build the `/v1/top` response. `only`, an empty row for one caller, restricts the response to that caller."""
-    counted = {node_id: status["usage"] for node_id, status in statuses.items() if "usage" in status}
-    uses = [use for usage in counted.values() for use in msgspec.convert(usage, list[Use])]
+    """Build the `/v1/top` response, the busiest callers and key prefixes, from the members' statuses by node id.
+
+    `only` restricts the response to one caller. It is an empty row, so that the caller appears even when idle.
+    """
+    usage_by_member = {node_id: status["usage"] for node_id, status in statuses.items() if "usage" in status}
+    uses = [use for usage in usage_by_member.values() for use in msgspec.convert(usage, list[Use])]
     if only is not None:
         uses = [only, *(use for use in uses if use.name == only.name)]
 
@@ -76,29 +92,38 @@ def top_of(statuses: Mapping[str, Mapping[str, Any]], only: Use | None) -> dict[
         for prefix, counts in use.prefixes.items():
             add_counts(prefixes, prefix, counts)
 
-    members = [member["node_id"] for member in next(iter(statuses.values()))["members"]]
     return {
         "window_s": WINDOW_S,
-        "members": sorted(counted),
-        "missing": [
-            {"node_id": each, "reason": "it runs a release before 0.1.4" if each in statuses else "it did not answer"}
-            for each in members
-            if each not in counted
-        ],
-        "callers": [
-            {
-                "name": use.name,
-                "address": use.address,
-                **_rates(use.totals),
-                "refusals": use.refusals / WINDOW_S,
-                "watches": use.watches,
-                "leases": use.leases,
-                "limits": use.limits,
-                "scan_debt_s": use.scan_debt_s,
-            }
-            for use in callers
-        ],
+        "members": sorted(usage_by_member),
+        "missing": _members_without_usage(statuses),
+        "callers": [_describe_caller(use) for use in callers],
         "prefixes": [{"prefix": prefix, **_rates(counts)} for prefix, counts in _busiest(prefixes)[:PREFIXES_MAX]],
+    }
+
+
+def _members_without_usage(statuses: Mapping[str, Mapping[str, Any]]) -> list[dict[str, str]]:
+    """List the members that have reported no usage, each with the reason."""
+    any_status = next(iter(statuses.values()))
+    missing = []
+    for member in any_status["members"]:
+        node_id = member["node_id"]
+        if node_id not in statuses:
+            missing.append({"node_id": node_id, "reason": "it did not answer"})
+        elif "usage" not in statuses[node_id]:
+            missing.append({"node_id": node_id, "reason": "it runs a release before 0.1.4"})
+    return missing
+
+
+def _describe_caller(use: Use) -> dict[str, Any]:
+    return {
+        "name": use.name,
+        "address": use.address,
+        **_rates(use.totals),
+        "refusals": use.refusals / WINDOW_S,
+        "watches": use.watches,
+        "leases": use.leases,
+        "limits": use.limits,
+        "scan_debt_s": use.scan_debt_s,
     }
 
 

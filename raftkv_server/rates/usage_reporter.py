@@ -13,10 +13,10 @@ from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.rates.messages import Accountant
 from raftkv_server.rates.metered_store import MeteredStore
-from raftkv_server.rates.prefix_usage import Tally
+from raftkv_server.rates.prefix_usage import UsageCounters
 from raftkv_server.rates.top_response import ADDRESSES_MAX, shortened
 
-__all__ = ["Meter"]
+__all__ = ["UsageReporter"]
 
 REPORT_INTERVAL_S: Final = 0.5
 REPEAT_INTERVAL_S: Final = 2.0
@@ -27,14 +27,14 @@ SURVEY_KEEP_S: Final = 0.5
 """How long member statuses are cached for `top`, which any user may request."""
 
 
-class Meter:
+class UsageReporter:
     """Tracks a worker's per-caller usage and reports it to the node. Use it only on the event loop's thread."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._id = secrets.randbits(63)
         self._callers: WeakValueDictionary[tuple[str, str], MeteredStore] = WeakValueDictionary()
-        self._active: set[Tally] = set()
+        self._active: set[UsageCounters] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._due = inf
         self._reports: set[asyncio.Task[None]] = set()
@@ -47,7 +47,7 @@ class Meter:
         caller = name, "" if name else address
         store = self._callers.get(caller)
         if store is None:
-            store = self._callers[caller] = MeteredStore(self._store, Tally(*caller, self._note), self._id)
+            store = self._callers[caller] = MeteredStore(self._store, UsageCounters(*caller, self._on_use), self._id)
         return store
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
@@ -69,8 +69,8 @@ class Meter:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _note(self, tally: Tally, is_urgent: bool) -> None:
-        self._active.add(tally)
+    def _on_use(self, usage: UsageCounters, is_urgent: bool) -> None:
+        self._active.add(usage)
         self._report_within(URGENT_S if is_urgent else REPORT_INTERVAL_S)
 
     def _report_within(self, delay_s: float) -> None:
@@ -92,15 +92,18 @@ class Meter:
 
     async def _report(self) -> None:
         """Send the usage to the node. Collects and sends without yielding, so that watch counts arrive in order."""
-        uses = [tally.take() for tally in [*self._active]]
+        uses = [usage.take() for usage in [*self._active]]
         nameless = [use for use in uses if not use.name]
-        if len(nameless) > ADDRESSES_MAX:  # or `top` would stall the node
+        if len(nameless) > ADDRESSES_MAX:
+            # With too many addresses, building the response for `top` would stall the node.
             uses = [use for use in uses if use.name] + shortened(nameless)
 
         self._due = inf
-        self._active = {tally for tally in self._active if tally.watches}
+        self._active = {usage for usage in self._active if usage.watches}
         if self._active:
             self._report_within(REPEAT_INTERVAL_S)
-        if hasattr(self._store, "tell_use"):  # a plugin's own `Store` may lack it
-            with suppress(RequestError):  # the node is down, and forgets its counts anyway
+        # A plugin's own `Store` may lack this method.
+        if hasattr(self._store, "tell_use"):
+            # If the node is down, it loses its counts anyway.
+            with suppress(RequestError):
                 await cast(Accountant, self._store).tell_use(self._id, uses)

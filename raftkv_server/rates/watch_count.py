@@ -10,8 +10,8 @@ from typing import Final
 from raftkv_core.errors import Overloaded, RequestError
 from raftkv_server._util.watch_guards import Guard
 from raftkv_server.rates.messages import Accountant
-from raftkv_server.rates.prefix_usage import Tally
-from raftkv_server.rates.worker_credit import Allowance
+from raftkv_server.rates.prefix_usage import UsageCounters
+from raftkv_server.rates.worker_credit import RateLimiter
 
 __all__ = ["OpenWatch", "WatchCount"]
 
@@ -29,8 +29,10 @@ class OpenWatch:
         self._error: Overloaded | None = None
         self._guards: set[Guard] = set()
 
-    def __call__(self) -> None:
+    def close(self) -> None:
         self._close(self)
+
+    __call__ = close
 
     def guard(self) -> Guard:
         """Return a context manager that raises Overloaded if a lowered limit cancels this watch."""
@@ -48,9 +50,9 @@ class OpenWatch:
 
 
 class WatchCount:
-    def __init__(self, accountant: Accountant, tally: Tally, worker: int) -> None:
+    def __init__(self, accountant: Accountant, usage: UsageCounters, worker: int) -> None:
         self._accountant = accountant
-        self._tally = tally
+        self._tally = usage
         self._worker = worker
         self._open: dict[OpenWatch, None] = {}
         """The open watches, oldest first."""
@@ -62,34 +64,38 @@ class WatchCount:
         if most is not None and self._open and (self.ending is None or self.ending.done()):
             self.ending = asyncio.ensure_future(self._cancel_excess())
 
-    async def open(self, allowance: Allowance | None) -> OpenWatch | None:
-        """Register a new watch; return None if the caller has reached its watch limit."""
+    async def open(self, limiter: RateLimiter | None) -> OpenWatch | None:
+        """Register a new watch; return None if the user has reached its limit of watches across all workers.
+
+        `limiter` is the user's rate limiter, or None if the user has no limits.
+        """
         limit = self._limit
-        if allowance is None or limit is None:
+        if limiter is None or limit is None:
             return self._add()
 
-        for pause_s in (0.0, CLOSING_S):  # try again once other workers have reported their closed watches
-            if len(self._open) >= limit:
-                break
-            if pause_s:
-                await asyncio.sleep(pause_s)
+        if len(self._open) >= limit:
+            return None
+        watch = await self._open_within_limit(limiter, limit)
+        if watch is not None or len(self._open) >= limit:
+            return watch
+        # The other workers may not yet have reported watches that have just closed, so try once more.
+        await asyncio.sleep(CLOSING_S)
+        return await self._open_within_limit(limiter, limit)
 
-            watch = self._add()
-            is_open = False
-            try:
-                is_within_limit = len(self._open) + await self._count_elsewhere(len(self._open)) <= limit
-                # Wait only after the count, or workers would count each other's queued requests as watches.
-                if is_within_limit and allowance.is_flooding:
-                    await allowance.take_turn()
-                is_open = is_within_limit
-            finally:
-                if not is_open:
-                    watch()  # closes it
-
-            if is_open:
-                return watch
-
-        return None
+    async def _open_within_limit(self, limiter: RateLimiter, limit: int) -> OpenWatch | None:
+        """Add a watch, and keep it only if the total of all workers is then within `limit`."""
+        watch = self._add()
+        is_admitted = False
+        try:
+            is_within_limit = len(self._open) + await self._count_at_other_workers(len(self._open)) <= limit
+            # Wait only after the count, or workers would count each other's queued requests as watches.
+            if is_within_limit and limiter.is_flooding:
+                await limiter.pace()
+            is_admitted = is_within_limit
+        finally:
+            if not is_admitted:
+                watch.close()
+        return watch if is_admitted else None
 
     def refusal(self) -> Overloaded:
         return Overloaded(
@@ -109,12 +115,13 @@ class WatchCount:
             del self._open[watch]
             self._tally.count_watches(-1, is_urgent=self._limit is not None)
 
-    async def _count_elsewhere(self, own: int) -> int:
+    async def _count_at_other_workers(self, own: int) -> int:
         """Report this worker's watch count for the user, and return the total at all other workers."""
         try:
             return await self._accountant.count_watches(self._worker, self._tally.name, own)
         except RequestError as error:
-            if error.code != "node_away":  # a patient watch waits for the node
+            # While the node is down, a watch may still open and wait for it.
+            if error.code != "node_away":
                 raise
             return 0
 
@@ -125,13 +132,14 @@ class WatchCount:
         unused, and counts again.
         """
         while self._open:
-            with suppress(RequestError):  # the node is busy
-                total = await self._count_elsewhere(len(self._open)) + len(self._open)
+            # If the node is busy, count again after the pause.
+            with suppress(RequestError):
+                total = await self._count_at_other_workers(len(self._open)) + len(self._open)
                 limit = self._limit
                 if limit is None or total <= limit:
                     return
                 own_share = limit * len(self._open) // total
-                kept = max(own_share, limit - await self._count_elsewhere(own_share))
+                kept = max(own_share, limit - await self._count_at_other_workers(own_share))
                 for watch in [*self._open][kept:]:
                     watch.end(self.refusal())
             await asyncio.sleep(CLOSING_S)

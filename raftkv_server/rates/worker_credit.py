@@ -12,7 +12,7 @@ from typing import Final
 from raftkv_core.errors import Overloaded, RequestError, Unavailable
 from raftkv_server.rates.messages import COUNTS, Accountant
 
-__all__ = ["Allowance", "RateLimited"]
+__all__ = ["RateLimited", "RateLimiter"]
 
 SCANS_MAX: Final = 4
 """Maximum concurrent range reads per user.
@@ -46,7 +46,7 @@ class RateLimited(Overloaded):
     """Seconds by which a transport should delay the response, after freeing the request's body."""
 
 
-class Allowance:
+class RateLimiter:
     """One user's rate limiter in one worker.
 
     A request passes while there is any credit, and may leave a debt, so a request of any size can pass.
@@ -54,19 +54,20 @@ class Allowance:
 
     def __init__(self, accountant: Accountant, name: str, limits: Mapping[str, int]) -> None:
         self._accountant = accountant
-        self._name = name
+        self._user = name
         self.limits = limits
         self._scans = asyncio.Semaphore(SCANS_MAX)
         self._only_scan = asyncio.Lock()
         self._pacing_lock = asyncio.Lock()
         self._rates = {kind: limits[kind] for kind in COUNTS if kind in limits}
-        if "reads" in limits:  # a credit of their own, so that their debt delays no get and no lock
+        if "reads" in limits:
+            # Scans get a credit of their own, so that their debt delays no get and no lock.
             self._rates["scans"] = limits["reads"]
 
         self._credit = dict.fromkeys(self._rates, 0)
-        self._closed_until = dict.fromkeys(self._credit, 0.0)
-        self._refills: dict[str, asyncio.Task[None]] = {}
-        self._over_until = -inf
+        self._reject_until = dict.fromkeys(self._credit, 0.0)
+        self._refill_tasks: dict[str, asyncio.Task[None]] = {}
+        self._serialize_scans_until = -inf
         self._quick_until = -inf
         """The time until which the budget of undelayed rejections is spent."""
         self._floods_until = -inf
@@ -78,16 +79,16 @@ class Allowance:
         """
         credit = self._credit
         while lacking := [kind for kind in kinds if credit.get(kind, 1) <= 0]:
-            kind = max(lacking, key=self._closed_until.__getitem__)
-            wait_s = self._closed_until[kind] - asyncio.get_running_loop().time()
+            kind = max(lacking, key=self._reject_until.__getitem__)
+            wait_s = self._reject_until[kind] - asyncio.get_running_loop().time()
             if wait_s > 0:
                 error = RateLimited(
-                    f"{self._name} is over its limit of {self._rates[kind]:,} {_UNITS[kind]} a second at this node; "
+                    f"{self._user} is over its limit of {self._rates[kind]:,} {_UNITS[kind]} a second at this node; "
                     f"retry in {max(wait_s, 0.1):,.1f} s, or ask an admin to raise the limit"
                 )
                 error.retry_after_s = wait_s
                 if kind in ("reads", "scans"):
-                    self._over_until = self._closed_until[kind] + OVER_S
+                    self._serialize_scans_until = self._reject_until[kind] + OVER_S
                 return error
 
             await asyncio.shield(self._start_refill(kind))
@@ -101,7 +102,7 @@ class Allowance:
         async with self._scans:
             with ExitStack() as alone:
                 # After a recent refusal, scans run one at a time, but each blocks the next for `ALONE_S` at most.
-                if loop.time() < self._over_until:
+                if loop.time() < self._serialize_scans_until:
                     await self._only_scan.acquire()
                     alone.callback(self._only_scan.release)
                     alone.callback(loop.call_later(ALONE_S, alone.close).cancel)
@@ -119,19 +120,20 @@ class Allowance:
                 if credit[kind] < 0:
                     self._start_refill(kind)
 
-    async def hold_refusal(self) -> None:
-        hold_s = self.choose_hold_s()
+    async def delay_refusal(self) -> None:
+        hold_s = self.choose_refusal_delay_s()
         if hold_s:
             await asyncio.sleep(hold_s)
 
-    def choose_hold_s(self) -> float:
+    def choose_refusal_delay_s(self) -> float:
         """Return how long to delay a rejection, to slow down a caller that retries without backoff.
 
         Rejecting such a caller would cost as much as serving it. The delay is jittered, or its connections would all
         return at once and hold up other clients.
         """
         now = asyncio.get_running_loop().time()
-        if self._quick_until < now:  # the token bucket of undelayed rejections is not empty
+        if self._quick_until < now:
+            # The token bucket of undelayed rejections is not empty, so take a token from it.
             self._quick_until = max(self._quick_until, now - QUICK_REFUSALS / QUICK_REFUSALS_PER_S)
             self._quick_until += 1 / QUICK_REFUSALS_PER_S
             return 0.0
@@ -143,7 +145,7 @@ class Allowance:
         """Whether the user retries so fast that its rejections are being delayed."""
         return asyncio.get_running_loop().time() < self._floods_until
 
-    async def take_turn(self) -> None:
+    async def pace(self) -> None:
         """Let this user's waiting requests proceed one at a time, yielding to the event loop in between."""
         now = asyncio.get_running_loop().time
         late_at = now() + TURN_WAIT_S_MAX
@@ -151,25 +153,31 @@ class Allowance:
             await asyncio.sleep(FLOODING_TURN_S if self.is_flooding and now() < late_at else 0)
 
     def _start_refill(self, kind: str) -> asyncio.Task[None]:
-        if kind not in self._refills:
-            self._refills[kind] = asyncio.ensure_future(self._refill(kind))
-        return self._refills[kind]
+        if kind not in self._refill_tasks:
+            self._refill_tasks[kind] = asyncio.ensure_future(self._refill(kind))
+        return self._refill_tasks[kind]
 
     async def _refill(self, kind: str) -> None:
-        """Draw credit of one kind from the node, until the debt is paid."""
+        """Refill this worker's rate limit credit for one `kind` of request from the node's token bucket.
+
+        Negative credit is debt: usage that the worker has allowed but not yet reported to the node.
+        """
         credit = self._credit
         now = asyncio.get_running_loop().time
         try:
             while True:
-                owed = max(0, -credit[kind])
-                granted, wait_s = await self._accountant.draw(self._name, kind, self._rates[kind], owed)
-                credit[kind] += owed + granted
-                self._closed_until[kind] = now() + wait_s
-                if credit[kind] >= 0:
+                debt = max(0, -credit[kind])
+                granted, wait_s = await self._accountant.draw(self._user, kind, self._rates[kind], debt)
+                credit[kind] += debt + granted
+                self._reject_until[kind] = now() + wait_s
+                has_new_debt = credit[kind] < 0
+                if not has_new_debt:
                     return
-        except Unavailable:  # the request will find that out itself, unless it is a stale read
+        except Unavailable:
+            # An outage must not look like a rate limit, so one request may pass and meet the real error.
             credit[kind] = 1
         except RequestError:
-            self._closed_until[kind] = now() + RETRY_INTERVAL_S
+            # Without a pause, waiting requests would call the refusing node in a busy loop.
+            self._reject_until[kind] = now() + RETRY_INTERVAL_S
         finally:
-            del self._refills[kind]
+            del self._refill_tasks[kind]

@@ -40,7 +40,7 @@ from raftkv_server.process.datadir import DataDirectory, Layout, Migration, read
 
 __all__ = ["SealedNode", "migrate"]
 
-_REPLACE: Final = "replace this node (a new node id and an empty data directory) once the others run"
+_ADVICE_TO_REPLACE: Final = "replace this node (a new node id and an empty data directory) once the others run"
 
 
 @dataclass(frozen=True)
@@ -73,98 +73,122 @@ def migrate(
     *,
     erase: bool = False,
 ) -> bool:
-    """Switch a stopped node's data to the consensus engine `to`. Return False if it already uses that engine.
+    """Switch a stopped node's data to the consensus engine `to`, or complete an interrupted switch.
 
-    `config_for` returns the node's configuration for an engine. `confirm` is called before anything changes, and
-    raises an exception to refuse. It is not called again when this completes an interrupted change. The log always
-    begins anew; with `erase` the store's files do too, so that no file holds a compacted value.
+    The store must be sealed, which means closed to writes by `raftkv seal`. Returns False if it is not, and already
+    uses `to`. `config_for` returns the node's configuration for an engine. `confirm` is called before a new migration
+    changes anything, and raises to refuse. `erase` rewrites the store, so that no file holds a compacted value.
 
     Raises ConfigError, DataDirectoryError or StorageError.
     """
-    new = config_for(to)
-    identity = read_identity(Layout(new.node.data_dir))
+    new_config = config_for(to)
+    identity = read_identity(Layout(new_config.node.data_dir))
     if identity is None:
-        raise DataDirectoryError(f"{new.node.data_dir} holds no cluster data; there is nothing to migrate")
+        raise DataDirectoryError(f"{new_config.node.data_dir} holds no cluster data; there is nothing to migrate")
 
-    old = config_for(identity.consensus)
-    with DataDirectory.open(old, migrating=True) as data:
-        migration = read_migration(data)
-        if migration is not None and migration.to != to:
-            raise ConfigError(
-                f"a migration to {migration.to!r} was interrupted here; complete it with --to {migration.to}"
-            )
-
+    old_config = config_for(identity.consensus)
+    with DataDirectory.open(old_config, migrating=True) as data:
+        migration = _interrupted_migration(data, to)
         if migration is None:
             with progress("verifying the data"):
-                found = asyncio.run(_inspect(old, registry, data, logger))
-            if found is None:
+                sealed_node = asyncio.run(_inspect(old_config, registry, data, logger))
+            if sealed_node is None:
                 if identity.consensus == to:
                     return False
-                raise _not_sealed(old)
-            migration = _plan(found, new, to, registry)
-            confirm(found)
+                raise _not_sealed(old_config)
+            migration = _plan(sealed_node, new_config, to, registry)
+            confirm(sealed_node)
 
-        if erase:  # before the mark, so that a disk without space for the copy leaves a node that starts
+        if erase:
+            # This precedes the migration, so that the node can still start if the disk has no space for the copy.
             with progress("rewriting the store"):
-                rewrite_store(old, registry, data)
+                rewrite_store(old_config, registry, data)
 
-        data.begin_migration(migration)
-        with progress("changing the engine"):
-            change_store(new, registry, data, partial(_continue_epoch, migration.history_id))
-            data.clear_engine()
-            members = [Member(*member) for member in migration.members]
-            asyncio.run(begin_engine(NodeEnvironment(new, registry, data, logger), members, begins_log=True))
-
-        data.end_migration(migration)
+        _switch_engine(new_config, registry, data, logger, migration)
         logger.info("the consensus engine was changed", engine=to, history_id=migration.history_id)
 
     return True
 
 
+def _interrupted_migration(data: DataDirectory, to: str) -> Migration | None:
+    """Return the migration that an earlier run left unfinished, if any. Raises ConfigError unless it is to `to`."""
+    migration = read_migration(data)
+    if migration is not None and migration.to != to:
+        raise ConfigError(
+            f"a migration to {migration.to!r} was interrupted here; complete it with --to {migration.to}"
+        )
+    return migration
+
+
+def _switch_engine(
+    config: Config, registry: Registry, data: DataDirectory, logger: Any, migration: Migration
+) -> None:
+    """Replace the old engine's files with the new engine's. A marker keeps the node from starting in between."""
+    data.begin_migration(migration)
+    with progress("changing the engine"):
+        change_store(config, registry, data, partial(_continue_epoch, migration.history_id))
+        data.clear_engine()
+        members = [Member(*member) for member in migration.members]
+        asyncio.run(begin_engine(NodeEnvironment(config, registry, data, logger), members, begins_log=True))
+
+    data.end_migration(migration)
+
+
 async def _inspect(config: Config, registry: Registry, data: DataDirectory, logger: Any) -> SealedNode | None:
-    """Verify the stopped node's store and summarize it; return None if `raftkv seal` has not sealed it."""
+    """Verify a stopped node's store, and summarize it for a change of consensus engine.
+
+    Returns None if the store is not sealed, which means that `raftkv seal` has not closed it to writes.
+    """
     if data.faulty:
-        raise DataDirectoryError(f"cannot migrate this node: {data.faulty}; {_REPLACE}")
+        raise DataDirectoryError(f"cannot migrate this node: {data.faulty}; {_ADVICE_TO_REPLACE}")
     env = NodeEnvironment(config, registry, data, logger)
+    # Choose the store files to use, then open them together with the consensus engine, without starting the node.
     await select_store(env)
-    opened = OfflineParts(env)
+    node = OfflineParts(env)
     try:
-        machine = opened.parts.machine
-        if not machine.is_sealed:
+        state_machine = node.parts.machine
+        if not state_machine.is_sealed:
             return None
 
-        with opened.parts.state.storage.read() as txn:
-            wrong = find_damage(txn)
-        if wrong:
-            raise DataDirectoryError(f"cannot migrate this node: the store is inconsistent ({wrong}); {_REPLACE}")
+        with node.parts.state.storage.read() as txn:
+            corruption = find_damage(txn)
+        if corruption:
+            raise DataDirectoryError(
+                f"cannot migrate this node: the store is inconsistent ({corruption}); {_ADVICE_TO_REPLACE}"
+            )
 
-        members = await opened.parts.engine.surviving_members(machine.engine_state)
-        if opened.failure:
-            raise DataDirectoryError(f"cannot migrate this node: {opened.failure}")
+        members = await node.parts.engine.surviving_members(state_machine.engine_state)
+        if node.failure:
+            raise DataDirectoryError(f"cannot migrate this node: {node.failure}")
 
+        if members is None:
+            # This consensus engine does not store the membership.
+            members = _members_from_config(config, registry, data, node)
         return SealedNode(
-            config.node.id,
-            config.cluster.name,
-            config.consensus.name,
-            machine.state.sealed,
-            machine.revision,
-            machine.state.keys,
-            f"{machine.digest:016x}",
-            _configured(config, registry, data, opened) if members is None else members,
-            machine.history_id.hex(),
-            machine.next_history_id.hex(),
+            node_id=config.node.id,
+            cluster_name=config.cluster.name,
+            engine=config.consensus.name,
+            sealed=state_machine.state.sealed,
+            revision=state_machine.revision,
+            keys=state_machine.state.keys,
+            digest=f"{state_machine.digest:016x}",
+            members=members,
+            history_id=state_machine.history_id.hex(),
+            next_history_id=state_machine.next_history_id.hex(),
         )
     finally:
-        await opened.close(durable=False)
+        await node.close(durable=False)
 
 
-def _configured(config: Config, registry: Registry, data: DataDirectory, opened: OfflineParts) -> Sequence[Member]:
+def _members_from_config(
+    config: Config, registry: Registry, data: DataDirectory, node: OfflineParts
+) -> Sequence[Member]:
     """Return the configured members, for a consensus engine that does not store membership.
 
     A single-node engine returns only this node, even if the configuration already lists later members. The directory
     id is kept, so that a lost disk is noticed after others join.
     """
-    members = configured_members(opened.parts.env.config)
+    members = configured_members(node.parts.env.config)
     if "replicated" in capabilities(config, registry):
         return members
     me = config.node.id
@@ -177,7 +201,7 @@ def _not_sealed(config: Config) -> DataDirectoryError:
         f"cannot migrate this node: the store in {config.node.data_dir} is not sealed. Seal the cluster while it "
         "runs: raftkv seal. If you did, this node stopped before it received the seal: start it and the others again "
         f"under {config.consensus.name!r} until `raftkv status` of each says it is sealed, then stop them. If the "
-        f"others were migrated already, {_REPLACE}"
+        f"others were migrated already, {_ADVICE_TO_REPLACE}"
     )
 
 
@@ -190,7 +214,7 @@ def _plan(found: SealedNode, new: Config, to: str, registry: Registry) -> Migrat
     check_machine(new, registry, prepare=True)
     if found.node_id not in [member.node_id for member in found.members]:
         raise DataDirectoryError(
-            f"cannot migrate this node: {found.node_id} is not a member of the cluster; {_REPLACE}"
+            f"cannot migrate this node: {found.node_id} is not a member of the cluster; {_ADVICE_TO_REPLACE}"
         )
     if len(found.members) > 1 and "replicated" not in capabilities(new, registry):
         raise ConfigError(

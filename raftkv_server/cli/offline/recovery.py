@@ -19,7 +19,7 @@ from typing import Any
 from raftkv_core.config import Config
 from raftkv_core.config.checks import capabilities
 from raftkv_core.errors import ConfigError, DataDirectoryError
-from raftkv_core.interfaces.consensus import Member, Position
+from raftkv_core.interfaces.consensus import Member, Position, SurvivingLog
 from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.registry import Registry
 from raftkv_server.cli.offline.stopped_node import OfflineParts, begin_engine, change_store
@@ -80,7 +80,8 @@ def recover(
         if not data.recovery_file.exists():
             _check_trusted(data)
             survivor = asyncio.run(_apply_log(env, confirm))
-            _check_trusted(data)  # applying the log may have revealed a difference
+            # Applying the log may have revealed that this node's data has diverged.
+            _check_trusted(data)
             check_revisions(survivor.revision, min_revision=min_revision, short=short)
             data.begin_recovery()
 
@@ -106,58 +107,75 @@ def _check_trusted(data: DataDirectory) -> None:
         )
 
 
-def _check(opened: OfflineParts) -> None:
+def _raise_if_failed(opened: OfflineParts) -> None:
     if opened.failure:
         raise DataDirectoryError(f"this node cannot be recovered, and nothing was changed: {opened.failure}")
 
 
 async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None]) -> Survivor:
-    """After confirmation, apply the whole log to the store, committed or not, and make that durable."""
+    """For disaster recovery, apply a stopped node's whole Raft log to its store, including uncommitted entries.
+
+    `confirm` first gets a summary of the node, and raises to refuse. Returns the summary of the resulting data.
+    """
     with progress("reading the data"):
         await select_store(env)
-        opened = OfflineParts(env)
+        node = OfflineParts(env)
 
-    done = False
+    has_applied_log = False
     try:
-        parts = opened.parts
-        log = await parts.surviving_log()
+        log = await node.parts.surviving_log()
         if log is None:
             raise ConfigError(
                 f"consensus {env.config.consensus.name!r} does not expose its log, so this node cannot be recovered"
             )
 
-        # An earlier run has ended, and the node has not started since: its log only names the members.
-        is_recovered = parts.machine.revision and not parts.machine.applied.index and log.last.index == 1
-        if not (parts.machine.history_id or log.begun or is_recovered):
+        is_already_recovered = _is_freshly_recovered(node.parts, log.last)
+        belongs_to_cluster = node.parts.machine.history_id or log.begun or is_already_recovered
+        if not belongs_to_cluster:
             raise DataDirectoryError(
                 f"{env.data.path} holds no cluster data; there is nothing to recover. Start it as a new node"
             )
 
-        survivor = _survivor(env, parts, log.last)
-        confirm(survivor)
-        if is_recovered:
-            return survivor
+        summary = _survivor(env, node.parts, log.last)
+        confirm(summary)
+        if is_already_recovered:
+            return summary
 
-        with progress("applying the log") as say:
-            async for entries in log.read(parts.machine.applied.index + 1):
-                parts.node_machine.apply(entries[0].index - 1, entries)
-                await parts.node_machine.wait_for_room()
-                _check(opened)
-                say(f"applying the log: {parts.machine.applied.index:,} of {log.last.index:,}")
-
-            if parts.machine.applied.index < log.last.index:
-                raise DataDirectoryError(
-                    f"this node cannot be recovered: the log ends at {log.last.index}, but the store only reaches "
-                    f"{parts.machine.applied.index}; the store is an older copy than the log, so recover another node"
-                )
-
-            await parts.state.committer.make_durable(parts.machine.applied.index)
-
-        _check(opened)
-        done = True
-        return _survivor(env, parts, log.last)
+        await _replay_durably(node, log)
+        has_applied_log = True
+        return _survivor(env, node.parts, log.last)
     finally:
-        await opened.close(durable=done)
+        await node.close(durable=has_applied_log)
+
+
+def _is_freshly_recovered(parts: Assembly, last: Position) -> bool:
+    """Return whether a recovery has completed, and the node has not started since.
+
+    The store then has data but no applied entry, and the log's only entry names the members.
+    """
+    return bool(parts.machine.revision) and not parts.machine.applied.index and last.index == 1
+
+
+async def _replay_durably(node: OfflineParts, log: SurvivingLog) -> None:
+    """Apply the log entries that the store lacks, and sync the store."""
+    parts = node.parts
+    with progress("applying the log") as show_progress:
+        async for entries in log.read(parts.machine.applied.index + 1):
+            previous_index = entries[0].index - 1
+            parts.node_machine.apply(previous_index, entries)
+            await parts.node_machine.wait_for_room()
+            _raise_if_failed(node)
+            show_progress(f"applying the log: {parts.machine.applied.index:,} of {log.last.index:,}")
+
+        if parts.machine.applied.index < log.last.index:
+            raise DataDirectoryError(
+                f"this node cannot be recovered: the log ends at {log.last.index}, but the store only reaches "
+                f"{parts.machine.applied.index}; the store is an older copy than the log, so recover another node"
+            )
+
+        await parts.state.committer.make_durable(parts.machine.applied.index)
+
+    _raise_if_failed(node)
 
 
 def _survivor(env: NodeEnvironment, parts: Assembly, last: Position) -> Survivor:

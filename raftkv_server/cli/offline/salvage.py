@@ -5,7 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import resource
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -28,6 +28,7 @@ PROBES: Final = 256
 """Number of positions to probe for readable rows between two corrupt pages."""
 
 ItemT = TypeVar("ItemT")
+_Range = tuple[bytes, bytes | None]
 _Open = Callable[[], StorageReader]
 _Records = Iterator[tuple[bytes, Record]]
 
@@ -59,43 +60,71 @@ class Salvage:
         return 0 if self.is_complete else self._unchecked
 
     def from_storage(self, open_engine: _Open) -> _Records:
-        """Yield the readable keys: scan each range from both ends up to the corruption, then probe in between."""
+        """Yield the readable keys of a corrupt store, and record the unreadable key ranges in `gaps`.
+
+        A range is scanned from both ends up to the corruption. If a probe finds a readable row in the remainder, the
+        remainder is split at that row, and each half is treated in the same way.
+        """
+        # Reads run in a child process, because a corrupt page may crash the storage engine.
         with suppress(StorageError):
             (self.state,) = _in_child(open_engine, _read_state)
-        ranges: list[tuple[bytes, bytes | None]] = [(b"", None)]
-        while ranges:
-            start, end = ranges.pop()
-            for reverse in (False, True):
-                with suppress(StorageError):
-                    for key, record in self._decode(_in_child(open_engine, partial(_scan, start, end, reverse))):
-                        yield key, record
-                        if reverse:
-                            end = KEY_PREFIX + key
-                        else:
-                            start = KEY_PREFIX + key + b"\0"
-                    break  # the scan has reached the end of the range
-            else:  # both scans have failed, and [start, end) is what they have left
-                middle = _find_readable(open_engine, start, end)
-                if middle:
-                    ranges += (middle, end), (start, middle)
-                else:
-                    last_read = start[1:-1]  # without KEY_PREFIX and the zero byte
-                    self.gaps.append((last_read, user_key(end or b"")))
+        whole_store = (b"", None)
+        unread_ranges: list[_Range] = [whole_store]
+        while unread_ranges:
+            remainder = yield from self._scan_from_both_ends(open_engine, *unread_ranges.pop())
+            if remainder is None:
+                continue
+            start, end = remainder
+            readable_key = _find_readable(open_engine, start, end)
+            if readable_key:
+                unread_ranges += (readable_key, end), (start, readable_key)
+            else:
+                self.gaps.append(_keys_around(start, end))
+
+    def _scan_from_both_ends(
+        self, open_engine: _Open, start: bytes, end: bytes | None
+    ) -> Generator[tuple[bytes, Record], None, _Range | None]:
+        """Yield a range's keys in order, and after a storage error, continue backwards from the range's end.
+
+        Returns the part that neither scan has reached, or None if the whole range was read.
+        """
+        with suppress(StorageError):
+            for key, record in self._read_range(open_engine, start, end, reverse=False):
+                yield key, record
+                start = KEY_PREFIX + key + b"\0"
+            return None
+        with suppress(StorageError):
+            for key, record in self._read_range(open_engine, start, end, reverse=True):
+                yield key, record
+                end = KEY_PREFIX + key
+            return None
+        return start, end
+
+    def _read_range(self, open_engine: _Open, start: bytes, end: bytes | None, *, reverse: bool) -> _Records:
+        return self._decode(_in_child(open_engine, partial(_scan, start, end, reverse)))
 
     def from_file(self, path: Path) -> _Records:
-        """Yield the keys of a snapshot file, up to the first structural corruption."""
-        key = b""
+        """Yield the keys of a snapshot file up to the first structural corruption, and record any loss in `gaps`."""
+        last_key = b""
         try:
             for table, rows in read_rows(chunks_of(path)):
                 if table == "kv":
-                    for key, record in self._decode(rows):
-                        yield key, record
-                elif table == "meta" and (state := dict(rows).get(STATE_KEY)):
-                    with suppress(StorageError, *UNREADABLE):
-                        self.state = meta_from({STATE_KEY: state}).state
+                    for last_key, record in self._decode(rows):
+                        yield last_key, record
+                elif table == "meta":
+                    self._load_state_if_readable(rows)
         except StorageError:
-            if self.state is None or self.keys + len(self.bad_keys) < self.state.keys:
-                self.gaps.append((key, b""))
+            # If the corruption lies behind the last key, no key is lost. The state row has the number of keys.
+            has_seen_all_keys = self.state is not None and self.keys + len(self.bad_keys) >= self.state.keys
+            if not has_seen_all_keys:
+                end_of_store = b""
+                self.gaps.append((last_key, end_of_store))
+
+    def _load_state_if_readable(self, meta_rows: Iterable[tuple[bytes, bytes]]) -> None:
+        state_row = dict(meta_rows).get(STATE_KEY)
+        if state_row:
+            with suppress(StorageError, *UNREADABLE):
+                self.state = meta_from({STATE_KEY: state_row}).state
 
     def _decode(self, rows: Iterable[tuple[bytes, bytes]]) -> _Records:
         """Yield the rows that are intact as records, counting and hashing them. Record the others in `bad_keys`."""
@@ -113,6 +142,12 @@ class Salvage:
                 self._unchecked += 1
             self._digest += row_hash(key, row)
             yield key, record
+
+
+def _keys_around(start: bytes, end: bytes | None) -> tuple[bytes, bytes]:
+    """Return the user keys before and after an unreadable range of table keys; b"" for an end of the store."""
+    # A scan continues at KEY_PREFIX, the last key that it has read, and a zero byte.
+    return start[len(KEY_PREFIX) : -1], user_key(end or b"")
 
 
 def _read_state(engine: StorageReader) -> Iterator[State]:
@@ -148,7 +183,8 @@ def _in_child(open_engine: _Open, read: Callable[[StorageReader], Iterator[ItemT
     receiver, sender = context.Pipe(duplex=False)
 
     def send_all() -> None:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # the parent reports what is unreadable
+        # The child's stderr is discarded, because the parent reports what is unreadable.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         for item in read(open_engine()):
             sender.send(item)

@@ -15,7 +15,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
-from raftkv_server.node.corruption.failure_triage import Triage
+from raftkv_server.node.corruption.failure_triage import FailureTriage
 from raftkv_server.node.storage.non_durable_storage import make_storage
 from raftkv_server.process.datadir import DataDirectory
 
@@ -112,7 +112,9 @@ async def begin_engine(env: NodeEnvironment, members: Sequence[Member], *, begin
 class OfflineParts:
     """A node's components, assembled but not started. `failure` holds the first fatal error."""
 
-    def __init__(self, env: NodeEnvironment, *, begins_log: bool = False, triage: Triage | None = None) -> None:
+    def __init__(
+        self, env: NodeEnvironment, *, begins_log: bool = False, triage: FailureTriage | None = None
+    ) -> None:
         """Open the node's storage, log and engine. See `Assembly` for `begins_log` and `triage`."""
         self.failure = ""
         self._tasks: set[asyncio.Task[None]] = set()

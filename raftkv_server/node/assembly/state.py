@@ -16,7 +16,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage.checksums import CheckedReader, CheckedStorage
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.audit import AuditLog
-from raftkv_server.node.corruption.failure_triage import Triage
+from raftkv_server.node.corruption.failure_triage import FailureTriage
 from raftkv_server.node.fsm_adapter import BeginSnapshot
 from raftkv_server.node.plugin_errors import PluginErrorReporter
 from raftkv_server.node.reads.watch_registry import WatchRegistry
@@ -38,7 +38,7 @@ class StateParts:
     """Storage, the state machine, and the components for commits, change notification and snapshots."""
 
     def __init__(
-        self, env: NodeEnvironment, triage: Triage, opened: ExitStack, *, fail: Callable[[str], None]
+        self, env: NodeEnvironment, triage: FailureTriage, opened: ExitStack, *, fail: Callable[[str], None]
     ) -> None:
         """Open storage, and register it with `opened` for closing. Raises DataDirectoryError or StorageError."""
         config = env.config

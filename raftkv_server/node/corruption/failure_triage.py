@@ -19,7 +19,7 @@ from raftkv_server.node.storage.log_consistency import StoreLost
 from raftkv_server.node.storage.non_durable_storage import make_storage
 from raftkv_server.process.datadir import DataDirectory
 
-__all__ = ["CRASHED", "REPLACE", "Triage", "last_resort"]
+__all__ = ["CRASHED", "REPLACE", "FailureTriage", "last_resort"]
 
 REPLACE: Final = (
     "replace this node by one with a new id and an empty directory (`raftkv members replace`; with node.auto_join, "
@@ -46,7 +46,7 @@ def last_resort(damage: str) -> str:
     return f"{_RESTORE}; without a backup, stop the node and export what is readable (`raftkv salvage`)"
 
 
-class Triage:
+class FailureTriage:
     """Diagnoses node failures, and quarantines a corrupt store for repair.
 
     Call `before_start` and `after_failure` while the node's components are closed.

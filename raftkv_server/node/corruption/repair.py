@@ -16,7 +16,7 @@ from raftkv_core.interfaces.consensus import Clock, Consensus, Machine, Position
 from raftkv_core.values import Finding
 from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.node.audit import AuditLog
-from raftkv_server.node.corruption.failure_triage import REPLACE, Triage, last_resort
+from raftkv_server.node.corruption.failure_triage import REPLACE, FailureTriage, last_resort
 from raftkv_server.node.corruption.peer_rpc import pull_snapshot
 from raftkv_server.node.corruption.placeholder_fsm import PlaceholderMachine
 from raftkv_server.node.corruption.scrubber import DAY_S, Scrubber
@@ -36,12 +36,12 @@ _CHECK_DISK: Final = "Check its disk with `dmesg` and `smartctl`"
 
 @dataclass
 class Repair:
-    """Drives the repair of a corrupt store, both before and after it is quarantined (`Triage.is_repairing`)."""
+    """Drives the repair of a corrupt store, before and after it is quarantined (`FailureTriage.is_repairing`)."""
 
     config: Config
     engine: Consensus
     machine: Machine
-    triage: Triage
+    triage: FailureTriage
     scrubber: Scrubber
     audit: AuditLog
     set_faulty: Callable[[str], None]

@@ -18,7 +18,7 @@ from raftkv_server.fsm.storage.buffer import Layer
 from raftkv_server.fsm.storage.checksums import CheckedStorage
 from raftkv_server.fsm.storage.corruption_report import Census
 from raftkv_server.fsm.storage.scrub import Scrub
-from raftkv_server.node.corruption.failure_triage import CRASHED, Triage
+from raftkv_server.node.corruption.failure_triage import CRASHED, FailureTriage
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.storage.non_durable_storage import SnapshotFile
 from raftkv_server.reads.status_fields import ScrubStatus
@@ -48,7 +48,7 @@ class Scrubber:
         storage: CheckedStorage,
         snapshot_file: SnapshotFile | None,
         committer: Committer,
-        triage: Triage,
+        triage: FailureTriage,
         *,
         clock: Clock,
         now_s: Callable[[], float],

@@ -9,7 +9,7 @@ import pytest
 from raftkv_core import ConfigError, StoragePlugin
 from raftkv_core.config import load_config
 from raftkv_core.config.checks import check_machine
-from raftkv_server.cli.plugins import _checked
+from raftkv_server.cli.plugins import _validate_plugin
 from raftkv_testing.registry import registry_of
 
 
@@ -40,5 +40,5 @@ def test_storage_check_reports_missing_requirements() -> None:
     config = load_config(None, environ={}, options={"storage.use": "mine"}, registry=registry).config
     with pytest.raises(ConfigError, match=r"\[storage.mine\] the key file is missing"):
         check_machine(config, registry, prepare=False)
-    (row,) = (_checked(each, registry) for each in registry.rows if each.name == "mine")
+    (row,) = (_validate_plugin(each, registry) for each in registry.rows if each.name == "mine")
     assert (row.status, row.reason) == ("incomplete", "the key file is missing")

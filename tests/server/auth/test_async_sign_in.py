@@ -6,7 +6,7 @@ import pytest
 
 from raftkv_core import InvalidRequest, Unavailable
 from raftkv_server.auth import SignInPending, async_sign_in
-from raftkv_server.auth.async_sign_in import KEEP_S, PENDING_QUERIES_MAX, REVALIDATE_S, WaitingSignIn
+from raftkv_server.auth.async_sign_in import KEEP_S, PENDING_QUERIES_MAX, REVALIDATE_S, AsyncSignInCache
 from tests.server.auth.sign_ins import Table, later
 
 
@@ -29,7 +29,7 @@ class Issuer(Table):
 @pytest.fixture
 def issuer(monkeypatch):
     made = Issuer({b"good": later("red"), b"bad": InvalidRequest("revoked")})
-    made.cache = WaitingSignIn("mine", made.identify, lambda _name: "it failed")
+    made.cache = AsyncSignInCache("mine", made.identify, lambda _name: "it failed")
     monkeypatch.setattr(async_sign_in, "boottime", lambda: made.now)
     monkeypatch.setattr(async_sign_in, "TIMEOUT_S", 3_600)
     return made
@@ -50,7 +50,7 @@ async def test_cached_sign_in_is_used_only_during_a_short_provider_outage(issuer
     issuer.table[b"good"], issuer.now = OSError(), REVALIDATE_S
     for _before_and_after in range(2):
         assert issuer.cache.identify(b"good") == identity
-        await asyncio.gather(*issuer.cache.asking.values())
+        await asyncio.gather(*issuer.cache.pending_queries.values())
     issuer.now = KEEP_S
     with pytest.raises(Unavailable, match="it failed"):
         await issuer.answer(b"good")
@@ -67,4 +67,4 @@ async def test_unknown_tokens_do_not_block_known_tokens(issuer, monkeypatch):
         with pytest.raises(Unavailable):
             issuer.cache.identify(b"slow%d" % number)
     issuer.now = KEEP_S
-    assert (len(issuer.cache.asking), await issuer.answer(b"good")) == (PENDING_QUERIES_MAX, identity)
+    assert (len(issuer.cache.pending_queries), await issuer.answer(b"good")) == (PENDING_QUERIES_MAX, identity)

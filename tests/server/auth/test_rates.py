@@ -15,8 +15,8 @@ from raftkv_server.auth import Access, RateLimited, authorized_store
 from raftkv_server.fsm.keys import range_txn
 from raftkv_server.locks import HolderInfo
 from raftkv_server.rates import metered_store, usage_reporter, worker_credit
-from raftkv_server.rates.exemptions import BURST, Waivers
-from raftkv_server.rates.prefix_usage import Tally
+from raftkv_server.rates.exemptions import BURST, RateLimitExemptions
+from raftkv_server.rates.prefix_usage import UsageCounters
 from raftkv_server.rates.token_buckets import SILENT_S, Ledger
 from tests.server.auth.sign_ins import Table, later
 
@@ -144,7 +144,7 @@ async def test_read_charge_depends_on_the_work_done(teams, monkeypatch, read, re
     await limit(teams, reads=1)
     monkeypatch.setattr(usage_reporter, "REPORT_INTERVAL_S", 3_600)
     await read(teams.red)
-    assert (teams.red._metered.tally.take().totals, await passed(read(teams.red))) == ([0, 0, reads], 0)
+    assert (teams.red._metered.usage.take().totals, await passed(read(teams.red))) == ([0, 0, reads], 0)
 
 
 async def test_quota_and_permission_refusals_are_counted(teams, monkeypatch):
@@ -152,14 +152,14 @@ async def test_quota_and_permission_refusals_are_counted(teams, monkeypatch):
     monkeypatch.setattr(usage_reporter, "REPORT_INTERVAL_S", 3_600)
     teams.store.apply(c.quota_set(b"red/", 0))
     await asyncio.gather(put(teams.red), teams.red.get(b"blue/a"), return_exceptions=True)
-    assert teams.red._metered.tally.take().refusals == 2
+    assert teams.red._metered.usage.take().refusals == 2
 
 
 async def test_rate_limited_large_put_fails_at_once_and_leaves_the_delay_to_the_transport(teams, monkeypatch):
     """Held here, it would keep its body."""
     await limit(teams, writes=1)
     await go_into_debt(teams.red)
-    monkeypatch.setattr(worker_credit.Allowance, "choose_hold_s", lambda _self: 3_600)
+    monkeypatch.setattr(worker_credit.RateLimiter, "choose_refusal_delay_s", lambda _self: 3_600)
     with pytest.raises(RateLimited) as refused:
         await put(teams.red, bytes(1 << 20))
     assert refused.value.hold_s == 3_600
@@ -179,7 +179,7 @@ async def test_concurrent_range_reads_cannot_bypass_the_read_rate_limit(teams, m
     monkeypatch.setattr(worker_credit, "ALONE_S", 3_600)
     assert 1 < await passed(*(teams.red.range(b"red/", b"red0") for _ in range(8))) < 8
     clock.now += 3_600
-    teams.red._metered.allowance._closed_until["scans"] = 0.0
+    teams.red._metered.limiter._reject_until["scans"] = 0.0
     assert await passed(*(teams.red.range(b"red/", b"red0") for _ in range(8))) == 1
 
 
@@ -197,7 +197,7 @@ async def test_waiting_read_does_not_block_a_rate_limited_users_other_reads(team
 
     monkeypatch.setattr(teams.store, "range", behind)
     await put(teams.red)
-    teams.red._metered.allowance._over_until = inf
+    teams.red._metered.limiter._serialize_scans_until = inf
     waiting = asyncio.ensure_future(teams.red.range(b"red/", b"red0", min_revision=1_000))
     await is_waiting.wait()
     assert await passed(*(teams.red.range(b"red/", b"red0") for _ in range(8))) == 8
@@ -234,7 +234,9 @@ async def test_rate_limited_retry_returns_the_original_result_or_outcome_unknown
     await go_on_refusing(teams)
     assert await put(teams.red, idempotency_key=key) == first._replace(replayed=True)
     assert await passed(put(teams.red, idempotency_key=b"other")) == 0
-    teams.store.waive = Waivers(teams.store._machine, Clock(), lambda _command: None, lambda _command: True).waive
+    teams.store.waive = RateLimitExemptions(
+        teams.store._machine, Clock(), lambda _command: None, lambda _command: True
+    ).waive
     with pytest.raises(OutcomeUnknown, match="still under way"):
         await put(teams.red, idempotency_key=b"other")
     assert len(teams.store.commands) == 1
@@ -242,7 +244,7 @@ async def test_rate_limited_retry_returns_the_original_result_or_outcome_unknown
 
 async def go_on_refusing(teams):
     """Leave the worker with a debt that outlasts any delay of the test."""
-    teams.red._metered.allowance.charge(writes=1_000)
+    teams.red._metered.limiter.charge(writes=1_000)
 
 
 async def test_rate_limited_user_can_renew_and_release_locks(teams):
@@ -389,7 +391,7 @@ async def flooding(store, monkeypatch):
     for name, value in (("HOLD_S", 3_600), ("FLOODING_TURN_S", 3_600), ("TURN_WAIT_S_MAX", 3_600)):
         monkeypatch.setattr(worker_credit, name, value)
     refused = asyncio.gather(*(put(store) for _ in range(200)), return_exceptions=True)
-    while not store._metered.allowance.is_flooding:  # noqa: ASYNC110 - nothing announces it
+    while not store._metered.limiter.is_flooding:  # noqa: ASYNC110 - nothing announces it
         await asyncio.sleep(0)
     yield
     refused.cancel()
@@ -501,7 +503,7 @@ async def test_third_party_store_works_without_a_usage_report_method(teams):
 @pytest.mark.parametrize(("rows", "gets"), [(2, 3), (10, 10), (50, 60)])
 def test_top_report_counts_range_reads_under_the_prefix_that_was_read(rows, gets):
     """Or `top` would blame the wrong one when a caller repeats a pattern."""
-    tally = Tally("red", "", lambda *_: None)
+    tally = UsageCounters("red", "", lambda *_: None)
     for _ in range(100):
         tally.count_gets(b"list/", rows)
         for _ in range(gets):

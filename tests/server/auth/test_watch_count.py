@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftkv_server.rates import watch_count
-from raftkv_server.rates.prefix_usage import Tally
+from raftkv_server.rates.prefix_usage import UsageCounters
 
 
 class Counts(dict):
@@ -23,7 +23,7 @@ async def test_lowering_the_watch_limit_cancels_only_the_watches_above_the_new_l
     """Also if the limit does not divide among the workers."""
     monkeypatch.setattr(watch_count, "CLOSING_S", 0)
     node = Counts(enumerate(held))
-    tallies = [Tally("red", "", lambda *_: None) for _ in held]
+    tallies = [UsageCounters("red", "", lambda *_: None) for _ in held]
     workers = [watch_count.WatchCount(node, tally, number) for number, tally in enumerate(tallies)]
     for worker, count in zip(workers, held, strict=True):
         for _ in range(count):

@@ -28,9 +28,9 @@ def test_two_storage_crashes_quarantine_the_store(tmp_path, reader, is_quarantin
         mock.patch.object(failure_triage, "capabilities", return_value={"durable"}),
         mock.patch.object(failure_triage, "is_storage_durable", return_value=True),
         mock.patch.object(failure_triage.PluginErrorReporter, "of", return_value=mock.Mock(package="storage")),
-        mock.patch.object(failure_triage.Triage, "_quarantine_store") as quarantine,
+        mock.patch.object(failure_triage.FailureTriage, "_quarantine_store") as quarantine,
     ):
-        triage = failure_triage.Triage(mock.Mock(), mock.Mock(), data, mock.Mock())
+        triage = failure_triage.FailureTriage(mock.Mock(), mock.Mock(), data, mock.Mock())
         triage.before_start()
     assert triage.scans_crash
     assert quarantine.called is is_quarantined
