@@ -71,7 +71,7 @@ class StorageKit:
             )
 
         for name in dir(cls):
-            needed = getattr(getattr(cls, name), "needs_capabilities", frozenset())
+            needed: frozenset[str] = getattr(getattr(cls, name), "needs_capabilities", frozenset())
             if not needed <= claimed:
                 setattr(cls, name, None)
 
