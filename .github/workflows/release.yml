@@ -2,8 +2,7 @@
 name: Release
 
 on:
-  push:
-    tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -17,12 +16,10 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.14"
-      - name: Check that the tag names the version
-        run: test "$GITHUB_REF_NAME" = "v$(cat raftkv_client/VERSION)"
       - run: make check dist image docs
       - uses: actions/upload-artifact@v4
         with:
-          name: raftkv-${{ github.ref_name }}
+          name: raftkv-${{ github.sha }}
           path: |
             dist/
             site/

@@ -24,17 +24,45 @@ class Setting(NamedTuple):
 SETTINGS: Final[Mapping[str, Setting]] = MappingProxyType(
     {
         "format": Setting(1, 1, 1, "kept for later formats; 1 is the only value"),
-        "history_revisions": Setting(100_000, 0, 1 << 62, "newest revisions kept for older reads and watches"),
-        "history_bytes": Setting(128 << 20, 0, 1 << 62, "bytes of changes kept, whichever limit is met first"),
-        "dedupe_ttl_ms": Setting(600_000, 1_000, 86_400_000, "how long an idempotency key is remembered"),
+        "history_revisions": Setting(
+            100_000,
+            0,
+            1 << 62,
+            "How many of the newest revisions are kept, for watches and for reads of older states.",
+        ),
+        "history_bytes": Setting(
+            128 << 20,
+            0,
+            1 << 62,
+            "How many bytes of changes are kept. Of this limit and history_revisions, the one that "
+            "is reached first applies.",
+        ),
+        "dedupe_ttl_ms": Setting(
+            600_000, 1_000, 86_400_000, "How many milliseconds an idempotency key is remembered."
+        ),
         "dedupe_keys": Setting(
-            100_000, 0, 100_000_000, "idempotency keys remembered at once; new ones beyond it are refused (429)"
+            100_000,
+            0,
+            100_000_000,
+            "How many idempotency keys are remembered at once. Writes with further keys get status 429.",
         ),
         "dedupe_bytes": Setting(
-            64 << 20, 0, 1 << 40, "bytes of idempotency keys and their responses at which new keys are refused (429)"
+            64 << 20,
+            0,
+            1 << 40,
+            "How many bytes the remembered idempotency keys and their responses may take. Writes "
+            "with further keys get status 429.",
         ),
-        "dedupe_outcome_bytes": Setting(4_096, 0, 65_536, "a larger outcome is remembered as done, without payload"),
-        "tick_ms": Setting(1_000, 100, 60_000, "how far one tick moves the cluster's clock"),
+        "dedupe_outcome_bytes": Setting(
+            4_096,
+            0,
+            65_536,
+            "The largest result that is remembered for a retry. Of a larger result, only the fact "
+            "that the write was applied is remembered.",
+        ),
+        "tick_ms": Setting(
+            1_000, 100, 60_000, "How many milliseconds the cluster's replicated clock advances in one step."
+        ),
     }
 )
 

@@ -61,7 +61,7 @@ class ClusterSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     name: Annotated[
         str,
         Meta(
-            description="Name of the cluster. Peers with another cluster name are refused.",
+            description="The name of the cluster. A node refuses peers that have another name.",
             min_length=1,
             max_length=64,
         ),
@@ -69,33 +69,38 @@ class ClusterSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     id: Annotated[
         str,
         Meta(
-            description="32 hex digits that never change (`raftkv config new` generates them). Empty: the "
-            "bootstrapping node generates them, and joining nodes adopt them.",
+            description="The cluster's permanent id, as 32 hex digits. `raftkv config new` generates one. If it "
+            "is empty, the first node generates the id, and joining nodes adopt it.",
             pattern=r"^([0-9a-f]{32})?$",
         ),
     ] = ""
     members: Annotated[
         dict[str, str],
         Meta(
-            description="The first members: node id to Raft address (host:port). Empty: this node alone. Later, an "
-            "address here overrides the one that a member joined with."
+            description="The first members of the cluster, as a table from node id to Raft address (host:port). "
+            "If it is empty, this node is the only member. An address in this table overrides the "
+            "address with which a member joined."
         ),
     ] = msgspec.field(default_factory=dict)
     secret_file: Annotated[
         str,
         Meta(
-            description="File with the secret that members prove to each other (`raftkv config secret` creates one); "
-            "every node needs a copy. Empty: peers need no secret."
+            description="The file with the secret by which members authenticate each other. Create it with "
+            "`raftkv config secret`, and copy it to every node. Without it, peers need no secret."
         ),
     ] = ""
     previous_secret_file: Annotated[
-        str, Meta(description="File with the old secret, which is accepted too while the secret is being replaced.")
+        str,
+        Meta(
+            description="The file with the old secret. Set it while you replace the secret, so that both are "
+            "accepted."
+        ),
     ] = ""
     settings: Annotated[
         dict[str, int],
         Meta(
-            description="Initial values of the replicated settings, read only at bootstrap; later changes go through "
-            "the log."
+            description="The initial values of the replicated settings. They are read only when the cluster is "
+            "bootstrapped. To change them later, use the management API."
         ),
     ] = msgspec.field(default_factory=dict)
 
@@ -106,83 +111,114 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     id: Annotated[
         str,
         Meta(
-            description="Unique in the cluster, and never reused for another node. Letters, digits, . _ -",
+            description="The node's id, made of letters, digits, dots, underscores and hyphens. It must be "
+            "unique in the cluster. Never reuse it for another node.",
             pattern=NODE_ID_PATTERN,
         ),
     ] = "node1"
     data_dir: Annotated[
-        str, Meta(description="Directory for all of the node's data. Only one node may use it.", min_length=1)
+        str, Meta(description="The directory for all of the node's data. No other node may use it.", min_length=1)
     ] = "data"
     bootstrap: Annotated[
         bool,
         Meta(
-            description="Start a new cluster. Takes effect only while the data directory is empty, and only after "
-            "all cluster.members have confirmed that they belong to no cluster."
+            description="Whether this node starts a new cluster. It does so only if its data directory is "
+            "empty, and all of cluster.members have confirmed that they belong to no cluster."
         ),
     ] = False
     join_addr: Annotated[
         str,
         Meta(
-            description="Management address (host:port) of a member whose cluster this node joins; several, with "
-            "commas, are tried in order, and so are all IP addresses of a name. Takes effect when the node starts "
-            "with an empty data directory, until it is a member. Empty: do not join."
+            description="To join a running cluster, set this to the management address (host:port) of a member. "
+            "Separate several addresses with commas. The node tries them in order, and all IP "
+            "addresses of each name. Only a node that starts with an empty data directory joins, "
+            "and it keeps trying until it is a member."
         ),
     ] = ""
     join_as_observer: Annotated[
         bool,
-        Meta(description="Join at join_addr without a vote. It does not change the role of a node that has joined."),
+        Meta(
+            description="Whether the node joins as an observer, which is a member without a vote. This has no "
+            "effect once the node has joined."
+        ),
     ] = False
     auto_join: Annotated[
         bool,
         Meta(
-            description="The node's id is generated in its data directory. If that is empty, the node joins at "
-            "join_addr, and replaces any member at its own address. Only `raftkv begin` bootstraps a cluster."
+            description="Whether the node generates its own id and joins by itself. Whenever its data directory "
+            "is empty, it joins at join_addr, and replaces any member at its own address. To start "
+            "the cluster, run `raftkv begin`."
         ),
     ] = False
     join_token_file: Annotated[
-        str, Meta(description="File with the token that join_addr requires, on its own line. Empty: none.")
+        str, Meta(description="The file with the token that the member at join_addr requires, on a line of its own.")
     ] = ""
     join_ca_file: Annotated[
         str,
         Meta(
-            description="PEM file with the certificates to trust at join_addr; turns on TLS. Empty: no TLS, or the "
-            "system's certificates if join_cert_file is set."
+            description="A PEM file with the CA certificates to trust at join_addr. Setting it turns on TLS. If "
+            "you set only join_cert_file, the node trusts the system's certificates."
         ),
     ] = ""
     join_cert_file: Annotated[
         str,
         Meta(
-            description="PEM file with a client certificate and its unencrypted key, for a join_addr that requires "
-            "one. Empty: none."
+            description="A PEM file with a client certificate and its unencrypted key. Set it if the member at "
+            "join_addr requires one."
         ),
     ] = ""
-    raft_bind: Annotated[str, Meta(description="Where peers connect (host:port); used by replicated engines.")] = (
-        "127.0.0.1:8088"
-    )
+    raft_bind: Annotated[
+        str,
+        Meta(
+            description="The address (host:port) on which the node listens for other members. Only replicated "
+            "engines use it."
+        ),
+    ] = "127.0.0.1:8088"
     raft_advertise: Annotated[
-        str, Meta(description="The address that peers use to reach this node (host:port). Empty: raft_bind.")
+        str,
+        Meta(
+            description="The address (host:port) that other members use to reach this node. If it is empty, "
+            "they use raft_bind."
+        ),
     ] = ""
     raft_insecure: Annotated[
-        bool, Meta(description="Allow raft_bind beyond loopback without cluster.secret_file: any host may join.")
+        bool,
+        Meta(
+            description="Allow raft_bind to be an address beyond loopback without cluster.secret_file. Any host "
+            "that reaches the address can then join."
+        ),
     ] = False
     self_repair: Annotated[
-        bool, Meta(description="Repair a corrupt store from another member. false: only report the corruption.")
+        bool,
+        Meta(
+            description="Whether the node repairs a corrupt store with a copy from another member. If false, it "
+            "only reports the corruption."
+        ),
     ] = True
     leader_priority: Annotated[
-        int, Meta(description="Leadership moves to the healthy member with the highest number.", ge=0, le=1_000)
+        int, Meta(description="Leadership moves to the healthy member with the highest priority.", ge=0, le=1_000)
     ] = 0
     auto_transfer: Annotated[
         bool,
-        Meta(description="Give up leadership when impaired, and request it by leader_priority. false: do neither."),
+        Meta(
+            description="Whether the node gives up leadership when it is impaired, and requests leadership when "
+            "it has the highest leader_priority."
+        ),
     ] = True
     zone: Annotated[
-        str, Meta(description="The zone or rack that this node would fail with, for `raftkv doctor`.", max_length=64)
+        str,
+        Meta(
+            description="The availability zone or rack that this node is in. `raftkv doctor` uses it to tell "
+            "which members would fail together.",
+            max_length=64,
+        ),
     ] = ""
     hang_timeout_s: Annotated[
         float,
         Meta(
-            description="Seconds without progress after which a process of the node is replaced; a worker gets half. "
-            "At least 10. 0: never, for debuggers.",
+            description="A process of the node is replaced after this many seconds without progress, and a "
+            "worker after half as many. Set at least 10, or 0 to turn this off while you use a "
+            "debugger.",
             ge=0,
             le=86_400,
         ),
@@ -203,66 +239,71 @@ class LogSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     sync: Annotated[
         bool,
         Meta(
-            description="Sync to disk before acknowledging a write. Costs one fdatasync per group of writes. "
-            "false: a power loss loses the newest acknowledged writes; a crash of the process alone does not."
+            description="Whether a write is synced to disk before it is acknowledged, which costs one fdatasync "
+            "for each group of writes. If false, a power loss loses the newest acknowledged "
+            "writes, although a crash of the process does not."
         ),
     ] = True
     unsafe: Annotated[
         bool,
         Meta(
-            description="Allow sync = false in a cluster, where a power loss may then undo writes that clients have "
-            "read."
+            description="Allow sync = false in a cluster. A power loss can then undo writes that clients have "
+            "already read."
         ),
     ] = False
     segment_bytes: Annotated[
         int,
-        Meta(description="Size of one segment file; the log is trimmed by whole segments.", ge=16 << 20, le=1 << 30),
+        Meta(description="The size of one log file. The log is trimmed by whole files.", ge=16 << 20, le=1 << 30),
     ] = 64 << 20
     keep_entries: Annotated[
         int,
         Meta(
-            description="Entries to keep after they are stored, so that a slow follower needs no snapshot. -1: "
-            "10,000, and more with the store's size while a member is down.",
+            description="How many entries the log keeps after they are in the storage, so that a slow follower "
+            "needs no snapshot. -1 means 10,000, and more in a large store while a member is down.",
             ge=-1,
         ),
     ] = -1
     keep_bytes: Annotated[
         int,
         Meta(
-            description="Limits the bytes of log that keep_entries retains, rounded up to whole segments, so that "
-            "large entries do not fill the disk. -1: 256 MiB, and up to half of the store while a member is down.",
+            description="The most bytes that the log keeps for keep_entries, rounded up to whole files, so that "
+            "large entries do not fill the disk. -1 means 256 MiB, and up to half of the store's "
+            "size while a member is down.",
             ge=-1,
         ),
     ] = -1
     stall_s: Annotated[
-        float, Meta(description="Seconds. If a sync takes longer, the disk has stalled and the node stops.", gt=0)
+        float, Meta(description="The node stops if one sync of the log takes longer than this many seconds.", gt=0)
     ] = 30.0
 
 
 class LimitSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     """Request and resource limits of this node; never above the format's hard limits (`raftkv_core.limits`)."""
 
-    value_bytes: Annotated[int, Meta(description="Largest value of a key.", ge=1, le=LARGE_VALUE_BYTES_MAX)] = (
+    value_bytes: Annotated[int, Meta(description="The maximum size of a value.", ge=1, le=LARGE_VALUE_BYTES_MAX)] = (
         LARGE_VALUE_BYTES_MAX
     )
     queue_commands: Annotated[
-        int, Meta(description="Commands that may wait for their outcome; further ones are refused at once.", ge=1)
+        int, Meta(description="How many writes may wait for their outcome at once. Further writes are refused.", ge=1)
     ] = 20_000
     queue_bytes: Annotated[
         int,
         Meta(
-            description="Bytes of commands that may wait; further ones are refused at once. Never more than a "
-            "quarter of space_low_bytes, divided by the number of cluster.members, so that accepted commands "
-            "can be stored; and never less than the largest command.",
+            description="How many bytes of writes may wait at once. Further writes are refused. So that "
+            "accepted writes can be stored, the node uses at most a quarter of space_low_bytes, "
+            "divided by the number of cluster.members. The largest possible write always fits.",
             ge=1 << 20,
         ),
     ] = 64 << 20
-    request_timeout_s: Annotated[float, Meta(description="Seconds. Timeout of requests that set none.", gt=0)] = 5.0
+    request_timeout_s: Annotated[
+        float, Meta(description="The timeout, in seconds, of a request that does not set its own.", gt=0)
+    ] = 5.0
     commit_delay_ms: Annotated[
         int,
         Meta(
-            description="Milliseconds. Longest wait before a storage commit; stale reads may lag behind by as much. "
-            "A crash loses nothing: the node replays its log.",
+            description="The longest time, in milliseconds, before applied writes are committed to the storage. "
+            "Stale reads may lag by this much. A crash loses nothing, because the node replays its "
+            "log.",
             ge=0,
             le=10_000,
         ),
@@ -270,25 +311,27 @@ class LimitSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     buffer_bytes: Annotated[
         int,
         Meta(
-            description="Bytes of applied writes that may wait for a storage commit; above it, applying pauses. "
-            "Never more than a quarter of space_low_bytes, so that deletes still work when space is low.",
+            description="How many bytes of applied writes may wait for a storage commit before the node pauses "
+            "applying. It uses at most a quarter of space_low_bytes, so that deletes still work "
+            "when space is low.",
             ge=8 << 20,
         ),
     ] = 64 << 20
     space_low_bytes: Annotated[
         int,
         Meta(
-            description="With less free space than this, the node refuses writes that grow the store. If the store "
-            "has a size limit, the threshold is at most a quarter of it (below 32 MiB: 8 MiB or half of it). 0: "
-            "never refuse, and stop the node when the store is full.",
+            description="With less free space than this, the node refuses writes that grow the store. If the "
+            "store has a size limit, the threshold is at most a quarter of that limit; for a limit "
+            "below 32 MiB, it is at most 8 MiB or half of the limit. With 0, the node refuses "
+            "nothing, and stops when the store is full.",
             ge=0,
         ),
     ] = 256 << 20
     pin_max_s: Annotated[
         float,
         Meta(
-            description="Seconds after which the rest of a backup, or of a snapshot for a follower, is spooled to a "
-            "file, if there is enough free space.",
+            description="If a backup or a snapshot for a follower takes longer than this many seconds, the node "
+            "copies the rest of it to a temporary file, provided that there is enough free space.",
             gt=0,
         ),
     ] = 300.0
@@ -300,33 +343,43 @@ class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
     cut_off_s: Annotated[
         float,
         Meta(
-            description="Seconds without contact to a leader after which this node refuses the tokens of users, "
-            "which may have been removed meanwhile. At least 5; 0: never refuse.",
+            description="After this many seconds without contact to a leader, the node refuses the tokens of "
+            "users, because they may have been revoked meanwhile. Set at least 5, or 0 to never "
+            "refuse them.",
             ge=0,
         ),
     ] = 30.0
     audit_file: Annotated[
         str,
         Meta(
-            description="File for the audit log, one JSON object per line: changes of users, members and settings, "
-            "backups and refusals. Empty: none."
+            description="The file for the audit log, which records changes of users, members and settings, "
+            "backups, and refusals, as one JSON object on each line. If it is not set, there is no "
+            "audit file."
         ),
     ] = ""
     audit_bytes_max: Annotated[
         int,
-        Meta(description="At this size, audit_file is rotated to .1, replacing an older file. 0: never.", ge=0),
+        Meta(
+            description="When audit_file reaches this size, it is renamed with the suffix .1, which replaces an "
+            "older file. With 0, it is never rotated.",
+            ge=0,
+        ),
     ] = 0
     audit_prefixes: Annotated[
-        list[str], Meta(description="Changes of keys with these prefixes also go to audit_file; values never do.")
+        list[str],
+        Meta(
+            description="Changes of keys with these prefixes are also recorded in audit_file, without their values."
+        ),
     ] = msgspec.field(default_factory=list)
     audit_admin_name: Annotated[
         str,
         Meta(
-            description="User in the audit log for the admins of token files. Empty: none.", pattern=r"^[!-~]{0,64}$"
+            description="The user name that the audit log shows for admins who use a token of a token file.",
+            pattern=r"^[!-~]{0,64}$",
         ),
     ] = ""
     certificate_notice_s: Annotated[
-        float, Meta(description="Seconds before this node's certificates expire at which the alarm is raised.", ge=0)
+        float, Meta(description="How many seconds before its certificates expire the node raises an alarm.", ge=0)
     ] = 14 * 86_400.0
 
     def __post_init__(self) -> None:
@@ -341,13 +394,20 @@ class LoggingSettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
     format: Annotated[
         str,
-        Meta(description="console: for people. json: for programs, one object per line.", pattern="^(console|json)$"),
+        Meta(
+            description="The log's format. console is for people, and json writes one object on each line for "
+            "programs.",
+            pattern="^(console|json)$",
+        ),
     ] = "console"
     level: Annotated[
         str, Meta(description="The lowest level that is written.", pattern="^(debug|info|warning|error)$")
     ] = "info"
     slow_request_s: Annotated[
-        float, Meta(description="Seconds from which a request or a write is logged as slow. 0: never.", ge=0)
+        float,
+        Meta(
+            description="A request or a write that takes this many seconds is logged as slow. With 0, none is.", ge=0
+        ),
     ] = 1.0
 
 
@@ -355,18 +415,22 @@ class PluginsSection(Struct, forbid_unknown_fields=True, kw_only=True):
     """Extra plugin files to load, and installed plugins to disable."""
 
     files: Annotated[
-        list[str], Meta(description="Python files that are plugins; they need no package and no installation.")
+        list[str], Meta(description="Python files to load as plugins. They need not be packaged or installed.")
     ] = msgspec.field(default_factory=list)
-    disabled: Annotated[list[str], Meta(description="Names of plugins, entry points or distributions to ignore.")] = (
-        msgspec.field(default_factory=list)
-    )
+    disabled: Annotated[
+        list[str], Meta(description="The names of plugins, entry points or distributions that the node ignores.")
+    ] = msgspec.field(default_factory=list)
 
 
 class StorageSection(Struct, forbid_unknown_fields=True, kw_only=True):
     """Selects the storage engine. Nodes of one cluster may use different engines."""
 
     use: Annotated[
-        str, Meta(description="The storage engine. Default: lmdb if it is installed, else memory.", min_length=1)
+        str,
+        Meta(
+            description="The storage engine. The default is lmdb if it is installed, and otherwise memory.",
+            min_length=1,
+        ),
     ] = "lmdb"
 
 
@@ -376,8 +440,9 @@ class ConsensusSection(Struct, forbid_unknown_fields=True, kw_only=True):
     use: Annotated[
         str,
         Meta(
-            description="The consensus engine. solo: one node, no replication. pysyncobj: RaftKV's own Raft, with "
-            "PySyncObj's leader election. sidecar: HashiCorp Raft, an established library.",
+            description="The consensus engine. solo runs one node without replication. pysyncobj is RaftKV's "
+            "own Raft, with PySyncObj's leader election. sidecar runs HashiCorp Raft, an "
+            "established library.",
             min_length=1,
         ),
     ] = "solo"
@@ -387,14 +452,18 @@ class TransportSection(Struct, forbid_unknown_fields=True, kw_only=True):
     """Selects the transports: the protocols that clients use."""
 
     use: Annotated[
-        list[str], Meta(description="Any number of transports. Default: http if it is installed, else none.")
+        list[str],
+        Meta(
+            description="The transports that serve clients. The default is http if it is installed, and "
+            "otherwise none."
+        ),
     ] = msgspec.field(default_factory=lambda: ["http"])
 
 
 class ExtensionSection(Struct, forbid_unknown_fields=True, kw_only=True):
     """Plugins that add behaviour; `raftkv plugins` lists the installed ones of this kind."""
 
-    use: Annotated[list[str], Meta(description="Any number of plugins, in order.")] = []
+    use: Annotated[list[str], Meta(description="The plugins of this kind that the node uses, in order.")] = []
 
 
 EXTENSION_KINDS: Final = ("service", "sign_in", "write_check", "middleware")

@@ -48,41 +48,64 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
     """Whether all workers together take 12,800 connections by default. Set it only if the transport limits the memory
     for requests and responses across its connections."""
 
-    bind: Annotated[str, Meta(description="address for clients, host:port")]
+    bind: Annotated[str, Meta(description="The address (host:port) on which clients connect.")]
     insecure: Annotated[
-        bool, Meta(description="allow bind beyond loopback without token_file, access = names or TLS")
+        bool,
+        Meta(description="Allow bind to be an address beyond loopback without token_file, access = names or TLS."),
     ] = False
     access: Annotated[
         Literal["auto", "names"],
         Meta(
-            description="with `names`, clients need a user's token or certificate, or a token of token_file; with "
-            "`auto`, only if token_file is set"
+            description="With `names`, clients must authenticate with a user's token or certificate, or with a "
+            "token of token_file. With `auto`, they must do so only if token_file is set."
         ),
     ] = "auto"
     token_file: Annotated[
-        str, Meta(description="file with accepted tokens, one per line; empty: clients need no token")
+        str,
+        Meta(
+            description="A file with the accepted tokens, one on each line. If it is not set, clients need no token."
+        ),
     ] = ""
-    tls_cert_file: Annotated[str, Meta(description="certificate chain (PEM) of all listeners; empty: no TLS")] = ""
-    tls_key_file: Annotated[str, Meta(description="the certificate's private key (PEM)")] = ""
+    tls_cert_file: Annotated[
+        str,
+        Meta(
+            description="A PEM file with the certificate chain of all listeners. If it is not set, they do not "
+            "use TLS."
+        ),
+    ] = ""
+    tls_key_file: Annotated[str, Meta(description="A PEM file with the private key of that certificate.")] = ""
     tls_client_ca_file: Annotated[
-        str, Meta(description="CA (PEM) whose certificates clients must present; empty: none required")
+        str,
+        Meta(
+            description="A PEM file with a CA. If it is set, clients must present a certificate that this CA "
+            "has signed."
+        ),
     ] = ""
     workers: Annotated[
-        int, Meta(description="worker processes; 0: one for each core within the CPU limit, up to 8", ge=0, le=64)
+        int,
+        Meta(
+            description="The number of worker processes. 0 starts one for each core within the CPU limit, but "
+            "at most 8.",
+            ge=0,
+            le=64,
+        ),
     ] = 0
     connections_max: Annotated[
         int,
         Meta(
-            description="open connections per worker; further ones are refused. 0: for `http` and `etcd`, 12,800 "
-            "divided among the workers; always at least 1,000",
+            description="The most open connections for each worker. Further connections are refused. With 0, "
+            "the workers of `http` or `etcd` divide 12,800 among them, and any worker gets at least "
+            "1,000.",
             ge=0,
             le=100_000,
         ),
     ] = 0
-    write_timeout_s: Annotated[Seconds, Meta(description="seconds that a client may leave a response unread")] = 30.0
-    keepalive_s: Annotated[Seconds, Meta(description="seconds before an idle connection is closed")] = 300.0
+    write_timeout_s: Annotated[
+        Seconds, Meta(description="How many seconds a client may leave a response unread.")
+    ] = 30.0
+    keepalive_s: Annotated[Seconds, Meta(description="How many seconds an idle connection stays open.")] = 300.0
     graceful_timeout_s: Annotated[
-        Seconds, Meta(description="seconds that running requests may take when the node stops")
+        Seconds, Meta(description="How many seconds running requests may take to finish when the node stops.")
     ] = 20.0
 
     def __post_init__(self) -> None:

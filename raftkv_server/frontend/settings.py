@@ -30,7 +30,9 @@ class ServingSettings(ListenerSettings, kw_only=True):
     """Names of additional counters, besides those of connections and requests. One that only grows ends in
     `_total`."""
 
-    request_timeout_s: Annotated[Seconds, Meta(description="from a request's first byte to its last")] = 30.0
+    request_timeout_s: Annotated[
+        Seconds, Meta(description="How many seconds a client has to send a request, counted from its first byte.")
+    ] = 30.0
 
     def figures(self) -> tuple[str, ...]:
         """Return the transport's metric names: the standard connection and request counters, then `counts`."""

@@ -37,14 +37,21 @@ class MemberTlsSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only
 
     tls_certificate_file: Annotated[
         str,
-        Meta(description="PEM file with this node's certificate, for connections to and from peers; empty: no TLS"),
+        Meta(
+            description="A PEM file with this node's certificate, for connections between members. If it is "
+            "empty, members do not use TLS."
+        ),
     ] = ""
-    tls_key_file: Annotated[str, Meta(description="PEM file with the certificate's private key")] = ""
+    tls_key_file: Annotated[str, Meta(description="A PEM file with the private key of that certificate.")] = ""
     tls_authority_file: Annotated[
-        str, Meta(description="PEM file with the CA that must have signed the peers' certificates")
+        str, Meta(description="A PEM file with the CA that must have signed the other members' certificates.")
     ] = ""
     tls_accept_clear_text: Annotated[
-        bool, Meta(description="also talk to peers without TLS; only while a running cluster changes to TLS")
+        bool,
+        Meta(
+            description="Whether the node also talks to members that do not use TLS. Set it only while you move "
+            "a running cluster to TLS."
+        ),
     ] = False
 
     def __post_init__(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import re
 from collections.abc import Iterable
 from itertools import groupby
 from operator import itemgetter
@@ -12,11 +11,10 @@ __all__ = ["DOCS", "errors", "reference"]
 
 DOCS = "docs/reference/http-api.md"
 
-_NEXT_CAUSE = re.compile(r"[;.] (?=`)")
 
 _RIGHTS = """\
-The column *permission* says what a caller needs on a listener with [users](#users-and-permissions): `open` needs no
-token, and `any` a valid one."""
+The column *permission* says what a caller needs if the listener requires [users](#users-and-permissions). A route
+that is `open` needs no token, and one with `any` accepts any valid token."""
 
 
 def errors() -> str | None:
@@ -25,8 +23,8 @@ def errors() -> str | None:
         return None
     from raftkv_transport_http_falcon.api.route_decorators import ERRORS  # noqa: PLC0415 - a plugin's
 
-    rows = [(", ".join(map(str, statuses)), cause) for statuses, text in ERRORS for cause in _NEXT_CAUSE.split(text)]
-    return _table(("status", "codes, and when"), rows)
+    rows = [(str(cause.status), cause.codes_as_markdown, cause.description) for cause in ERRORS]
+    return _table(("status", "codes", "meaning"), rows)
 
 
 def reference() -> str:

@@ -29,27 +29,40 @@ class PySyncObjSettings(MemberTlsSettings, frozen=True, kw_only=True):
     """`[consensus.pysyncobj]`; the same on every node, except for file paths."""
 
     heartbeat_ms: Annotated[
-        int, Meta(description="milliseconds between two heartbeats of the leader", ge=5, le=10_000)
+        int, Meta(description="The time between two heartbeats of the leader, in milliseconds.", ge=5, le=10_000)
     ] = 50
     election_min_ms: Annotated[
         int,
         Meta(
-            description="shortest time without a leader before a member starts an election, in milliseconds",
+            description="A member waits at least this many milliseconds without a leader before it starts an "
+            "election.",
             ge=20,
             le=100_000,
         ),
     ] = 300
     election_max_ms: Annotated[
-        int, Meta(description="the longest such time; each member picks a random time in between", ge=30, le=200_000)
+        int,
+        Meta(
+            description="A member waits at most this many milliseconds without a leader before it starts an "
+            "election. Each member picks a random time between the two limits.",
+            ge=30,
+            le=200_000,
+        ),
     ] = 600
     clock_drift_percent: Annotated[
         int,
-        Meta(description="how much faster one node's clock may run than another's; shortens leases", ge=0, le=50),
+        Meta(
+            description="How much faster one node's clock may run than another's, in percent. The leader's "
+            "lease is shortened to allow for that.",
+            ge=0,
+            le=50,
+        ),
     ] = 10
     send_buffer_bytes: Annotated[
         int,
         Meta(
-            description="maximum bytes queued for one slow peer; beyond that it gets no more entries",
+            description="The most bytes that are queued for one slow peer. While its queue is full, the peer is "
+            "sent no more entries.",
             ge=1 << 20,
             le=1 << 30,
         ),
@@ -57,8 +70,9 @@ class PySyncObjSettings(MemberTlsSettings, frozen=True, kw_only=True):
     catch_up_rate_bytes: Annotated[
         int,
         Meta(
-            description="bytes a second sent to a member that is behind, plus twice the rate of new writes; more "
-            "lets it catch up sooner, less leaves more of the machines to clients",
+            description="How many bytes a second are sent to a member that is catching up, in addition to twice "
+            "the rate of new writes. A higher rate lets it catch up sooner, but leaves less "
+            "capacity for clients.",
             ge=1 << 20,
             le=1 << 34,
         ),

@@ -37,8 +37,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     heartbeat_timeout_ms: Annotated[
         int,
         Meta(
-            description="shortest time without a leader before a follower starts an election, in milliseconds; the "
-            "longest is twice as long",
+            description="A follower starts an election when it has not heard from a leader for one to two times "
+            "this many milliseconds.",
             ge=50,
             le=_MINUTE_MS,
         ),
@@ -46,7 +46,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     election_timeout_ms: Annotated[
         int,
         Meta(
-            description="milliseconds before an unsuccessful candidate tries again; at least heartbeat_timeout_ms",
+            description="A candidate that was not elected tries again after this many milliseconds. It must be "
+            "at least heartbeat_timeout_ms.",
             ge=50,
             le=2 * _MINUTE_MS,
         ),
@@ -54,8 +55,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     leader_lease_timeout_ms: Annotated[
         int,
         Meta(
-            description="a leader steps down if no majority responds for this many milliseconds; at most "
-            "heartbeat_timeout_ms; 0: 500, or that timeout if it is shorter",
+            description="A leader steps down if no majority responds for this many milliseconds. It must be at "
+            "most heartbeat_timeout_ms. 0 means 500, or heartbeat_timeout_ms if that is less.",
             ge=0,
             le=_MINUTE_MS,
         ),
@@ -63,8 +64,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     commit_timeout_ms: Annotated[
         int,
         Meta(
-            description="milliseconds without new entries after which a leader repeats its commit index; 0: a tenth "
-            "of leader_lease_timeout_ms, and at most 25",
+            description="A leader without new entries repeats its commit index after this many milliseconds. 0 "
+            "means a tenth of leader_lease_timeout_ms, but at most 25.",
             ge=0,
             le=1_000,
         ),
@@ -72,8 +73,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     max_append_entries: Annotated[
         int,
         Meta(
-            description="most entries in one message to a follower, or in one batch for the node; 0: 64, but up to "
-            "1,024 small entries for a follower that catches up",
+            description="The most entries in one message to a follower, or in one batch for the node. 0 means "
+            "64, or up to 1,024 small entries for a follower that is catching up.",
             ge=0,
             le=1_024,
         ),
@@ -81,8 +82,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     disk_timeout_ms: Annotated[
         int,
         Meta(
-            description="the sidecar exits if one append to its log takes longer, in milliseconds; a vote may take "
-            "twice as long",
+            description="The sidecar exits if one append to its log takes longer than this many milliseconds. "
+            "Saving a vote may take twice as long.",
             ge=100,
             le=10 * _MINUTE_MS,
         ),
@@ -90,7 +91,7 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     node_patience_ms: Annotated[
         int,
         Meta(
-            description="a leader transfers leadership if its node accepts no entries for this many milliseconds",
+            description="A leader transfers leadership if its node accepts no entries for this many milliseconds.",
             ge=100,
             le=10 * _MINUTE_MS,
         ),
@@ -98,8 +99,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     node_timeout_ms: Annotated[
         int,
         Meta(
-            description="the sidecar exits and is restarted if its node accepts no entries for this many "
-            "milliseconds; above node_patience_ms",
+            description="The sidecar is restarted if its node accepts no entries for this many milliseconds. It "
+            "must be greater than node_patience_ms.",
             ge=200,
             le=60 * _MINUTE_MS,
         ),
@@ -107,7 +108,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     peer_timeout_ms: Annotated[
         int,
         Meta(
-            description="milliseconds for a peer to respond to one message; at least election_timeout_ms",
+            description="How many milliseconds a peer may take to respond to one message. It must be at least "
+            "election_timeout_ms.",
             ge=100,
             le=10 * _MINUTE_MS,
         ),
@@ -115,8 +117,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     keep_entries: Annotated[
         int,
         Meta(
-            description="most entries that the log keeps for slow followers; -1: 10,000, and more with the store's "
-            "size while a member is unreachable",
+            description="The most entries that the log keeps for slow followers. -1 means 10,000, and more in a "
+            "large store while a member is unreachable.",
             ge=-1,
             le=10**9,
         ),
@@ -124,37 +126,58 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     keep_bytes: Annotated[
         int,
         Meta(
-            description="the same in bytes, from 64 MiB for -1; entries not yet durable in storage are always kept",
+            description="The most bytes that the log keeps for slow followers. -1 means 64 MiB, and more in a "
+            "large store while a member is unreachable. Entries that are not yet durable in the "
+            "storage are always kept.",
             ge=-1,
             le=1 << 40,
         ),
     ] = -1
-    log_segment_bytes: Annotated[int, Meta(description="size of one log file", ge=8 << 20, le=1 << 30)] = 16 << 20
+    log_segment_bytes: Annotated[int, Meta(description="The size of one log file.", ge=8 << 20, le=1 << 30)] = (
+        16 << 20
+    )
     cache_bytes: Annotated[
         int,
-        Meta(description="memory for the newest entries, which followers and the node read", ge=1 << 20, le=4 << 30),
+        Meta(
+            description="How much memory holds the newest entries, from which followers and the node are served.",
+            ge=1 << 20,
+            le=4 << 30,
+        ),
     ] = 32 << 20
     tcp: Annotated[
         bool,
-        Meta(description="serve gRPC between node and sidecar at the two TCP addresses below, not on UNIX sockets"),
+        Meta(
+            description="Whether the node and its sidecar use gRPC on the TCP addresses node_bind and "
+            "sidecar_bind, instead of UNIX sockets."
+        ),
     ] = False
     node_bind: Annotated[
-        str, Meta(description="with tcp: address of the node for its sidecar (StateMachine), on loopback")
+        str, Meta(description="If tcp is true, the node serves StateMachine to its sidecar on this loopback address.")
     ] = "127.0.0.1:50051"
     sidecar_bind: Annotated[
         str,
-        Meta(description="with tcp: address of the sidecar for its node and first-version programs (RaftNode)"),
+        Meta(
+            description="If tcp is true, the sidecar serves RaftNode on this address, to its node and to "
+            "clients of the legacy API."
+        ),
     ] = "127.0.0.1:50052"
     token_file: Annotated[
         str,
-        Meta(description="file of tokens for writes over gRPC, one per line; empty: none required"),
+        Meta(
+            description="A file with the tokens that may write over gRPC, one on each line. If it is not set, "
+            "no token is required."
+        ),
     ] = ""
     program_file: Annotated[
-        str, Meta(description="path of the sidecar's program; empty: the one that was packaged or built here")
+        str,
+        Meta(
+            description="The path of the sidecar's program. If it is empty, the node uses the program that was "
+            "packaged with the plugin or built here."
+        ),
     ] = ""
     log_level: Annotated[
         Literal["debug", "info", "warn", "error"],
-        Meta(description="lowest level that the sidecar writes to the node's log"),
+        Meta(description="The lowest level of the sidecar's messages that is written to the node's log."),
     ] = "info"
 
     def __post_init__(self) -> None:

@@ -31,18 +31,23 @@ class LmdbSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True
     map_size: Annotated[
         int,
         Meta(
-            description="address space for the data file, not disk or memory; doubled when it fills up",
+            description="How much address space LMDB reserves for the data file. This uses neither disk nor "
+            "memory, and is doubled when it fills up.",
             ge=1 << 20,
             le=1 << 46,
         ),
     ] = 1 << 40
     size_max: Annotated[
-        int, Meta(description="maximum size of the data file; 0: only the file system limits it", ge=0, le=1 << 46)
+        int,
+        Meta(
+            description="The maximum size of the data file. With 0, only the file system limits it.", ge=0, le=1 << 46
+        ),
     ] = 0
     reserve_bytes: Annotated[
         int,
         Meta(
-            description="disk space (and capacity below size_max) reserved to finish acknowledged writes when full",
+            description="How much space is reserved, both on the disk and below size_max, so that acknowledged "
+            "writes can still be stored when the store is full.",
             ge=0,
             le=1 << 40,
         ),
@@ -50,21 +55,26 @@ class LmdbSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True
     metasync: Annotated[
         bool,
         Meta(
-            description="also sync the page that points to the newest commit; costs one more disk write per commit, "
-            "and then a power loss does not even lose the newest commit (which the log would replay)"
+            description="Whether each commit also syncs the page that points to it, which costs one more disk "
+            "write. Without that, a power loss can undo the newest commit, and the node replays it "
+            "from the log."
         ),
     ] = False
     max_readers: Annotated[
         int,
         Meta(
-            description="concurrent read transactions in all processes; a change applies once all have stopped",
+            description="The maximum number of concurrent read transactions in all processes. A change takes "
+            "effect once all processes have stopped.",
             ge=8,
             le=65_535,
         ),
     ] = 512
     engine: Annotated[
         Literal["0.9", "1.0"],
-        Meta(description="LMDB version whose file format a new store gets; cannot be changed later"),
+        Meta(
+            description="The LMDB version whose file format a new store uses. You cannot change it for an "
+            "existing store."
+        ),
     ] = "0.9"
 
     def __post_init__(self) -> None:

@@ -38,33 +38,52 @@ class EtcdSettings(ServingSettings, kw_only=True):
     serves_fleets = True
     scaled_limits = ("connections_max", "streams_max", "watches_max")
 
-    bind: Annotated[str, Meta(description="address for etcd's clients, host:port")] = "127.0.0.1:2379"
-    advertise: Annotated[str, Meta(description="address in the list of members, host:port; empty: bind")] = ""
+    bind: Annotated[str, Meta(description="The address (host:port) on which etcd's clients connect.")] = (
+        "127.0.0.1:2379"
+    )
+    advertise: Annotated[
+        str,
+        Meta(
+            description="The address (host:port) that etcd's list of members shows for this node. If it is "
+            "empty, bind is shown."
+        ),
+    ] = ""
     streams_max: Annotated[
-        int, Meta(description="open requests and streams per worker; further ones are refused", ge=1)
+        int, Meta(description="The most open requests and streams for each worker. Further ones are refused.", ge=1)
     ] = 30_000
-    watches_max: Annotated[int, Meta(description="watches per worker; further ones are refused", ge=1)] = 50_000
+    watches_max: Annotated[
+        int, Meta(description="The most watches for each worker. Further ones are refused.", ge=1)
+    ] = 50_000
     txn_operations_max: Annotated[
         int,
         Meta(
-            description="operations in a branch of a transaction, like etcd's --max-txn-ops",
+            description="The most operations in one branch of a transaction, like etcd's --max-txn-ops.",
             ge=1,
             le=TXN_OPERATIONS_MAX,
         ),
     ] = 128
     bodies_bytes_max: Annotated[
-        int, Meta(description="maximum size of all large requests in one worker; more are refused", ge=4 << 20)
+        int,
+        Meta(
+            description="The maximum size of all large requests that one worker holds at once. Further ones are "
+            "refused.",
+            ge=4 << 20,
+        ),
     ] = 64 << 20
     answers_bytes_max: Annotated[
         int,
         Meta(
-            description="maximum size of unread responses in one worker; beyond it, connections are closed: "
-            "stalled ones first, then those with the most unread bytes",
+            description="The maximum size of all unread responses in one worker. Above it, the worker closes "
+            "stalled connections, and then those with the most unread bytes.",
             ge=4 << 20,
         ),
     ] = 256 << 20
     progress_s: Annotated[
-        Seconds, Meta(description="time without events after which a watch with progress_notify gets the revision")
+        Seconds,
+        Meta(
+            description="A watch with progress_notify is sent the current revision after this many seconds "
+            "without an event."
+        ),
     ] = 15.0
 
     def __post_init__(self) -> None:

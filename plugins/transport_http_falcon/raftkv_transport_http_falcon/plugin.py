@@ -28,40 +28,61 @@ class HttpSettings(ListenerSettings, kw_only=True):
 
     serves_fleets = True
 
-    bind: Annotated[str, Meta(description="address for clients, host:port")] = "127.0.0.1:8080"
-    advertise: Annotated[str, Meta(description="address announced to clients, host:port; empty: bind")] = ""
+    bind: Annotated[str, Meta(description="The address (host:port) on which clients connect.")] = "127.0.0.1:8080"
+    advertise: Annotated[
+        str,
+        Meta(description="The address (host:port) that is announced to clients. If it is empty, bind is announced."),
+    ] = ""
     management_bind: Annotated[
-        str, Meta(description="address for management, such as changes of members, host:port; empty: none")
+        str,
+        Meta(
+            description="The address (host:port) for management requests, such as changes of members. If it is "
+            "empty, there is no management listener."
+        ),
     ] = "127.0.0.1:6000"
     management_insecure: Annotated[
-        bool, Meta(description="allow management_bind on a non-loopback address without a token or TLS")
+        bool, Meta(description="Allow management_bind to be an address beyond loopback without a token or TLS.")
     ] = False
     hosts: Annotated[
         list[str],
         Meta(
-            description="extra host names allowed in the Host header; checked on loopback listeners without a token"
+            description="Further host names that are allowed in the Host header. Only loopback listeners "
+            "without a token check that header."
         ),
     ] = msgspec.field(default_factory=list)
     join_token_file: Annotated[
-        str, Meta(description="file with the tokens of the management listener; empty: token_file")
+        str,
+        Meta(
+            description="A file with the tokens that the management listener accepts. If it is not set, "
+            "token_file is used."
+        ),
     ] = ""
     # The URL of a list's page names three keys, each of up to 12 KiB when percent-encoded.
     header_bytes_max: Annotated[
         int,
         Meta(
-            description="maximum size of request line and headers; larger ones get status 431", ge=4_096, le=1 << 20
+            description="The maximum size of a request line with its headers. A larger request gets status 431.",
+            ge=4_096,
+            le=1 << 20,
         ),
     ] = 64 << 10
     headers_max: Annotated[
-        int, Meta(description="maximum number of header lines; more get status 431", ge=16, le=1_000)
+        int,
+        Meta(description="The maximum number of header lines. A request with more gets status 431.", ge=16, le=1_000),
     ] = 100
     body_bytes_max: Annotated[
-        int, Meta(description="maximum size of a request body; larger ones get status 413", ge=2 << 20, le=64 << 20)
+        int,
+        Meta(
+            description="The maximum size of a request body. A larger request gets status 413.",
+            ge=2 << 20,
+            le=64 << 20,
+        ),
     ] = 4 << 20
     bodies_bytes_max: Annotated[
         int,
         Meta(
-            description="maximum size of all request bodies in one worker; more get status 503",
+            description="The maximum size of all request bodies that one worker holds at once. Further requests "
+            "get status 503.",
             ge=4 << 20,
             le=1 << 40,
         ),
@@ -69,32 +90,45 @@ class HttpSettings(ListenerSettings, kw_only=True):
     answers_bytes_max: Annotated[
         int,
         Meta(
-            description="maximum size of unread responses in one worker; beyond it, connections are closed: "
-            "stalled ones first, then those with the most unread bytes",
+            description="The maximum size of all unread responses in one worker. Above it, the worker closes "
+            "stalled connections, and then those with the most unread bytes.",
             ge=4 << 20,
         ),
     ] = 64 << 20
     header_timeout_s: Annotated[
-        Seconds, Meta(description="time from a request's first byte (or the connection) to the end of its headers")
+        Seconds,
+        Meta(
+            description="How many seconds a client has to send its headers, counted from the request's first "
+            "byte or from connecting."
+        ),
     ] = 10.0
     body_timeout_s: Annotated[
-        Seconds, Meta(description="time from the end of the headers to the end of the body")
+        Seconds, Meta(description="How many seconds a client has to send the body after the headers.")
     ] = 30.0
-    keepalive_s: Annotated[Seconds, Meta(description="how long an idle connection stays open")] = 15.0
-    page_rows_max: Annotated[int, Meta(description="maximum number of rows on a page of a list", ge=1, le=10_000)] = (
-        1_000
-    )
+    keepalive_s: Annotated[Seconds, Meta(description="How many seconds an idle connection stays open.")] = 15.0
+    page_rows_max: Annotated[
+        int, Meta(description="The maximum number of keys on one page of a list.", ge=1, le=10_000)
+    ] = 1_000
     page_bytes_max: Annotated[
-        int, Meta(description="maximum size of the keys and values on a page of a list", ge=64 << 10)
+        int, Meta(description="The maximum size of the keys and values on one page of a list.", ge=64 << 10)
     ] = 4 << 20
     heartbeat_s: Annotated[
-        Seconds, Meta(description="time without changes after which a watch sends a heartbeat")
+        Seconds, Meta(description="A watch sends a heartbeat after this many seconds without a change.")
     ] = 15.0
-    access_log: Annotated[bool, Meta(description="log each request at level info, and send X-Request-ID")] = False
+    access_log: Annotated[
+        bool,
+        Meta(
+            description="Whether each request is logged at the level info, and gets the response header X-Request-ID."
+        ),
+    ] = False
     trusted_proxies: Annotated[
-        list[str], Meta(description="addresses or networks of proxies whose X-Forwarded-For is logged as the client")
+        list[str],
+        Meta(
+            description="The addresses or networks of your proxies. For their requests, the log takes the "
+            "client's address from X-Forwarded-For."
+        ),
     ] = msgspec.field(default_factory=list)
-    gunicorn_config_file: Annotated[str, Meta(description="a gunicorn.conf.py with server hooks; empty: none")] = ""
+    gunicorn_config_file: Annotated[str, Meta(description="The path of a gunicorn.conf.py with server hooks.")] = ""
 
     def __post_init__(self) -> None:
         """Raise ValueError if an address is malformed, or if settings contradict each other."""

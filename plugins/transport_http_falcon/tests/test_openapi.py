@@ -63,10 +63,10 @@ def test_described_parameters_match_the_accepted_ones(shared: Any, route: Any, m
 
 def test_every_error_code_is_in_the_openapi_description() -> None:
     """Each error code of the transport is described under its status."""
-    texts = {status: text for statuses, text in ERRORS for status in statuses}
+    described = {(cause.status, code) for cause in ERRORS for code in cause.codes.split()}
     for source in SOURCES:
         for status, code in re.findall(r'Problem\(\s*(\d{3}),\s*"(\w+)"', source.read_text()):
-            assert code in NEVER_SENT or f"`{code}`" in texts[int(status)], f"{source.name}: {status} {code}"
+            assert code in NEVER_SENT or (int(status), code) in described, f"{source.name}: {status} {code}"
 
 
 @pytest.mark.long

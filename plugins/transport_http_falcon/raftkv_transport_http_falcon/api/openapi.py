@@ -32,7 +32,7 @@ class OpenapiResource(Resource):
 
     LISTENER = "http"
 
-    @reports("this API as OpenAPI 3.1", Answer(200, {JSON: Status}), right="any")
+    @reports("get the OpenAPI 3.1 description of this API", Answer(200, {JSON: Status}), right="any")
     async def on_get(self, _req: Request, resp: Response) -> None:
         resp.data = self._encoded
         resp.content_type = JSON
@@ -63,11 +63,10 @@ def document(listener: str, served: Mapping[str, Mapping[str, Operation]]) -> di
     headers = {name: {"description": text, "schema": _schema(kind)} for name, (kind, text) in HEADERS.items()}
     error_responses = {
         str(status): {
-            "description": f"{title_of(status)}. {_strip_links(text)}",
+            "description": _describe_errors(status),
             "content": {CONTENT_TYPE: {"schema": _schema(Problem)}},
         }
-        for statuses, text in ERRORS
-        for status in statuses
+        for status in sorted({cause.status for cause in ERRORS})
     }
 
     return {
@@ -181,6 +180,12 @@ def _add_number_formats(schema: Any) -> None:
     elif isinstance(schema, list | tuple):
         for child in schema:
             _add_number_formats(child)
+
+
+def _describe_errors(status: int) -> str:
+    """Return the title of an error status, followed by a Markdown list of its codes and their causes."""
+    items = [f"- {cause.codes_as_markdown}: {cause.description}" for cause in ERRORS if cause.status == status]
+    return _strip_links("\n".join([f"{title_of(status)}.\n", *items]))
 
 
 def _strip_links(text: str) -> str:

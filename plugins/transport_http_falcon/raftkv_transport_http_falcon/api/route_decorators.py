@@ -149,87 +149,150 @@ def with_description(responder: ResponderT, **changed: Any) -> ResponderT:
     return replace(operation_of(responder), **changed)(cast("ResponderT", respond))
 
 
-ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
-    (
-        (400,),
-        "`bad_parameter`, `unknown_parameter`, `repeated_parameter`, `empty_key`, `key_too_long`, "
-        "`empty_range`, `bad_precondition`, `whole_store`, `bad_content_type`, `bad_lease`, `bad_name`, "
-        "`rewritten_read`, "
-        "`malformed_body`, `partial_body`, `bad_last_event_id`, `bad_percent_encoding`, "
-        "`future_revision`, …: the request itself is wrong; `malformed_request`, `bad_host`, "
-        "`bad_target`: the request is not valid HTTP; "
-        "`check_refused`: a [write check](../extend/plugins.md#a-write-check) "
-        "refuses a value, and the idempotency key is used up",
+class ErrorCause(NamedTuple):
+    """One cause of an error response, as the manual and the OpenAPI document describe it."""
+
+    status: int
+    codes: str
+    """The values of `code` in the problem document, separated by spaces."""
+    description: str
+
+    @property
+    def codes_as_markdown(self) -> str:
+        """The codes in backticks, separated by commas."""
+        return ", ".join(f"`{code}`" for code in self.codes.split())
+
+
+ERRORS: Final = (
+    ErrorCause(
+        400,
+        "bad_parameter unknown_parameter repeated_parameter empty_key key_too_long empty_range "
+        "bad_precondition whole_store bad_content_type bad_lease bad_name rewritten_read malformed_body "
+        "partial_body bad_last_event_id bad_percent_encoding future_revision",
+        "The request is invalid, and `detail` says why. There are further codes of this kind.",
     ),
-    ((401,), "`unauthorized`: the token is missing, unknown or expired, or no user has the certificate's subject"),
-    (
-        (403,),
-        "`forbidden`: the caller [lacks a permission](#users-and-permissions); "
-        "`cross_origin`: a web page of another origin tried to change something",
+    ErrorCause(400, "malformed_request bad_host bad_target", "The request is not valid HTTP."),
+    ErrorCause(
+        400,
+        "check_refused",
+        "A [write check](../extend/plugins.md#a-write-check) refused a value. Use a new idempotency key for "
+        "the corrected write.",
     ),
-    (
-        (404,),
-        "`key_not_found`, `not_found` (no such path), `lease_not_found`, `claim_not_found`, `no_such_name`, "
-        "`no_such_role`, `no_such_quota`",
+    ErrorCause(
+        401, "unauthorized", "The token is missing, unknown or expired, or no user has the certificate's subject."
     ),
-    ((405,), "`method_not_allowed`: `Allow` lists the methods of this path"),
-    ((406,), "`not_acceptable`: the response is not available in a format that `Accept` allows"),
-    ((415,), "`content_type`, `content_encoding`: the body's format is not supported"),
-    ((408,), "`header_timeout`, `body_timeout`: the request did not arrive in time"),
-    (
-        (409,),
-        "`sealed`: the store refuses writes until its [engine is changed](../run/clustering.md#change-the-engine); "
-        "retries of writes applied before, with their idempotency key, still get their response. "
-        "`moving`: the store [follows etcd](../use/from-etcd.md), and takes no writes yet. "
-        "`held`: another client holds "
-        "the lock; `not_a_number`; `lease_exists`; `foreign_key`: a key stored among the claims is not a claim; "
-        "`quota_exceeded`: a [quota](../run/limits.md#quotas) is full; "
-        "`check_failed`: a write check raised an exception; "
-        "`check_missing`: some members lack the write check that a rule is for; "
-        "`no_exchange`, `too_many_tokens`: the token cannot be exchanged; "
-        "`not_granted`, `role_not_granted`: the permission, token or role to remove is not there; "
-        "`last_admin`: no admin would be left; "
-        "`turn_passed`: the client's [next write](#numbered-writes) came first; `upgrade_first`: some nodes run a "
-        "release without this request; `no_times`: the cluster [does not record times](#history) yet",
+    ErrorCause(403, "forbidden", "You [lack a permission](#users-and-permissions)."),
+    ErrorCause(403, "cross_origin", "A web page of another origin tried to change something."),
+    ErrorCause(
+        404,
+        "key_not_found lease_not_found claim_not_found no_such_name no_such_role no_such_quota",
+        "The key, lease, lock request, user, role or quota does not exist.",
     ),
-    ((410,), "`compacted`: that revision is no longer kept"),
-    ((412,), "`precondition_failed`"),
-    (
-        (413, 431),
-        "`body_too_large`, `value_too_large`, `command_too_large`, `txn_too_large`, `line_too_large`, "
-        "`too_large` (affects too many keys or bytes); `header_too_large`",
+    ErrorCause(404, "not_found", "There is no route with this path."),
+    ErrorCause(
+        405,
+        "method_not_allowed",
+        "The path does not support this method. The header `Allow` lists those that it supports.",
     ),
-    (
-        (417, 501, 505),
-        "`expectation_failed`, `transfer_encoding`, `unsupported` (a command), `http_version`: not supported",
+    ErrorCause(406, "not_acceptable", "The response is not available in a format that your `Accept` header allows."),
+    ErrorCause(408, "header_timeout body_timeout", "The request did not arrive in time."),
+    ErrorCause(
+        409,
+        "sealed",
+        "The store refuses writes until its [engine has been "
+        "changed](../run/clustering.md#change-the-engine). A retry of an earlier write, with its idempotency "
+        "key, still gets its response.",
     ),
-    ((421,), "`unknown_host`: this listener does not serve the host name in `Host`"),
-    ((422,), "`idempotency_mismatch`: the idempotency key was used for another request"),
-    (
-        (429,),
-        "`overloaded` (a queue is full, or long reads use all the capacity), `dedupe_full`; `rate_limited`, "
-        "`too_many_watches`, `too_many_leases`: the caller is at [a limit](../run/limits.md#rates). Retry after "
-        "`Retry-After`",
+    ErrorCause(
+        409,
+        "moving",
+        "The store is still [copying the changes of etcd](../use/from-etcd.md), and accepts no writes yet.",
     ),
-    ((500,), "`internal_error`, `storage_failed`: see the node's log"),
-    (
-        (503,),
-        "`unavailable` and others: no leader, no quorum, the node process is starting; `node_away`: the "
-        "node process is not running, or hangs; `stood_still`: the node was paused, and the write may be "
-        "[an old one](../use/consistency.md#writes-that-arrive-late); "
-        "`faulty`: [the node's data is corrupt](../run/damage.md), so use another node; "
-        "`no_leader`: the node is [cut off](../use/consistency.md#watches), so wait at another node; "
-        "`no_data`: the node is new or has lost its disk, so read at another; "
-        "`superseded`: the node's epoch is in the request's `Raftkv-Refused-Epochs`; "
-        "`names_unconfirmed`: the node has no leader to confirm [users](#users-and-permissions); "
-        "`check_late`: a write check did not respond in time; "
-        "`read_too_long`: read less at once, or allow more time; `too_far_behind`: the node cannot confirm "
-        "that it is within `max_lag_ms`; `too_many_connections`, `overloaded`: retry after `Retry-After`",
+    ErrorCause(409, "held", "Another client holds the lock."),
+    ErrorCause(
+        409, "not_a_number", "The key that you want to add to does not hold an integer, or the sum is out of range."
     ),
-    (
-        (504,),
-        "`outcome_unknown`: no result in time; `outcome_forgotten`: applied earlier, but the result is lost",
+    ErrorCause(409, "lease_exists", "A lease with this id exists already."),
+    ErrorCause(409, "foreign_key", "An ordinary key is stored under the lock's prefix. Delete that key, and retry."),
+    ErrorCause(409, "quota_exceeded", "The write would exceed a [quota](../run/limits.md#quotas)."),
+    ErrorCause(409, "check_failed", "A write check raised an exception."),
+    ErrorCause(
+        409, "check_missing", "You tried to change the rules of a write check that does not run on every member."
     ),
-    ((507,), "`no_space`: a member is low on disk space; deletes and locks still work"),
+    ErrorCause(
+        409,
+        "no_exchange too_many_tokens",
+        "The token cannot be exchanged, because its issuer does not allow that or its user has too many tokens.",
+    ),
+    ErrorCause(
+        409, "not_granted role_not_granted", "The permission, token or role that you want to remove is not there."
+    ),
+    ErrorCause(409, "last_admin", "The change would leave the cluster without an admin."),
+    ErrorCause(409, "turn_passed", "A [later write of the same client](#numbered-writes) was applied first."),
+    ErrorCause(409, "upgrade_first", "Some nodes run an older release that does not support this request."),
+    ErrorCause(409, "no_times", "The cluster [does not record the times of changes](#history) yet."),
+    ErrorCause(410, "compacted", "The history no longer has that revision."),
+    ErrorCause(412, "precondition_failed", "The request's condition, such as `If-Match`, is not met."),
+    ErrorCause(
+        413,
+        "body_too_large value_too_large command_too_large txn_too_large line_too_large",
+        "The body, a value, the write as a whole, the transaction or a line of an import is too large.",
+    ),
+    ErrorCause(413, "too_large", "The request would affect too many keys or bytes."),
+    ErrorCause(415, "content_type content_encoding", "The format or the encoding of the body is not supported."),
+    ErrorCause(417, "expectation_failed", "The `Expect` header has a value other than `100-continue`."),
+    ErrorCause(421, "unknown_host", "This listener does not serve the host name in the `Host` header."),
+    ErrorCause(422, "idempotency_mismatch", "The idempotency key has already been used for a different request."),
+    ErrorCause(429, "overloaded", "A queue is full, or long reads are using all the capacity."),
+    ErrorCause(429, "dedupe_full", "The store remembers as many idempotency keys as its settings allow."),
+    ErrorCause(
+        429,
+        "rate_limited too_many_watches too_many_leases",
+        "You have reached [a limit](../run/limits.md#rates). Retry after the time in `Retry-After`.",
+    ),
+    ErrorCause(431, "header_too_large", "The request has too many headers, or they are too large."),
+    ErrorCause(500, "internal_error storage_failed", "The node failed. Its log has the details."),
+    ErrorCause(
+        501, "transfer_encoding unsupported", "The `Transfer-Encoding` or the requested operation is not supported."
+    ),
+    ErrorCause(
+        503,
+        "unavailable",
+        "There is no leader or no quorum, or the node is starting. There are further codes of this kind.",
+    ),
+    ErrorCause(503, "node_away", "The node's main process is not running, or hangs."),
+    ErrorCause(
+        503,
+        "stood_still",
+        "The node was paused, so the write may be [one that its client has given "
+        "up](../use/consistency.md#writes-that-arrive-late).",
+    ),
+    ErrorCause(503, "faulty", "[The node's data is corrupt](../run/damage.md). Use another node."),
+    ErrorCause(
+        503,
+        "no_leader",
+        "The node is [cut off from the leader](../use/consistency.md#watches). Watch or wait at another node.",
+    ),
+    ErrorCause(503, "no_data", "The node is new, or has lost its disk. Read at another node."),
+    ErrorCause(
+        503,
+        "superseded",
+        "The node belongs to a cluster that your `Raftkv-Refused-Epochs` header lists as replaced by a recovery.",
+    ),
+    ErrorCause(
+        503,
+        "names_unconfirmed",
+        "The node has no leader, so it cannot confirm that your [user](#users-and-permissions) is still valid.",
+    ),
+    ErrorCause(503, "check_late", "A write check did not respond in time."),
+    ErrorCause(503, "read_too_long", "The read did not finish in time. Read less at once, or allow more time."),
+    ErrorCause(503, "too_far_behind", "The node cannot confirm that its data is at most `max_lag_ms` old."),
+    ErrorCause(
+        503, "too_many_connections overloaded", "The node is at its limit. Retry after the time in `Retry-After`."
+    ),
+    ErrorCause(504, "outcome_unknown", "There was no result in time. The write may or may not have been applied."),
+    ErrorCause(504, "outcome_forgotten", "The write was applied earlier, but its result is no longer known."),
+    ErrorCause(505, "http_version", "The HTTP version is not supported. Use HTTP/1.1."),
+    ErrorCause(507, "no_space", "A member is low on disk space. Deletes and locks still work."),
 )
-"""The codes of problem documents by status, and their causes."""
+"""Every cause of an error response, in the order of the statuses."""

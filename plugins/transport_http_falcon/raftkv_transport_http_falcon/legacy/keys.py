@@ -38,7 +38,7 @@ class InsertResource(Resource):
     """POST: set or delete a key; the body is a msgpack map with `op`, `key` and `value`."""
 
     @Operation(
-        "[the legacy API](#the-legacy-api): set or delete",
+        "set or delete a key with [the legacy API](#the-legacy-api)",
         "write",
         (text(), text(404)),
         body={MSGPACK: None},
@@ -97,7 +97,7 @@ def _octets(value: Any) -> bytes | None:
 class GetResource(Resource):
     """GET: the value of `?key=`."""
 
-    @Operation("the legacy API: read", "read", (text(),), ("key", "level"))
+    @Operation("read a key with the legacy API", "read", (text(),), ("key", "level"))
     async def on_get(self, req: Request, resp: Response) -> None:
         query = Query(req.scope["query_string"], None)
         key = query.get("key") or b""

@@ -161,7 +161,11 @@ class RemoveResource(_ChangeResource):
 class StatusResource(Resource):
     """GET: whether this node is the leader, and the leader's address."""
 
-    @reports("whether this node leads, and the leader's address", Answer(200, {JSON: schemas.Leading}), right="any")
+    @reports(
+        "show whether this node is the leader, and the leader's address",
+        Answer(200, {JSON: schemas.Leading}),
+        right="any",
+    )
     async def on_get(self, req: Request, resp: Response) -> None:
         status = await req.store.status()
         leader = status.get("leader")
@@ -174,7 +178,7 @@ class StatusResource(Resource):
 class HealthResource(Resource):
     """GET: always `OK`."""
 
-    @reports("`OK`", text(), right="open")
+    @reports("respond with `OK`, as the legacy API does", text(), right="open")
     async def on_get(self, _req: Request, resp: Response) -> None:
         resp.content_type = TEXT
         resp.data = b"OK"

@@ -71,7 +71,7 @@ class ImportResource(Resource):
         self._slots_in_use: Counter[str] = Counter()
 
     @writes(
-        "import an export's lines",
+        "import keys from an export",
         document(schemas.Written, "Raftkv-Revision"),
         *("timeout_s", "Raftkv-Only-Changes"),
         body={NDJSON: None},

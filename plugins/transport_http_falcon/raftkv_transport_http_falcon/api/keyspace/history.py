@@ -81,7 +81,7 @@ class RevisionResource(Resource):
     on_head = on_get
 
     @writes(
-        "[skip revisions](#history)",
+        "[raise the store's revision](#history)",
         document(schemas.Revision),
         "revision.first",
         "timeout_s",

@@ -45,7 +45,7 @@ class LockResource(Resource):
     IS_SEMAPHORE = False
 
     @reads(
-        "[a lock's holder and waiters](#locks-elections-semaphores)",
+        "[show a lock's holder and waiters](#locks-elections-semaphores)",
         document(schemas.Claims),
         *("wait_s.long", "after.token"),
         errors={409},
@@ -72,7 +72,7 @@ class LockResource(Resource):
 
     on_head = on_get
 
-    @writes("acquire it", document(schemas.Won), *_CLAIM, "shared", "Idempotency-Key")
+    @writes("acquire a lock", document(schemas.Won), *_CLAIM, "shared", "Idempotency-Key")
     async def on_post(self, req: Request, resp: Response, name: bytes) -> None:
         """Acquire the lock with a new lease, waiting up to `wait_s`, and respond with the granted claim."""
         req.scope[LONG_POLL] = True
@@ -98,7 +98,7 @@ class LockResource(Resource):
         )
         respond(req, resp, {"name": text, **self._row(claim), "ttl_s": ttl_ms / 1_000})
 
-    @writes("release it", NO_CONTENT, "lease")
+    @writes("release a lock or a semaphore's slot", NO_CONTENT, "lease")
     async def on_delete(self, req: Request, resp: Response, name: bytes) -> None:
         query = req.query()
         if "lease" not in query:
@@ -132,11 +132,13 @@ class ElectionResource(LockResource):
 
     KIND = b"elections"
 
-    on_get = on_head = with_description(LockResource.on_get, what="the leader, or wait for the next one")
+    on_get = on_head = with_description(
+        LockResource.on_get, what="show an election's leader, or wait for the next one"
+    )
     on_post = with_description(
         LockResource.on_post, what="campaign in an election", parameters=(*_CLAIM, "Idempotency-Key")
     )
-    on_delete = with_description(LockResource.on_delete, what="resign")
+    on_delete = with_description(LockResource.on_delete, what="resign as the leader of an election")
 
 
 class SemaphoreResource(LockResource):
@@ -145,9 +147,9 @@ class SemaphoreResource(LockResource):
     KIND = b"semaphores"
     IS_SEMAPHORE = True
 
-    on_get = on_head = with_description(LockResource.on_get, what="a semaphore's holders and waiters")
+    on_get = on_head = with_description(LockResource.on_get, what="show a semaphore's holders and waiters")
     on_post = with_description(
-        LockResource.on_post, what="acquire a slot", parameters=(*_CLAIM, "holders", "Idempotency-Key")
+        LockResource.on_post, what="acquire a slot of a semaphore", parameters=(*_CLAIM, "holders", "Idempotency-Key")
     )
 
 

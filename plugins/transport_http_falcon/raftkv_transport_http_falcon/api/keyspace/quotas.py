@@ -76,7 +76,7 @@ class UsageResource(Resource):
     """`GET /v1/usage`: return key counts and sizes under a prefix, grouped by the next path segment."""
 
     @reads(
-        "[keys and bytes by folder](../run/limits.md#see-the-use)",
+        "[count the keys and bytes in each folder](../run/limits.md#see-the-use)",
         document(schemas.Usage),
         "prefix",
         "after",

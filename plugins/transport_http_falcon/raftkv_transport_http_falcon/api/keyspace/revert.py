@@ -67,7 +67,7 @@ class RevertResource(Resource):
     on_head = on_get
 
     @writes(
-        "[write an older state again](#revert)",
+        "[revert keys to an older state](#revert)",
         document(schemas.Reverted, "Raftkv-Revision"),
         *(*_PARAMETERS, "Idempotency-Key"),
         errors={410, 412},

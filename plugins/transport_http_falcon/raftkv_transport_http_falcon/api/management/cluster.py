@@ -56,7 +56,7 @@ _HOST: Final = re.compile(r"[A-Za-z0-9._:%-]+")
 class MembersResource(Resource):
     """GET `/v1/members`: list the members as the leader sees them."""
 
-    @reports("[the members and their state](#members)", document(schemas.Members), right="any")
+    @reports("[list the members and their state](#members)", document(schemas.Members), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         respond(req, resp, {"members": await _members(req.store)})
 
@@ -165,7 +165,7 @@ class LeaderResource(Resource):
 class SettingsResource(Resource):
     """GET: return the replicated settings. PUT: change those in the request body, at one log entry on all members."""
 
-    @reports("[the replicated settings](#settings)", document(schemas.Settings), right="admin")
+    @reports("[show the replicated settings](#settings)", document(schemas.Settings), right="admin")
     async def on_get(self, req: Request, resp: Response) -> None:
         respond(req, resp, {"settings": await req.read_settings()})
 

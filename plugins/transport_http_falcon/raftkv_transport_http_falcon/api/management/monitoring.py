@@ -63,7 +63,7 @@ def _readiness_checklist(ready: bool, reasons: list[str]) -> str:
 class StatusResource(Resource):
     """GET `/v1/status`: the node's status."""
 
-    @reports("[the node's status](#status-health-metrics)", document(schemas.Status), right="any")
+    @reports("[show the node's status](#status-health-metrics)", document(schemas.Status), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         respond(req, resp, await req.store.status())
 
@@ -74,7 +74,7 @@ class ClusterResource(Resource):
     """GET `/v1/cluster`: every member's state, and the findings of `raftkv doctor`."""
 
     @Operation(
-        "[the cluster's health](../run/health.md#over-http)",
+        "[check the cluster's health](../run/health.md#over-http)",
         "metrics",
         (document(schemas.Cluster),),
         ("statuses",),
@@ -97,7 +97,7 @@ class ClusterResource(Resource):
 class TopResource(Resource):
     """GET `/v1/top`: request rates and resource usage per user or address, summed over all members."""
 
-    @reports("[who uses what](../run/limits.md#who-uses-what)", document(schemas.Top), right="any")
+    @reports("[show how much each user uses](../run/limits.md#who-uses-what)", document(schemas.Top), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         req.query()
         respond(req, resp, await req.store.top())
@@ -108,7 +108,7 @@ class TopResource(Resource):
 class LiveResource(Resource):
     """GET `/livez`: liveness probe. Checks only the supervisor process, which restarts the others itself."""
 
-    @reports("whether the node can do without a restart", text(), text(503), right="open")
+    @reports("check that the node is alive, and needs no restart", text(), text(503), right="open")
     async def on_get(self, _req: Request, resp: Response) -> None:
         resp.content_type = TEXT
         failure = liveness_failure()
@@ -122,7 +122,7 @@ class LiveResource(Resource):
 class ReadyResource(Resource):
     """GET `/readyz`: whether the node is ready; with `?verbose`, one line per check."""
 
-    @Operation("whether the node is ready", "open", (text(), text(503)), ("verbose",))
+    @Operation("check that the node is ready for requests", "open", (text(), text(503)), ("verbose",))
     async def on_get(self, req: Request, resp: Response) -> None:
         """Respond to a readiness probe in plain text, with status 503 if the node is not ready."""
         verbose = req.query().flag("verbose")
@@ -139,7 +139,10 @@ class HealthResource(Resource):
     """GET `/health`: whether the node is ready, in etcd's format."""
 
     @reports(
-        "the same in etcd's format", document(schemas.Health), document(schemas.Health, status=503), right="open"
+        "check that the node is ready, with a response in etcd's format",
+        document(schemas.Health),
+        document(schemas.Health, status=503),
+        right="open",
     )
     async def on_get(self, req: Request, resp: Response) -> None:
         ready, reasons = await _readiness(self._service.node)
@@ -155,7 +158,7 @@ class HealthResource(Resource):
 class VersionResource(Resource):
     """GET `/version`: the versions of the release and the API."""
 
-    @reports("the versions of the release and the API", document(schemas.Version), right="any")
+    @reports("show the versions of the release and the API", document(schemas.Version), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         respond(req, resp, {"version": raftkv_core.__version__, "api": "v1"})
 
@@ -163,7 +166,7 @@ class VersionResource(Resource):
 class MetricsResource(Resource):
     """GET `/metrics`: the counters of all workers and the node's metrics, for Prometheus."""
 
-    @reports("metrics for Prometheus", Answer(200, {"*/*": None}), right="metrics")
+    @reports("get metrics for Prometheus", Answer(200, {"*/*": None}), right="metrics")
     async def on_get(self, req: Request, resp: Response) -> None:
         try:
             status = await req.store.status()

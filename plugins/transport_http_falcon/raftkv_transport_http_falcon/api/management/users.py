@@ -153,7 +153,7 @@ class CanResource(Resource):
     """`GET /v1/can`: check whether a user has a permission."""
 
     @reads(
-        "whether a user has a permission",
+        "check whether a user has a permission",
         document(schemas.Allowed),
         "name.caller",
         "right",
@@ -172,7 +172,9 @@ class CanResource(Resource):
 class WhoamiResource(Resource):
     """GET: the caller's user and permissions."""
 
-    @reports("[the caller's user and permissions](#users-and-permissions)", document(schemas.Caller), right="any")
+    @reports(
+        "[show the caller's user and permissions](#users-and-permissions)", document(schemas.Caller), right="any"
+    )
     async def on_get(self, req: Request, resp: Response) -> None:
         req.query()
         respond(req, resp, req.store.whoami())
@@ -183,7 +185,7 @@ class WhoamiResource(Resource):
 class ExchangeResource(Resource):
     """`POST /v1/exchange`: trade the request's external credential, such as a JWT, for a longer-lived token."""
 
-    @writes("exchange a sign-in's token for one that lasts longer", document(schemas.Exchanged), right="any")
+    @writes("exchange a JWT for a token that lasts longer", document(schemas.Exchanged), right="any")
     async def on_post(self, req: Request, resp: Response) -> None:
         req.query()
         credential = req.fields.get(b"authorization", b"")[len(b"bearer ") :].strip()
