@@ -92,7 +92,7 @@ class _Metrics(BaseRoute):
     async def run(self, exchange: Exchange) -> None:
         """Serve `/metrics`: RaftKV's metrics, and those that etcd's dashboards expect."""
         try:
-            store = await self.enter(exchange)
+            store = await self.authenticate(exchange)
             store.require("metrics")
             try:
                 status = await store.status()
@@ -105,6 +105,7 @@ class _Metrics(BaseRoute):
                 families += _etcd_metrics(status)
             families += _grpc_call_metrics(exchange.worker.metrics)
             if status:
+                # Quotas are read from the node, so they are skipped too if it does not respond.
                 families += await quota_metrics(store)
             _answer(exchange, 200, *encode_metrics(families))
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a bug is logged

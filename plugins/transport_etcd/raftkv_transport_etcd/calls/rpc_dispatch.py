@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing, closing, nullcontext
+from contextlib import aclosing, closing
 from functools import partial
 from time import perf_counter
 from typing import Any, Final, Generic, Protocol
@@ -86,12 +86,13 @@ class BaseRoute:
             # etcd's clients expect different errors for a missing token and for a wrong one.
             raise Unauthorized(str(error), code="no_token") from None
 
+        # An open listener requires no login, so it cannot tell users apart.
         if not (self._authenticator.is_open or connection.is_closing):
             # The connection now counts towards this user's fair share of the worker's resources.
             connection.worker.shares.assign(connection, store.share)
         return store
 
-    async def enter(self, exchange: Exchange) -> LimitedStore:
+    async def authenticate(self, exchange: Exchange) -> LimitedStore:
         """Authenticate like `admit`, but wait if an authentication plugin is still checking the token."""
         while True:
             try:
@@ -151,6 +152,7 @@ class UnaryRoute(BaseRoute):
                 admitted_store = self.admit(exchange)
                 request = codec.request(exchange, method.request)
                 store = admitted_store
+                # A rate limit may refuse the call at its start, but not halfway through.
                 store.begin_request()
                 if needs_leader and self.waits:
                     # A call that blocks, such as Lock, must also fail if the leader is lost meanwhile.
@@ -178,6 +180,7 @@ class UnaryRoute(BaseRoute):
             else:
                 self.refuse(exchange, pending)
         except RateLimited as refusal:
+            # etcd's clients give up after a rate-limit error, so the request is delayed and run again instead.
             assert store is not None
             exchange.pause = partial(delay, exchange, store.name, refusal.with_traceback(None))
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a bug is logged
@@ -236,7 +239,8 @@ class ServerStreamRoute(BaseRoute):
                 assert method.serve_anonymous is not None
                 responses = method.serve_anonymous(codec.request(exchange, method.request))
             else:
-                store = await self.enter(exchange)
+                store = await self.authenticate(exchange)
+                # A rate limit may refuse the call at its start, but not halfway through.
                 store.begin_request()
                 responses = method.serve(store, codec.request(exchange, method.request))
 
@@ -264,21 +268,30 @@ class StreamRoute(BaseRoute):
         super().refuse(exchange, error)
 
     async def run(self, exchange: Exchange) -> None:
-        """Serve a bidirectional stream. If the client requires a leader, the stream fails when there is none."""
+        """Serve a bidirectional stream. If the client requires a leader, the stream fails whenever there is none."""
         try:
-            needs_leader = exchange.head.needs_leader
-            if needs_leader:
-                if self._leader.state is LeaderState.ELECTION:
-                    # Clients of a stopping leader reconnect just now, and an error would end their watches for good.
-                    await asyncio.sleep(ELECTION_WAIT_S)
-                self._leader.require_leader()
-            with self._leader.guard() if needs_leader else nullcontext():
-                store = await self.enter(exchange)
-                store.begin_request()
-                await self._method.serve(store, _Call(exchange, self.codec, self._method))
+            if exchange.head.needs_leader:
+                await self._require_leader_after_election()
+                with self._leader.guard():
+                    await self._serve(exchange)
+            else:
+                await self._serve(exchange)
             self.codec.end(exchange)
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a bug is logged
             self.refuse(exchange, error)
+
+    async def _require_leader_after_election(self) -> None:
+        """Raise Unavailable if there is no leader, but first give a running election a moment to finish."""
+        if self._leader.state is LeaderState.ELECTION:
+            # When a leader stops, its clients reconnect during the election. An error would end their watches.
+            await asyncio.sleep(ELECTION_WAIT_S)
+        self._leader.require_leader()
+
+    async def _serve(self, exchange: Exchange) -> None:
+        store = await self.authenticate(exchange)
+        # A rate limit may refuse the call at its start, but not halfway through.
+        store.begin_request()
+        await self._method.serve(store, _Call(exchange, self.codec, self._method))
 
 
 class _Call(Generic[RequestT]):

@@ -185,6 +185,7 @@ class Exchange(ABC):
             if worker.open_count > streams_max or len(worker.running) >= streams_max:
                 raise Overloaded(f"this worker already has {streams_max} open requests and streams; retry later")
             if worker.open_count > CROWDED * streams_max:
+                # Near the limit, one user must not take all the remaining streams.
                 self._require_fair_share_of_streams()
             if self.route.is_stream:
                 self._authenticate()
@@ -299,6 +300,7 @@ class Exchange(ABC):
         if length > BODY_BYTES_MAX:
             raise InvalidRequest(f"the request has more than {BODY_BYTES_MAX} bytes", code="command_too_large")
         if length > self.route.small_bytes:
+            # Only large bodies count towards the worker's memory limit.
             self._reserve_memory(length, added_bytes=len(data))
 
         if not isinstance(self.body, bytearray):
@@ -341,7 +343,8 @@ class Exchange(ABC):
         try:
             while True:
                 if self.route.is_write and self.worker.loop.time() > self.connection.checked_until:
-                    # A write must not be applied long after its client has given up on it.
+                    # The client may have disconnected since the connection was last checked. Its write must not be
+                    # applied long after it has given up.
                     self._fail_if_abandoned()
                 if not self.is_answered:
                     await self.route.run(self)

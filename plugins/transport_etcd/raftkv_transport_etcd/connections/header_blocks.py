@@ -39,31 +39,32 @@ class HeaderBlocks:
         """The cache for blocks with `grpc-timeout`, keyed by the bytes before and after its value."""
 
     def decode(self, block: bytes) -> Head | None:
-        """Decode and cache an HPACK block of request headers. Raises ProtocolViolation.
+        """Decode an HPACK block of request headers that is not in `self.cache`, and cache the result.
 
-        Returns None if the method or the path is missing, as in trailers.
+        Returns None if the method or the path is missing, as in trailers. Raises ProtocolViolation.
         """
-        # The header `grpc-timeout` differs in each call, so the bytes around its value serve as the cache key.
+        # The value of `grpc-timeout` differs in each call, so a block with that header never repeats. Such blocks
+        # have a second cache, whose key is the bytes before and after the value.
         around_timeout = None
         timeout = _TIMEOUT.search(block)
         if timeout is not None:
-            # The low 7 bits of the matched byte are the length of the value.
+            # The match ends with one byte (group 1) whose low 7 bits are the length of the value that follows it.
             around_timeout = block[: timeout.start(1)], block[timeout.end() + (timeout[1][0] & 127) :]
             head = self._cache_around_timeout.get(around_timeout)
             if head is not None:
                 return head
 
-        had_dynamic_table = self._decoder.header_table_size
+        table_size_before = self._decoder.header_table_size
         headers = self._decode_hpack(block)
-        has_dynamic_table = self._decoder.header_table_size
-        # The same bytes mean the same headers only as long as HPACK has no dynamic table.
-        if has_dynamic_table:
+        table_size_after = self._decoder.header_table_size
+        if table_size_after:
+            # The client uses HPACK's dynamic table, so the same bytes may mean different headers next time.
             self._clear_cache()
         if not headers.get(b":method") or not headers.get(b":path"):
             return None
 
         head = head_of(headers[b":method"], headers[b":path"], headers.items())
-        if not had_dynamic_table and not has_dynamic_table and len(block) <= CACHED_BYTES_MAX:
+        if not table_size_before and not table_size_after and len(block) <= CACHED_BYTES_MAX:
             if len(self.cache) + len(self._cache_around_timeout) >= CACHED_MAX:
                 self._clear_cache()
             if around_timeout is not None and b"grpc-timeout" in headers:

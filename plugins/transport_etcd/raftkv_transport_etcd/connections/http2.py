@@ -105,11 +105,13 @@ class Http2(Sender):
             data = self._partial_frame + data
         offset = 0
         end = len(data)
-        # Responses earn flood-control credit. The cap keeps a client from saving it up for a later flood.
+        # Each useless frame costs the client credit, and each response earns it some. A client without credit is
+        # disconnected. The cap keeps it from saving credit up for a later flood, and grows with its open streams.
         self.credit = min(self.credit, CREDIT_MAX + 4 * len(self._streams))
         try:
             while end - offset >= _FRAME_HEAD_BYTES and not self.connection.is_closing:
                 length_and_type, flags, stream_id = _unpack(data, offset)
+                # A frame begins with 24 bits of length and 8 bits of type.
                 frame_type = length_and_type & 255
                 length = length_and_type >> 8
                 if length > FRAME_BYTES_MAX:
@@ -244,6 +246,7 @@ class Http2(Sender):
         if payload and not stream.is_answered:
             stream.feed(payload)
         else:
+            # An empty or unwanted frame is useless, unless it ends the stream.
             self._charge_flood_credit(0 if flags & END_STREAM else 1)
 
         if flags & END_STREAM:

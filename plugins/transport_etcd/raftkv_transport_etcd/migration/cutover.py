@@ -42,7 +42,7 @@ def compare(etcd: Server, raftkv: Server, mirror: EtcdMirror) -> None:
     limit = _FIRST_PAGE_KEYS
     key_count = 0
     while True:
-        mirror.step(0)
+        mirror.step(wait_s=0)
         revision = mirror.revision
         request = {**ALL_KEYS, "key": start, "limit": limit, "revision": revision}
         try:
@@ -52,7 +52,7 @@ def compare(etcd: Server, raftkv: Server, mirror: EtcdMirror) -> None:
             if not error.is_compacted:
                 raise
             # The revision is gone, so advance to a newer one and read the same page again.
-            mirror.step(0.1)
+            mirror.step(wait_s=0.1)
             continue
 
         _require_same_keys(etcd_page, raftkv_page, revision)
@@ -161,7 +161,9 @@ def _later_writes(etcd: Server, revision: int) -> Iterator[tuple[int, bytes]]:
 def _drain(etcd: Server, mirror: EtcdMirror, quiet_s: float, *, ignores_streams: bool) -> None:
     """Copy etcd's last changes until no client has used etcd for `quiet_s`. Raises RaftkvError if clients remain.
 
-    Revisions after the last client write are skipped: they only expire leases that cut-off clients could not renew.
+    The clients have just been cut off from etcd. Their requests get `SETTLE_S` to finish, and each round copies what
+    they wrote meanwhile. Later revisions are not copied, because they only expire leases that the clients can no
+    longer renew.
     """
     copy_until = etcd.header().revision
     settle_deadline = time.monotonic() + SETTLE_S
@@ -171,14 +173,16 @@ def _drain(etcd: Server, mirror: EtcdMirror, quiet_s: float, *, ignores_streams:
         mirror.catch_up(copy_until)
         # Our own watch would count as a client's stream.
         mirror.close()
-        # Without a new write to copy, a lease that is gone has expired only because its client was cut off.
-        mirror.sync_leases(only_adds=not copy_until)
+        has_copied_writes = copy_until != 0
+        # If no client wrote, a lease that is gone from etcd has expired only because of the cut, so RaftKV keeps it.
+        mirror.sync_leases(only_adds=not has_copied_writes)
         activity = _observe_clients(etcd, mirror.revision, streams, quiet_s)
         verdict = decide_cut(activity, has_settled=has_settled)
         if verdict is Verdict.QUIET:
             break
         if verdict is not Verdict.SETTLING:
             raise _refuse_cut(verdict, activity)
+        # This is 0 if the clients were active in this round without writing.
         copy_until = activity.last_write
 
     if streams:

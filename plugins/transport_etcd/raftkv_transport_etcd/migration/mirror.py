@@ -107,6 +107,7 @@ class EtcdMirror:
                 self._copy_with_history(snapshot, history_start)
             except RaftkvError as error:
                 # The check before the migration saw only the newest keys, so older versions may still be refused.
+                # That is no reason to give up, unless another run of the command has finished the migration.
                 self._raise_if_ended()
                 why = f" ({error})" if isinstance(error, CallFailed) else ""
                 say(f"the history since revision {history_start} cannot be migrated{why}; copying the newest keys")
@@ -117,7 +118,7 @@ class EtcdMirror:
             self._copy_keys(snapshot)
 
         self.revision = newest
-        # A lease's id may have been granted again, with another TTL.
+        # Make the next sync read all leases again, as etcd may have reused a lease's id with another TTL.
         self._known_leases.clear()
         say(f"copied revision {newest}; revisions before {history_start} count as compacted here")
 
@@ -141,6 +142,7 @@ class EtcdMirror:
 
         is_report_due = time.monotonic() - self._reported_at >= REPORT_INTERVAL_S
         if is_report_due:
+            # Leases, and the end of the migration, produce no events. They are polled as often as progress is shown.
             self._raise_if_ended()
             self.sync_leases()
             self._report_lag(self.revision)

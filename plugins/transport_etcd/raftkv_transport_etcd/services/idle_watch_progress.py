@@ -70,10 +70,15 @@ class IdleWatches:
                 await self._poll()
 
     async def _poll(self) -> None:
-        """Send progress to idle watches if compaction will soon remove the revision from which they would resume."""
+        """Send a progress notification to idle watches whose resume revision will soon be compacted.
+
+        A client that reconnects resumes its watch after the last revision that it received. If that revision has
+        been compacted, the watch fails. A notification gives the client a newer revision.
+        """
         store = self._node.store
         newest = await self._node.local_revision()
         is_oldest_compacted = self._oldest_resume_revision < store.standing().compacted
+        # `_is_at_risk` uses this count, so that frequent early compactions do not cause a notification each.
         if is_oldest_compacted:
             self._polls_while_compacted += 1
         else:
@@ -84,6 +89,7 @@ class IdleWatches:
         if are_all_up_to_date or is_unchanged_since_safe:
             return
 
+        # The room that the newest revision has left is the history's whole capacity, in revisions and in bytes.
         retention_limits = await store.history_room(newest)
         compacts_automatically = min(retention_limits) < _UNLIMITED
         checked_revision = self._oldest_resume_revision

@@ -57,6 +57,7 @@ class RenewalBatcher:
             finally:
                 del self._open_batches[store]
             if batch.waiters:
+                # Other streams have joined. Without any, the result stays None, and this stream renews alone.
                 renewed = await _propose_renewal(store, batch.leases)
         except Forbidden:
             # The forbidden lease may belong to another stream, which must not fail this one.

@@ -49,6 +49,7 @@ class Keys:
         """Serve etcd's DeleteRange. Anything but a single key is deleted through a transaction."""
         has_long_bound = is_long(request)
         if has_long_bound:
+            # etcd accepts range bounds of any length. RaftKV's are limited, so try equivalent shorter ones first.
             response = await self._try_delete_with_short_bounds(store, request)
             if response is not None:
                 return response
@@ -82,20 +83,23 @@ class Keys:
 
     async def txn(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
         """Serve etcd's Txn. A transaction that only reads needs no log entry."""
-        # Until a revision has been sent, the store may be empty. It must then first get revision 1, like etcd.
-        if self._node.has_sent_revision:
+        # An empty RaftKV store is at revision 0, whereas etcd starts at 1. Once a response has carried a revision,
+        # the store is known to be past 0.
+        may_be_at_revision_zero = not self._node.has_sent_revision
+        if not may_be_at_revision_zero:
             single_key_gets = transactions.plain_gets(request)
             if single_key_gets:
                 return await self._get_all(store, single_key_gets)
 
         command = transactions.command_of(request, self._operations_max)
-        if not self._node.has_sent_revision:
-            # Otherwise a lock's key could get revision 1, for which etcd's Go client would wait for ever.
+        if may_be_at_revision_zero:
+            # This raises the revision to 1. If a lock's key got revision 1, etcd's Go client would wait for ever.
             await self._node.revision()
 
         if only_reads(command):
             outcome = await transactions.execute(store.query, command)
         else:
+            # etcd accepts range bounds of any length. RaftKV's are limited, so a longer bound needs rewriting.
             may_have_long_bound = len(command) > KEY_BYTES_MAX
             if may_have_long_bound:
                 response = await self._try_with_short_bounds(store, request)

@@ -34,7 +34,7 @@ ID_MAX: Final = (1 << 63) - 1
 class Leases:
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._renewals = RenewalBatcher()
+        self._batcher = RenewalBatcher()
         self._renewal_window = RenewalWindow()
 
     async def grant(self, store: Store, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
@@ -52,31 +52,42 @@ class Leases:
         return pb.LeaseRevokeResponse(header=self._node.header(outcome.revision))
 
     async def keep_alive(self, store: LimitedStore, call: Call[pb.LeaseKeepAliveRequest]) -> None:
-        """Serve etcd's LeaseKeepAlive stream. Renewals that arrive together share one command."""
+        """Serve etcd's LeaseKeepAlive stream: renew the lease of each request, and respond with its TTL."""
         stream_renewals = ClientRenewals(self._renewal_window)
         requests = await call.receive()
         while requests:
-            ttls_ms: dict[int, int] = {}
-            leases = [*{request.ID for request in requests if request.ID > 0}]
-            if leases:
-                await stream_renewals.wait_for_others(leases)
-                try:
-                    revision, ttls_ms = await self._renewals.renew(store, leases)
-                except RateLimited as refusal:
-                    if len(requests) > WAITING_MAX:
-                        raise
-                    # An error would close the stream before later renewals, which may be exempt from the limit.
-                    requests += await _wait_and_receive(call, refusal.retry_after_s)
-                    continue
-                stream_renewals.record(leases, (ttls_ms[lease] for lease in leases))
-            else:
-                # No id is valid, so each response just reports an expired lease.
-                revision = await self._node.local_revision()
+            try:
+                revision, ttls_ms = await self._renew(store, requests, stream_renewals)
+            except RateLimited as refusal:
+                if len(requests) > WAITING_MAX:
+                    raise
+                # An error would close the stream, although its next renewals may be exempt from the rate limit. So
+                # wait, and then retry together with the requests that have arrived meanwhile.
+                requests += await _wait_and_receive(call, refusal.retry_after_s)
+                continue
 
             self._send_ttls(call, requests, ttls_ms, revision)
+            # Free the requests, because the stream may now be idle for a long time.
             requests.clear()
             await call.drained()
             requests = await call.receive()
+
+    async def _renew(
+        self, store: LimitedStore, requests: list[pb.LeaseKeepAliveRequest], stream_renewals: ClientRenewals
+    ) -> tuple[int, dict[int, int]]:
+        """Renew the requested leases. Returns the store's revision, and the TTL of each lease in milliseconds.
+
+        A renewal that is in no hurry first waits a moment, so that it can share a log entry with other streams'.
+        """
+        leases = [*{request.ID for request in requests if request.ID > 0}]
+        if not leases:
+            # No id is valid, so each response just reports an expired lease.
+            return await self._node.local_revision(), {}
+
+        await stream_renewals.wait_for_others(leases)
+        revision, ttls_ms = await self._batcher.renew(store, leases)
+        stream_renewals.record(leases, (ttls_ms[lease] for lease in leases))
+        return revision, ttls_ms
 
     def _send_ttls(
         self,

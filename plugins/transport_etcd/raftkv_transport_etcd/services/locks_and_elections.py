@@ -94,18 +94,20 @@ class Locks:
                 call.send(response.SerializeToString())
 
         send_leader_if_changed(read_revision)
-        # This counts towards the user's limit on watches. `store.watch` would instead queue it like a long poll.
-        release_watch = await store.open_watch()
+        # The stream takes one of the user's limited watch slots. The guard ends it if an admin lowers that limit.
+        watch_slot = await store.open_watch()
         try:
-            with release_watch.guard():
+            with watch_slot.guard():
                 start, end = _range_of_claims(name)
+                # Without `is_patient`, the stream fails while this node is down, so that the client uses another.
                 async for page in store.follow(read_revision, start=start, end=end, is_patient=False):
                     for revision, changes in groupby(page.changes, lambda change: change.revision):
                         _apply_changes(claims, changes)
                         send_leader_if_changed(revision)
                         await call.drained()
         finally:
-            release_watch()
+            # Calling the slot releases it.
+            watch_slot()
 
     def _leader_response(self, claims: dict[bytes, Record], revision: int) -> pb.LeaderResponse:
         key = min(claims, key=lambda key: claims[key].create_revision)

@@ -42,6 +42,7 @@ async def move(node: Node, txn_operations_max: int, store: LimitedStore, request
 
     changes_users = len(commands) == 1 and ord(_opcode_byte(commands[0])) in (Op.MOVE_NAMES, Op.MOVE_ROLES)
     if changes_users:
+        # `Administration.change` returns no revision, so this read supplies one for the response's header.
         _record, info = await store.get(FIRST_KEY)
         # This waits until the members know the users, because clients log in at all of them right afterwards.
         await Administration(store).change(commands[0])

@@ -103,30 +103,13 @@ class Ranges:
         return pb.RangeResponse(header=header, more=selection.more, count=selection.count)
 
     async def _read_all(self, selection: Selection, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
-        """Read all pages of a range, because a gRPC response must begin with its size.
+        """Read a range of several pages, and return it as one message if it is small, or else as parts to send.
 
-        The pages are kept while the worker's memory budget allows. Otherwise they are read again while they are sent.
+        A gRPC response must begin with its size, so all pages have to be read before the first is sent.
         """
         kept_pages: deque[bytes] = deque()
-        size = 0
-        are_all_kept = True
         try:
-            async for rows in selection:
-                page = encode_rows(rows, keys_only=request.keys_only)
-                size += len(page)
-                if size > RANGE_BYTES_MAX:
-                    raise InvalidRequest(
-                        "the range has more than 2 GiB; read it in parts with a limit, or with RangeStream",
-                        code="too_large",
-                    )
-
-                fits_in_memory = size <= SHORT_BYTES or len(page) <= self._free_buffer_bytes
-                if are_all_kept and fits_in_memory:
-                    self._free_buffer_bytes -= len(page)
-                    kept_pages.append(page)
-                else:
-                    are_all_kept = False
-                    self._release_pages(kept_pages)
+            size, are_all_kept = await self._measure_and_buffer(selection, request, kept_pages)
         except BaseException:
             self._release_pages(kept_pages)
             raise
@@ -140,6 +123,34 @@ class Ranges:
 
         pages = self._yield_kept_pages(kept_pages) if are_all_kept else _read_again(selection, request, size)
         return LongRange(response, size, pages, partial(self._release_pages, kept_pages))
+
+    async def _measure_and_buffer(
+        self, selection: Selection, request: pb.RangeRequest, kept_pages: deque[bytes]
+    ) -> tuple[int, bool]:
+        """Read and encode all pages of a range. Returns their total size, and whether `kept_pages` has them all.
+
+        The pages are kept only if all of them fit into the worker's memory budget. The caller must release them.
+        """
+        size = 0
+        are_all_kept = True
+        async for rows in selection:
+            page = encode_rows(rows, keys_only=request.keys_only)
+            size += len(page)
+            if size > RANGE_BYTES_MAX:
+                raise InvalidRequest(
+                    "the range has more than 2 GiB; read it in parts with a limit, or with RangeStream",
+                    code="too_large",
+                )
+
+            # A short result may exceed the budget, so that others' large ranges never force a second read of it.
+            fits_in_memory = size <= SHORT_BYTES or len(page) <= self._free_buffer_bytes
+            if are_all_kept and fits_in_memory:
+                self._free_buffer_bytes -= len(page)
+                kept_pages.append(page)
+            else:
+                are_all_kept = False
+                self._release_pages(kept_pages)
+        return size, are_all_kept
 
     async def _yield_kept_pages(self, kept: deque[bytes]) -> AsyncIterator[bytes]:
         while kept:

@@ -86,6 +86,7 @@ class Selection:
             self._raise_if_compacted_mid_read()
             raise
         finally:
+            # Only a few sorts at a time may use much memory, so let another one have this sort's share.
             self._memory.large_sorts.discard(self)
 
         if self._is_in_key_order and not request.count_only:
@@ -202,11 +203,13 @@ class Selection:
         cutoff = None
         async for rows in self._scan():
             if after or cutoff:
+                # Skip the rows of earlier batches, and those that a truncation below has left to later ones.
                 rows = [row for row in rows if self._is_between(after, row, cutoff)]  # noqa: PLW2901
             batch += rows
             size += sum(map(_size_of, rows))
             sort_bytes = self._memory.bytes_for(self, size)
             if size <= 2 * sort_bytes:
+                # The batch may grow to twice its memory allowance, so that it need not be sorted for every page.
                 continue
 
             if self._can_defer_values():

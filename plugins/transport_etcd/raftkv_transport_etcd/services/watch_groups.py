@@ -188,6 +188,7 @@ class WatchGroups:
         for watch in watches:
             # Encoding yields, and the watch may advance meanwhile, so its position is looked up again afterwards.
             while True:
+                # This is how many of the page's changes the watch has already received.
                 sent_count = 0
                 if watch.after >= first_revision:
                     sent_count = bisect_right(changes, watch.after, key=_revision_of)
@@ -200,6 +201,7 @@ class WatchGroups:
 
             if watch.is_ended:
                 continue
+            # The pacer counts work in units: a fixed number for each watch, and one for each KiB that is sent.
             work = SEND_COST
             if batches:
                 watch.sent = changes[-1].revision
@@ -216,6 +218,7 @@ class WatchGroups:
             watch.after = max(watch.after, page.revision)
             is_in_progress_request = watch.held is not None
             if is_in_progress_request:
+                # The task that serves that request is waiting for this watch to advance.
                 watch.moved.set()
             if pacer.is_due(work):
                 await asyncio.sleep(0)
@@ -247,6 +250,7 @@ class WatchGroups:
         pacer = Pacer()
         unreached_revision = group.revision if is_ahead else None
         try:
+            # Without `is_patient`, the watches fail while this node is down, so that their clients use another.
             pages = store.follow(group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s)
             async for page in pages:
                 if not group.watches:

@@ -87,6 +87,7 @@ class Progress:
         self._is_requested = False
         paused_watches = [watch for watch in self._watches if watch.is_in_group]
         for watch in paused_watches:
+            # From now on, the watch's events are queued here instead of being sent.
             watch.held = deque()
 
         revision = await self._store.progress()
@@ -97,6 +98,7 @@ class Progress:
         if not are_all_at_revision:
             self._is_requested = True
         elif not self._has_watch_starting_after(revision):
+            # A watch that asked for a future revision must not be told to resume from an earlier one.
             self._answer(revision)
 
         for watch in paused_watches:

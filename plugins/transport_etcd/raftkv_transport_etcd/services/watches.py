@@ -198,9 +198,11 @@ class _WatchStream:
         It catches up from the history, and then gets live events in a group. It leaves the group if it falls behind.
         """
         try:
+            # The guard ends the watch with an error if an admin lowers the user's limit on watches.
             with self._slot_releasers[watch_id].guard():
                 while True:
                     await self._catch_up(watch, revision)
+                    # This call returns only when the watch has fallen behind its group.
                     await self._shared.groups.join(self._store.common, watch, revision)
                     revision = await self._node.local_revision()
         except Compacted as error:
@@ -214,6 +216,7 @@ class _WatchStream:
             cancel_reason = _CANCEL_REASONS.get(getattr(error, "code", ""))
             affects_whole_stream = cancel_reason is None
             if affects_whole_stream:
+                # etcd has no way to report this error for one watch.
                 self._call.fail(error)
             elif not watch.is_ended:
                 self._remove_watch(watch_id)
