@@ -54,7 +54,7 @@ from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.history import history_room, read_history, revision_at
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.fsm.storage.prefix_usage import read_usage
-from raftkv_server.node.user_distribution import UserPublisher
+from raftkv_server.node.user_distribution import UserDistributor
 from raftkv_server.node.writes.idempotency_lookup import recall
 from raftkv_server.rates.exemptions import RateLimitExemptions
 from raftkv_server.rates.token_buckets import Ledger
@@ -123,7 +123,7 @@ class MachineStore:
 
         self._leader_monitor = Monitor()
         self._is_cut_off = False
-        self._users = UserPublisher(
+        self._users = UserDistributor(
             self._machine,
             lambda command, _timeout_s: asyncio.ensure_future(self.propose(command)),
             node_id="node1",

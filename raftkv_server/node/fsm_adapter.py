@@ -162,7 +162,11 @@ class StateMachineAdapter:
             self.applied = max(self.applied, Position(entries[-1].index, entries[-1].term))
 
     def _apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
-        """Apply the committed Raft entries after `prev_index`, send their results, and schedule a storage commit."""
+        """Apply the committed Raft entries after `prev_index`, send their results, and schedule a storage commit.
+
+        Applying changes only a buffer in memory. The committer writes that buffer to storage later. This method
+        runs for every write, so its steps are not split into further calls.
+        """
         if self._has_failed:
             return
         machine = self._machine
@@ -188,15 +192,18 @@ class StateMachineAdapter:
         self._proposer.applied(results, machine.applied)
         is_long_entry_unfinished = machine.steps is not None
         if is_long_entry_unfinished:
+            # The machine has paused in a large transaction, to let the event loop run. The rest is done afterwards.
             self._continue_in_background(prev_index, entries, revision_before)
             return
 
         self.applied = max(self.applied, machine.applied)
         if watched.ranges and machine.state.revision != revision_before:
+            # Keys have changed, and some clients are watching.
             watched.changed(revision_before, machine.changed_since, machine.change)
 
         committer.applied(sum([len(entry.data) for entry in entries]))
-        # Plain key writes skip the listeners, until a new digest or a check of free space is due.
+        # The node's other parts need not hear of plain key writes. They are notified if another kind of command was
+        # applied or a new data checksum was computed since their last notification, or if free space is due a check.
         if (
             machine.non_key_commands != self._non_key_commands
             or machine.digest_index != self._digest_index

@@ -25,7 +25,7 @@ from raftkv_server.node.reads.buffered_reads import BufferedReads
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.status import NodeStatus
 from raftkv_server.node.status_exchange import AskHealth, ask_members, member_ids, query_peer_statuses
-from raftkv_server.node.user_distribution import UserPublisher
+from raftkv_server.node.user_distribution import UserDistributor
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.batches import FutureSink
 from raftkv_server.node.writes.client_urls import ClientUrlPublisher
@@ -86,7 +86,7 @@ class InProcessStore(ReadingStore):
         backup: Callable[[], Awaitable[Snapshot]],
         pause_detector: PauseDetector,
         now_s: Callable[[], float],
-        users: UserPublisher,
+        users: UserDistributor,
         waivers: RateLimitExemptions,
         audit: AuditLog,
         make_checks: MakeChecks,

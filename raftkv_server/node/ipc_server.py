@@ -284,7 +284,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         }
 
         self.gone: asyncio.Future[None] = self._loop.create_future()
-        self.greeted = False
+        self.is_handshake_done = False
         self._handshake_timer: asyncio.TimerHandle | None = None
         self._unsubscribe: Callable[[], None] | None = None
         self._stop_announcing = services.notifier.subscribe(self._announce_awaited, eager=False)
@@ -328,7 +328,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         for message in frame:
             if transport is None or transport.is_closing():
                 return
-            if not self.greeted and type(message) is not Hello:
+            if not self.is_handshake_done and type(message) is not Hello:
                 raise FrameError("the first IPC message must be a handshake")
             handlers[type(message)](message)
 
@@ -349,7 +349,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self._stop_announcing()
         self._services.watched.leave(self)
         self._cancel_open_ended_calls()
-        if self.greeted:
+        if self.is_handshake_done:
             self._services.logger.debug("a worker disconnected", reason=reason)
             self._services.worker_gone()
 
@@ -386,7 +386,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self.close()
             return
 
-        self.greeted = True
+        self.is_handshake_done = True
         if self._handshake_timer is not None:
             self._handshake_timer.cancel()
         shared_index = self._shared_index
@@ -477,8 +477,8 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
 
         If the socket is full, the worker later gets a single notification of the newest revision.
         """
-        self._news_due = self.greeted and not self.writable
-        if self.greeted and self.writable:
+        self._news_due = self.is_handshake_done and not self.writable
+        if self.is_handshake_done and self.writable:
             self.send(News(self._services.notifier.revision))
 
     def _watch(self, message: Watch) -> None:

@@ -290,6 +290,7 @@ class LeadershipTransfers:
                 # A saturated link drops some reports, and must not be mistaken for a partition.
                 reports = recent_reports.fill_gaps(reports, now)
 
+            # A merely slow leader stays if an operator has just chosen it, or if sending a snapshot explains that.
             is_operators_choice = self.held_s() > 0
             is_slowed_by_snapshot = now - last_snapshot_at < AFTER_SNAPSHOT_S
             tolerates_slowness = is_operators_choice or is_slowed_by_snapshot

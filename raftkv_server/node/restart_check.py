@@ -353,28 +353,38 @@ def _has_files(folder: Path) -> bool:
 
 
 def _check_directory(config: Config, running: Config, filled: list[Path], engine_folders: list[Path]) -> None:
-    """Raise an error if a restart with `config` would not find the data of the node that runs with `running`.
+    """Raise an error if a restart with `config` could not use the data of the node that runs with `running`.
 
     The directories in `filled` must still hold files, and those in `engine_folders` must still exist.
     """
     layout = Layout(config.node.data_dir)
-    if config.node.data_dir != running.node.data_dir and not layout.holds_data():
+    has_option_changed = config.node.data_dir != running.node.data_dir
+    if has_option_changed and not layout.holds_data():
         raise ConfigError(
             f"node.data_dir is now {layout.path}, which is empty; its data is in {running.node.data_dir}"
         )
 
+    _check_identity(layout, config)
+    _check_data_exists(layout, filled, engine_folders)
+    _check_writable_paths(config)
+
+
+def _check_identity(layout: Layout, config: Config) -> None:
+    """Raise an error if the data directory is unreadable, or belongs to another cluster, node or engine."""
     try:
         identify(layout, config)
     except OSError as error:
         raise ConfigError(f"{error}; make it readable for the node's user") from error
 
+
+def _check_data_exists(layout: Layout, filled: list[Path], engine_folders: list[Path]) -> None:
+    """Raise ConfigError if data was deleted under the running node, which keeps working with its open files."""
     if not layout.holds_data():
         raise ConfigError(f"the data directory {layout.path} is gone; make a backup now, and replace the node")
-    for folder in (*filled, *engine_folders):
-        is_present = _has_files(folder) if folder in filled else folder.is_dir()
-        if not is_present:
-            raise ConfigError(f"the data files in {folder} are gone; make a backup now, and replace the node")
-    _check_writable_paths(config)
+    lost_folders = [folder for folder in filled if not _has_files(folder)]
+    lost_folders += [folder for folder in engine_folders if not folder.is_dir()]
+    if lost_folders:
+        raise ConfigError(f"the data files in {lost_folders[0]} are gone; make a backup now, and replace the node")
 
 
 def _check_writable_paths(config: Config) -> None:

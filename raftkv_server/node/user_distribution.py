@@ -17,7 +17,7 @@ from raftkv_core.interfaces.transport import NamesNews
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.internal_commands import InternalCommands, Propose
 
-__all__ = ["UserPublisher"]
+__all__ = ["UserDistributor"]
 
 LONG_POLL_S: Final = 1.0
 """How long a worker's request waits for a change. The response also extends the validity of the worker's copy."""
@@ -35,7 +35,7 @@ RECONNECT_S: Final = 1.5
 TIMEOUT_S: Final = 5.0
 
 
-class UserPublisher:
+class UserDistributor:
     """Serves the user database to workers, and reports which version they enforce.
 
     Call `poll` after entries that changed more than keys, and about once a second.

@@ -110,10 +110,10 @@ class StandInNode:
 
 
 def _is_worker_ready(connection: Any) -> bool:
-    """Return whether the worker was greeted and has read everything; before that, it reports the node as
+    """Return whether the worker was is_handshake_done and has read everything; before that, it reports the node as
     unavailable."""
     transport = connection._transport
-    if not connection.greeted or transport is None or transport.is_closing():
+    if not connection.is_handshake_done or transport is None or transport.is_closing():
         return False
     unread = fcntl.ioctl(connection.descriptor, termios.TIOCOUTQ, b"\0\0\0\0")
     return int.from_bytes(unread, sys.byteorder) == 0

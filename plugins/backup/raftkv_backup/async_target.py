@@ -61,7 +61,7 @@ class Connection:
 
         return await asyncio.to_thread(run)
 
-    async def insist(self, activity: str, request: Callable[[Target], T]) -> T:
+    async def call_until_done(self, activity: str, request: Callable[[Target], T]) -> T:
         """Retry a request with backoff until it succeeds, recording failures under `activity`."""
         backoff = Backoff(self._settings.interval_s / 10, RETRY_MAX_S)
         try:

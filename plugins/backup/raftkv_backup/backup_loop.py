@@ -120,10 +120,10 @@ class BackupLoop:
     async def _choose_chain(self) -> None:
         """Continue the newest backup chain if it matches this store's history; otherwise start a new chain."""
         activity = "listing earlier backups"
-        self._chain = newest_chain(self._epoch, await self._connection.insist(activity, Target.folders))
-        found = await self._connection.insist(activity, self._find_newest)
+        self._chain = newest_chain(self._epoch, await self._connection.call_until_done(activity, Target.folders))
+        found = await self._connection.call_until_done(activity, self._find_newest)
         if not found:
-            cuts = await self._connection.insist(activity, partial(newest_cuts, epoch=self._chain))
+            cuts = await self._connection.call_until_done(activity, partial(newest_cuts, epoch=self._chain))
             # In this chain, a new backup would not count as the newest.
             if cuts and await self._is_behind(cuts[-1]):
                 self._start_next_chain(f"log index {cuts[-1].log_index}")

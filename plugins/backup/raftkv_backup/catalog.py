@@ -17,11 +17,11 @@ __all__ = ["Catalog", "Links", "full_cuts", "is_archived", "link", "newest_cuts"
 Links = Mapping[Cut, Cut | None]
 
 
-def link(cuts: Iterable[Cut], twins: Mapping[int, int] | None = None) -> Links:
-    """Map each restorable backup (cut), oldest first, to the backup that it builds on; None for a full backup.
+def link(cuts: Iterable[Cut], same_data_indexes: Mapping[int, int] | None = None) -> Links:
+    """Map each restorable backup, oldest first, to the backup that it builds on; None for a full backup.
 
-    An increment builds on the newest full backup that was taken while it ran, or else on the increment before it.
-    `twins` maps the log index of a lost full backup to that of an earlier backup with the same data.
+    An incremental backup is left out if the backup that it needs is missing. `same_data_indexes` maps the log index
+    of a lost full backup to that of an earlier backup with the same data.
     """
     links: dict[Cut, Cut | None] = {}
     fulls: list[Cut] = []
@@ -32,20 +32,33 @@ def link(cuts: Iterable[Cut], twins: Mapping[int, int] | None = None) -> Links:
             fulls.append(backup)
             continue
 
-        base = None
-        start_index = backup.since
-        # Only an increment that repeats all unversioned rows, such as users, fits on any leader's full backup.
-        if backup.has_reset:
-            if twins:
-                start_index = twins.get(start_index, start_index)
-            base = _newest_full_between(fulls, start_index, backup.log_index)
-        if base is None:
-            base = increments_by_end_index.get(start_index)
+        base = _find_base(backup, fulls, increments_by_end_index, same_data_indexes or {})
         if base is not None:
             links[backup] = base
             increments_by_end_index[backup.log_index] = backup
 
     return links
+
+
+def _find_base(
+    increment: Cut,
+    fulls: Sequence[Cut],
+    increments_by_end_index: Mapping[int, Cut],
+    same_data_indexes: Mapping[int, int],
+) -> Cut | None:
+    """Return the backup on which an incremental backup can be applied, or None if there is none.
+
+    An increment has the changes after the log index `since`, up to its own `log_index`. Any increment fits on the one
+    that ends where it begins. A full backup is preferred, because that shortens the restore.
+    """
+    # Only an increment that repeats all unversioned rows, such as users, fits on any leader's full backup.
+    fits_on_full_backup = increment.has_reset
+    if not fits_on_full_backup:
+        return increments_by_end_index.get(increment.since)
+
+    start_index = same_data_indexes.get(increment.since, increment.since)
+    full = _newest_full_between(fulls, start_index, increment.log_index)
+    return full or increments_by_end_index.get(start_index)
 
 
 def _newest_full_between(fulls: Sequence[Cut], start_index: int, end_index: int) -> Cut | None:
@@ -119,7 +132,7 @@ class Catalog:
         lacking = ((cut, name) for cut in self.cuts for name in cut.part_names if name not in self.parts)
         return {cut: f"{name} is missing" for cut, name in lacking}
 
-    def links(self, without: Collection[Cut] = (), twins: Mapping[int, int] | None = None) -> Links:
+    def links(self, without: Collection[Cut] = (), same_data_indexes: Mapping[int, int] | None = None) -> Links:
         """Map each restorable backup to its predecessor (see `link`), ignoring those with missing objects."""
         unusable = {*without, *self.missing()}
-        return link((cut for cut in self.cuts if cut not in unusable), twins)
+        return link((cut for cut in self.cuts if cut not in unusable), same_data_indexes)

@@ -156,12 +156,18 @@ def verify(
         _verify_file(file, max_age, cutoff_s, as_json=as_json)
         return
 
-    # The running cluster's epoch is the id of its backup series. It stays "" if no cluster is queried or responds.
-    cluster_epoch = "" if epoch else _ask_epoch_of_cluster(connect, context, may_skip=bool(at or max_age))
-    choose = partial(verify_and_revert.choose_own, cluster_epoch, at) if cluster_epoch else cli_operations.ask_epoch
-    fetched, restored = _fetch_and_restore(target, key_file, credentials_file, at=at, epoch=epoch, choose=choose)
+    # A target can hold several series of backups, called epochs. By default, take the running cluster's.
+    works_without_cluster = bool(at or max_age)
+    cluster_epoch = "" if epoch else _ask_epoch_of_cluster(connect, context, may_skip=works_without_cluster)
+    has_cluster_responded = bool(cluster_epoch)
+    choose_clusters_epoch = partial(verify_and_revert.choose_own, cluster_epoch, at)
+    choose_epoch = choose_clusters_epoch if has_cluster_responded else cli_operations.ask_epoch
+    fetched, restored = _fetch_and_restore(
+        target, key_file, credentials_file, at=at, epoch=epoch, choose=choose_epoch
+    )
 
-    if cluster_epoch and not at:
+    if has_cluster_responded and not at:
+        # The cluster knows when its data last changed, so an old backup of an idle store still passes.
         with connect() as db:
             verify_and_revert.check_current(db, fetched, datetime.fromtimestamp(cutoff_s, timezone.utc))
     elif max_age:
@@ -171,6 +177,7 @@ def verify(
     if fetched.faults:
         raise Damaged("this point in time can be restored, but other backup objects are damaged or missing")
     if target and key_file:
+        # Only one backup was restored. The others that are kept may be archived, or encrypted for an earlier key.
         _warn_of_unrestorable_backups(target, fetched.epoch, key_file, credentials_file)
 
 

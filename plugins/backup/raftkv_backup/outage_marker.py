@@ -36,6 +36,7 @@ class OutageMarker:
             return
         self.since_s = None if age_s is None else time.time() - age_s
         if self._marker_file is None:
+            # Without a file, the outage is remembered only until this process exits.
             return
 
         try:

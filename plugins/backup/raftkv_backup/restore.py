@@ -90,20 +90,24 @@ def fetch(
     this raises Damaged with its time; `file` then contains that point.
     """
     catalog = epoch.catalog
+    # The candidates are the full and incremental backups ("cuts") up to the requested time, oldest first.
     candidates, is_time_ambiguous = epoch.cuts_until(at) if at else (catalog.cuts, False)
     if not candidates or _predate_all_restore_points(candidates, catalog):
         raise BackupError(f"the oldest backup is from {format_time(epoch.oldest)}; give a later time with --at")
 
     faults = catalog.missing()
     merge = partial(_merge, identities=identities, file=file, progress=progress)
+    # This adds each backup that turns out to be corrupt to `faults`, and falls back to other backups.
     merged = _merge_newest_usable(target, catalog, candidates, faults, merge)
     if merged is None:
         raise _unrestorable_error(candidates, faults, reached=None)
     if not merged.has_requested_data:
+        # Only a backup with older data than requested was intact.
         raise _unrestorable_error(candidates, faults, reached=merged.cut)
 
     warning = _gap_warning(target, catalog.cuts, candidates[-1], at) if at else ""
     if is_time_ambiguous:
+        # This replaces a warning about a gap, which would be based on the same unreliable times.
         warning = (
             "a leader's clock was wrong around that time, so it is ambiguous; using the backup with revision "
             f"{merged.position.revision}. Check its data"
@@ -165,7 +169,7 @@ def _find_identical_backups(target: Target, cuts: Sequence[Cut], faults: Collect
 
     In an idle store, only no-op entries separate a full backup from the last increment. See `link`.
     """
-    twins = {}
+    same_data_indexes = {}
     for full in (cut for cut in faults if cut.is_full):
         earlier = (cut for cut in reversed(cuts) if cut.log_index <= full.log_index and cut not in faults)
         before = next(earlier, None)
@@ -173,8 +177,8 @@ def _find_identical_backups(target: Target, cuts: Sequence[Cut], faults: Collect
             manifests = [find_manifest(target, cut) for cut in (before, full)]
             found = [manifest.position for manifest in manifests if manifest]
             if len(found) == 2 and len({(each.revision, each.rows_digest) for each in found}) == 1:
-                twins[full.log_index] = before.log_index
-    return twins
+                same_data_indexes[full.log_index] = before.log_index
+    return same_data_indexes
 
 
 def _gap_warning(target: Target, cuts: Sequence[Cut], reached: Cut, at: datetime) -> str:

@@ -120,13 +120,14 @@ class _BackupService:
             log_id = self._status.get("history_id")
             leader_id = self._status["leader"] if log_id else None
             if not leader_id:
+                # The cluster has not started yet, or is electing a leader.
                 await asyncio.sleep(self._poll_s)
                 continue
 
             own_marker = f"{log_id}/members/{self._status['node_id']}"
             leader_marker = f"{log_id}/members/{leader_id}"
             exchange = partial(_exchange_markers, own_marker, marker_of(self._settings.keep), leader_marker)
-            sees_leader_marker = await self._connection.insist("checking the target", exchange)
+            sees_leader_marker = await self._connection.call_until_done("checking the target", exchange)
             if sees_leader_marker:
                 self._leader_with_other_target = ""
                 missing_since = None
@@ -135,6 +136,7 @@ class _BackupService:
                     # Reaching the target ends a follower's outage; a leader's ends only once its backups catch up.
                     self._outage.update(age_s=None)
             elif missing_since is None:
+                # A new leader may not have written its marker yet, so it gets some time.
                 missing_since = time.monotonic()
             elif time.monotonic() - missing_since >= patience_s:
                 self._leader_with_other_target = leader_id

@@ -76,7 +76,7 @@ class UploadQueue:
             async with self._changed:
                 await self._changed.wait_for(lambda: self._waiting)
             name, data, on_stored = self._waiting[0]
-            await self._connection.insist("an upload of changes", methodcaller("put", name, data))
+            await self._connection.call_until_done("an upload of changes", methodcaller("put", name, data))
             async with self._changed:
                 self._waiting.popleft()
                 self._bytes -= len(data) + _OVERHEAD_BYTES

@@ -32,13 +32,13 @@ class SchemaCheck(WriteCheck):
         """Return why a write is refused, or "". A value must fit the JSON Schema of every prefix of its key."""
         is_schema_definition = key.startswith(_SCHEMAS)
         if is_schema_definition:
-            return await self._validator.fault(schema=value, caller=caller)
+            return await self._validator.find_error(schema=value, caller=caller)
 
         for prefix, schema in self._schemas.items():
             if not key.startswith(prefix):
                 continue
             key_suffix = key[len(prefix) :]
-            error = await self._validator.fault(schema, value, key_suffix, caller)
+            error = await self._validator.find_error(schema, value, key_suffix, caller)
             if error:
                 return f"{error} (schema for {prefix.decode(errors='backslashreplace')!r})"
         return ""

@@ -159,7 +159,7 @@ def _require_check_on_all_members(statuses: Mapping[str, Mapping[str, Any]]) -> 
 async def _require_valid_schema(schema: bytes) -> None:
     validator = Validator()
     try:
-        fault = await validator.fault(schema)
+        fault = await validator.find_error(schema)
         if fault:
             raise InvalidRequest(fault)
     finally:
@@ -174,7 +174,7 @@ async def _find_violations(schema: bytes, prefix: str, entries: Iterable[Entry])
     try:
         while batch := [*islice(checked, _BATCH_KEYS)]:
             asked = [(each.value, each.key.removeprefix(prefix).encode(errors="surrogateescape")) for each in batch]
-            faults = await asyncio.gather(*(validator.fault(schema, value, rest) for value, rest in asked))
+            faults = await asyncio.gather(*(validator.find_error(schema, value, rest) for value, rest in asked))
             broken += [{"key": each.key, "fault": fault} for each, fault in zip(batch, faults, strict=True) if fault]
     finally:
         await validator.close()

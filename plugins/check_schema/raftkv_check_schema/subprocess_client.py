@@ -40,7 +40,7 @@ class Validator:
         self._sending: asyncio.Task[None] | None = None
         self._process: asyncio.subprocess.Process | None = None
 
-    async def fault(self, schema: bytes, value: bytes | None = None, rest: bytes = b"", caller: str = "") -> str:
+    async def find_error(self, schema: bytes, value: bytes | None = None, rest: bytes = b"", caller: str = "") -> str:
         """Validate `value` against a JSON Schema, and return the error message, or "" if it is valid.
 
         Without a value, only the schema is validated. `rest` is the value's key, minus the prefix that the schema

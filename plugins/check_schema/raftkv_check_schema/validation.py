@@ -106,6 +106,7 @@ def _validate(schema: bytes, key_suffix: bytes, text: bytes | None) -> str:
         return ""
 
     value_validator, folder_validator = validators_or_error
+    # Compiling the schema and checking the value each get the whole time limit.
     _restart_cpu_time_limit()
     try:
         value = _parse(text)

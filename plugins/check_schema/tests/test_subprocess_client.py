@@ -30,7 +30,7 @@ def faults(*requests: tuple[Any, bytes | None]) -> list[str]:
         validator = Validator()
         try:
             return await asyncio.gather(
-                *(validator.fault(json.dumps(each).encode(), value) for each, value in requests)
+                *(validator.find_error(json.dumps(each).encode(), value) for each, value in requests)
             )
         finally:
             await validator.close()
@@ -92,10 +92,10 @@ def test_killed_validator_rejects_the_write_and_is_replaced() -> None:
 
     async def run() -> None:
         validator, others = Validator(), {*psutil.Process().children()}
-        assert await validator.fault(b"{}", b"1") == ""
+        assert await validator.find_error(b"{}", b"1") == ""
         (child,) = {*psutil.Process().children()} - others
         child.suspend()
-        first, impatient, last = (asyncio.ensure_future(validator.fault(b"false", b"%d" % n)) for n in range(3))
+        first, impatient, last = (asyncio.ensure_future(validator.find_error(b"false", b"%d" % n)) for n in range(3))
         for _turn in range(3):
             await asyncio.sleep(0)
         impatient.cancel()

@@ -20,7 +20,7 @@ from raftkv_server.node.reads.buffered_reads import BufferedReads
 from raftkv_server.node.reads.catch_up_check import LagMonitor
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.hang_monitor import HangMonitor
-from raftkv_server.node.user_distribution import UserPublisher
+from raftkv_server.node.user_distribution import UserDistributor
 from raftkv_server.node.writes.proposer import Proposer
 
 __all__ = ["ReadParts"]
@@ -74,7 +74,7 @@ class ReadParts:
             machine, consensus.engine, env.clock, alone=not has_read_index, timeout_s=config.limits.request_timeout_s
         )
         self.health = HealthMonitor(self._sample_health, env.clock, env.logger)
-        self.users = UserPublisher(
+        self.users = UserDistributor(
             machine,
             proposer.propose,
             node_id=config.node.id,

@@ -59,7 +59,11 @@ async def select_store(env: NodeEnvironment) -> None:
 
 
 async def _reconcile_store_and_file(env: NodeEnvironment, storage: Storage, *, is_durable: bool) -> None:
-    """Leave the node's data where the next step reads it: in a durable store, or else in the snapshot file."""
+    """Before the node starts, make sure that its newest data is where the storage engine will look for it.
+
+    A durable engine reads its own store. Any other engine loads the snapshot file, and then replays the Raft log.
+    An engine's capability `durable` may have changed since the last start, so both the store and the file may exist.
+    """
     file = SnapshotFile(env.data.streams, storage)
     header = file.read_header()
     stored = _unless_corrupt(env, lambda: _read_meta(storage))
@@ -113,6 +117,7 @@ def _keep_or_rebuild(
     if log_starts_after_file and file_belongs_to_a_log:
         raise _would_lose_writes(env)
 
+    # Unless the log leads all the way from the file to the store, the store may have writes that exist nowhere else.
     may_be_only_copy = reach != "complete" and stored is not None
     if may_be_only_copy and _is_intact(env, storage):
         _save_store(file, has_data=file_has_data)
@@ -218,18 +223,32 @@ async def _log_continues_snapshot(log: SurvivingLog, header: SnapshotHeader, sto
     The log must reach back to the snapshot, and both must have the same `history_id`. That id names one Raft log,
     and is empty after a restore or recovery, until the new log's first command (`genesis`) is applied.
     """
-    index_before_log = max(log.first_index - 1, log.base.index if log.base else 0)
-    if header.position.index < index_before_log:
+    # The log's `base`, if it records one, is the position before its first entry.
+    base_index = log.base.index if log.base else 0
+    last_missing_index = max(log.first_index - 1, base_index)
+    has_gap_after_snapshot = header.position.index < last_missing_index
+    if has_gap_after_snapshot:
         return False
-    if header.history_id and log.history_id:
+
+    are_both_ids_known = header.history_id and log.history_id
+    if are_both_ids_known:
         return header.history_id == log.history_id
 
-    verdict = await _judge_by_first_commands(log, header, first_index=min(index_before_log, log.last.index) + 1)
+    # The entries may reveal the log's id. Reading must not start beyond the end of an empty log.
+    first_readable_index = min(last_missing_index, log.last.index) + 1
+    verdict = await _judge_by_first_commands(log, header, first_index=first_readable_index)
     if verdict is not None:
         return verdict
+    return _judge_by_store(header, stored)
+
+
+def _judge_by_store(header: SnapshotHeader, stored: Meta | None) -> bool | None:
+    """Return whether a log that does not name its id belongs to the snapshot; None if the snapshot has no id either.
+
+    The id in the store's metadata stands in for the log's. If that is unreadable, nothing contradicts the snapshot.
+    """
     if not header.history_id:
         return None
-    # The log has no command that names its id, so the id in the store's metadata stands in for it.
     return stored is None or stored.identity.history_id == header.history_id
 
 

@@ -48,11 +48,13 @@ def _start_recording(path: Path, logger: Any) -> None:
         logger.error("the previous node process crashed", stack=new_traceback.decode(errors="replace"))
     is_outdated = path.exists() and time.time() - path.stat().st_mtime > WINDOW_S
     if is_outdated:
+        # Only recent crashes count as a sign of a corrupt store.
         path.unlink()
 
     descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     faulthandler.enable(descriptor, all_threads=False)
     if new_traceback:
+        # The traceback stays in the file to be counted, but the next start must not log it again.
         os.write(descriptor, _LOGGED_MARKER)
 
 

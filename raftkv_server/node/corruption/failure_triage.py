@@ -113,10 +113,12 @@ class FailureTriage:
         `error` is None if the failure came without an exception. Raises StorageDamaged if no repair is possible.
         """
         if self.is_repairing:
+            # The repair itself has failed, so there is no further one to try.
             self._abandon_repair(error)
             return False
 
         if self.repairs_loss(error):
+            # The store's files are missing, which needs no confirmation, and another member can replace them.
             self._quarantine_store(LOST)
             return True
 
@@ -176,6 +178,7 @@ class FailureTriage:
             return ""
         if isinstance(error, StorageDamaged):
             return str(error)
+        # `seen_damage` describes corruption that a read or a scan has found before the failure.
         if error is None:
             return self.seen_damage
 
@@ -184,6 +187,7 @@ class FailureTriage:
             return ""
         if self.seen_damage:
             return self.seen_damage
+        # Scan the whole store for corrupt rows, unless such scans have been crashing the process.
         return CRASHED if self.scans_crash else self._scrub()
 
     def _scrub(self) -> str:

@@ -101,12 +101,14 @@ class Repair:
         Returns that step, to be called while they are closed. A repair quarantines the store, and then replaces it.
         """
         if self.triage.is_repairing:
+            # The store was quarantined before this start of the components, so the second step is due.
             return await self._fetch_replacement()
         while True:
             await self._damage_found.wait()
             self._damage_found.clear()
             while self.damage:
                 peers = await self._query_peers()
+                # A disk fault would not produce the same wrong checksums on two members.
                 is_bug = self._has_peer_same_wrong_digests(peers)
                 if await self._should_start_repair(peers, is_bug=is_bug):
                     return partial(self._files.set_aside, self.damage)
@@ -187,6 +189,7 @@ class Repair:
         while self._files.is_set_aside:
             peers = await self._peers_if_repair_is_possible()
             if peers:
+                # Only one member repairs its store at a time.
                 if await self._claim_repair_slot(peers):
                     source = self.random.choice(_intact_members(peers))
                     is_repaired = await self._copy_from(source)
@@ -198,6 +201,7 @@ class Repair:
             can_return_to_old_store = not self.triage.is_unusable and not self._installing.locked()
             if self.clock.monotonic() > give_up_at and can_return_to_old_store:
                 break
+            # The random delay keeps two members from claiming the repair slot at the same moment again.
             await self.clock.sleep(backoff_s * self.random.random())
 
         return self._put_back_unless_repaired

@@ -141,7 +141,7 @@ class Admission:
         self._check_format = check_format
         self._revokes = revokes
         self._removals = removals
-        self._checked_parts = 0
+        self._validation_work = 0
         self._deferred_checks: deque[Callable[[], None]] = deque()
 
     def propose(self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float) -> None:
@@ -183,6 +183,7 @@ class Admission:
             # A command is truncated, which the slow path reports.
             are_valid_puts = False
 
+        # A `write_gate` exists only while the store is corrupt, and a sealed store is read-only.
         needs_no_checks = are_valid_puts and self.write_gate is None and not self._machine.is_sealed
         if needs_no_checks and not (self._space.may_refuse and self._space.growth_refused()):
             self._proposer.add(Batch(sink, token, commands, deadline))
@@ -233,36 +234,42 @@ class Admission:
         return True
 
     def _admit_individually(self, sink: Sink, first_token: int, commands: Sequence[bytes], deadline: float) -> None:
-        """Decode and validate each command, and queue it in order or report it to `sink` as failed.
+        """Decode and validate each command, and queue it or report it to `sink` as failed.
 
-        Consecutive ordinary commands share a batch. One that is slow to apply, or needs a further check, goes alone.
+        Consecutive ordinary commands share a batch. Before any other command is handled, that batch is flushed to the
+        queue, so that the commands keep their order.
         """
         shared = _SharedBatch(self._proposer, sink, deadline)
         for token, command in enumerate(commands, first_token):
-            if self._checked_parts >= STEP_PARTS:
+            if self._validation_work >= STEP_PARTS:
                 # Validation has held the event loop for long enough, so the rest waits for the next iteration.
                 shared.flush()
                 self._defer(partial(self._admit_individually, sink, token, commands[token - first_token :], deadline))
                 return
 
             try:
-                principal_id, operation, lacking_sizes = self._validate(command)
+                principal_id, operation, limits_to_raise = self._validate(command)
+                # The weight is the memory needed to apply the command, and the cost is the rows that it may examine.
                 weight = operation.weight()
                 cost = self._cost_estimator.cost_of(operation)
-                growth = self._cost_estimator.make_growth_estimator(operation, cost) if cost else None
+                estimate_growth = self._cost_estimator.make_growth_estimator(operation, cost) if cost else None
             except Exception as error:  # noqa: BLE001 - even a bug fails only this command
                 shared.flush()
                 sink.failed(Batch(sink, token, [command], deadline), self._refusal_for(error))
                 continue
 
-            self._checked_parts += self._cost_estimator.take_scanned_rows()
+            self._validation_work += self._cost_estimator.take_scanned_rows()
             is_slow_to_apply = cost > 0
             needs_space_check = self._removals.concerns(operation)
-            needs_other_check = isinstance(operation, LeaseRevoke) or lacking_sizes or self.write_gate is not None
-            if is_slow_to_apply or needs_space_check or needs_other_check:
+            # A lease's revoke, a long key or a large value may first need a newer data format.
+            may_need_upgrade = isinstance(operation, LeaseRevoke) or limits_to_raise
+            is_store_corrupt = self.write_gate is not None
+            if is_slow_to_apply or needs_space_check or may_need_upgrade or is_store_corrupt:
                 shared.flush()
-                alone = Batch(sink, token, [command], deadline, [weight], cost=cost, growth=growth)
-                self._admit_alone(alone, operation, principal_id, lacking_sizes, needs_space_check=needs_space_check)
+                alone = Batch(sink, token, [command], deadline, [weight], cost=cost, growth=estimate_growth)
+                self._admit_alone(
+                    alone, operation, principal_id, limits_to_raise, needs_space_check=needs_space_check
+                )
             else:
                 shared.add(token, command, weight, renews=isinstance(operation, LeaseKeepalive))
 
@@ -273,7 +280,7 @@ class Admission:
         batch: Batch,
         operation: TypedOperation,
         principal_id: bytes,
-        lacking_sizes: int,
+        limits_to_raise: int,
         *,
         needs_space_check: bool,
     ) -> None:
@@ -285,7 +292,7 @@ class Admission:
         else:
             batch.renews = isinstance(operation, LeaseKeepalive)
 
-        enqueue = partial(self._queue_alone, operation, principal_id, lacking_sizes)
+        enqueue = partial(self._queue_alone, operation, principal_id, limits_to_raise)
         if needs_space_check:
             submit = partial(self._removals.add, batch, operation, enqueue, partial(self._was_applied, command))
         else:
@@ -318,11 +325,13 @@ class Admission:
         self._logger.error("unexpected error while validating a command", exc_info=error)
         return NotApplied("the node failed to check this command; its log has the traceback", retryable=False)
 
-    def _queue_alone(self, operation: TypedOperation, principal_id: bytes, lacking: int, batch: Batch) -> None:
+    def _queue_alone(
+        self, operation: TypedOperation, principal_id: bytes, limits_to_raise: int, batch: Batch
+    ) -> None:
         if isinstance(operation, LeaseRevoke):
             self._revokes.add(batch, operation.lease, principal_id)
-        elif lacking:
-            self._size_gate.add(batch, lacking, principal_id)
+        elif limits_to_raise:
+            self._size_gate.add(batch, limits_to_raise, principal_id)
         else:
             self._proposer.add(batch)
 
@@ -334,9 +343,9 @@ class Admission:
 
     def _resume_checks(self) -> None:
         """Continue the deferred validations, for up to `STEP_PARTS` parts in this event loop iteration."""
-        self._checked_parts = 0
+        self._validation_work = 0
         try:
-            while self._deferred_checks and self._checked_parts < STEP_PARTS:
+            while self._deferred_checks and self._validation_work < STEP_PARTS:
                 try:
                     self._deferred_checks[0]()
                 finally:
@@ -365,12 +374,12 @@ class Admission:
         self._check_value_size(command, operation)
         self._check_space(data, operation, may_be_retry=may_be_retry)
 
-        lacking_sizes = required_sizes(decoded) & ~self._machine.state.sizes
-        if lacking_sizes:
+        limits_to_raise = required_sizes(decoded) & ~self._machine.state.sizes
+        if limits_to_raise:
             # A read-only store cannot raise its limits.
             self.refuse_if_sealed()
-            self._size_gate.check(lacking_sizes)
-        return principal_id, operation, lacking_sizes
+            self._size_gate.check(limits_to_raise)
+        return principal_id, operation, limits_to_raise
 
     def _decode(self, command: bytes) -> DecodedCommand:
         """Decode a command and count the work. Raises unless it is well-formed, and one that clients may send."""
@@ -380,9 +389,9 @@ class Admission:
                 code="command_too_large",
             )
 
-        self._checked_parts += len(command) // PART_BYTES
+        self._validation_work += len(command) // PART_BYTES
         decoded = decode_command(command)
-        self._checked_parts += decoded.operation.count_parts()
+        self._validation_work += decoded.operation.count_parts()
         if decoded.data[_OPCODE_AT] != decoded.operation.op:
             # Members read only this byte to see whether they know the command.
             raise BadCommand("the command's operation code must be encoded as one byte")
@@ -416,6 +425,7 @@ class Admission:
             return
         is_lease_or_lock = growth is Growth.CLAIM
         if is_lease_or_lock and self._space.accepts_claims():
+            # Leases and locks keep working for as long as possible, because they need little space.
             return
         if self._machine.state.revision == 0 and is_put_then_delete(operation):
             # This command only gives an empty store its first revision, and leaves no key behind.

@@ -111,6 +111,7 @@ class Dispatcher:
         if latency_s is None:
             return
 
+        # A lone client gains nothing from waiting for others to share its next entry.
         self._is_uncontended = len(proposal.commands) == 1 and not backlog.commands
         self._latencies_s.append(latency_s)
         was_slow_and_costly = latency_s > SLOW_S and proposal.batches[0].cost > 0
@@ -162,6 +163,7 @@ class Dispatcher:
         backlog = self._backlog
         in_flight = self._in_flight
         queued_commands = backlog.commands - in_flight.commands
+        # Each entry has a fixed cost. It pays off if the group is large, or not much smaller than what is in flight.
         is_group_worth_an_entry = (
             GROUP_RATIO * queued_commands >= in_flight.commands - in_flight.commands_in_doubt
             or queued_commands >= GROUP_COMMANDS
@@ -180,6 +182,7 @@ class Dispatcher:
             # The group waits for an entry in flight to complete. Under light load, a timer may shorten that wait.
             self._start_group_timer()
 
+        # Commands that may take long to apply have their own queues, and pause after a slow entry.
         if backlog.costly.queues and self._cooldown_timer is None:
             self._dispatch_costly(now)
 

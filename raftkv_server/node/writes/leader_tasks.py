@@ -164,6 +164,7 @@ class Ticker:
         now_s = self._clock.boottime()
         can_anything_expire = machine.state.dedupe_keys or machine.state.leases
         if not can_anything_expire:
+            # The clock exists only for leases and idempotency keys. Without any, the idle time is skipped.
             self._counted_until_s = now_s
             return
 
@@ -267,6 +268,7 @@ class LeaseExpirer:
     def poll(self) -> None:
         """As the leader, find expired leases and propose their expiry, within the limits on commands in flight."""
         machine = self._machine
+        # While the store is copying a running etcd (`is_moving`), only etcd decides when a lease expires.
         can_propose = self._is_leader and machine.accepts_commands and not machine.is_moving
         if not can_propose:
             return

@@ -64,6 +64,7 @@ class TokenExpirer:
 
         # Soon after a start or a jump of the wall clock, tokens may seem expired only because that clock is wrong.
         is_clock_suspect = monotonic < self._grace_ends
+        # In that case, only tokens that have expired while the clock was running steadily are removed.
         skip_until_s = self._steady_since_s if is_clock_suspect else 0
         next_to_expire = self._machine.users.first_to_expire(skip_until_s)
         if next_to_expire is None:

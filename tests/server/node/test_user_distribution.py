@@ -18,7 +18,7 @@ from raftkv_server.frontend import worker
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node import user_distribution as names_module
 from raftkv_server.node.storage.backup import backup, restore
-from raftkv_server.node.user_distribution import FORGET_S, RECONNECT_S, UserPublisher
+from raftkv_server.node.user_distribution import FORGET_S, RECONNECT_S, UserDistributor
 from tests.integration.recovering import make_config, running
 from tests.support.waiting import until
 
@@ -46,7 +46,7 @@ def watch_of(machine, tape, **options):
         return done
 
     usual = {"members": lambda: ["a", "b"], "confirmed_at": loop.time, "cut_off_s": 30.0}
-    watch = UserPublisher(machine, apply, node_id="a", now=loop.time, **{**usual, **options})
+    watch = UserDistributor(machine, apply, node_id="a", now=loop.time, **{**usual, **options})
     return watch, apply
 
 
