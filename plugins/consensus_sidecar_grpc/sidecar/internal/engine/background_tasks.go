@@ -8,7 +8,6 @@ import (
 	"github.com/hashicorp/raft"
 
 	"raftkv/sidecar/internal/config"
-	"raftkv/sidecar/internal/peers"
 	"raftkv/sidecar/internal/report"
 )
 
@@ -27,7 +26,8 @@ func (e *Engine) startBackgroundTasks(running *running) {
 		}
 		return false
 	}))
-	notify(e.noops) // any entry from before the start may be a no-op
+	// Any entry from before the start may be a no-op that has yet to be delivered.
+	notify(e.noops)
 	for _, work := range []func(){
 		func() { e.observe(e.ctx, running, observed) },
 		func() { running.applier.Run(e.ctx) },
@@ -49,6 +49,8 @@ func (e *Engine) startBackgroundTasks(running *running) {
 	}
 }
 
+// observe handles Raft's notifications of a new role, leader or peer until ctx ends. It counts elections and terms as
+// leader, and wakes the goroutines that wait for a change of status.
 func (e *Engine) observe(ctx context.Context, running *running, observed <-chan raft.Observation) {
 	for {
 		select {
@@ -60,18 +62,18 @@ func (e *Engine) observe(ctx context.Context, running *running, observed <-chan 
 				e.counters.elections.Add(1)
 			case raft.Leader:
 				e.counters.termsLed.Add(1)
-				e.trimFirstEntry(running)
+				e.forceSnapshotForLearners(running)
 			}
 			e.changed.broadcast()
 		}
 	}
 }
 
-// trimFirstEntry trims entry 1 for a learner that an earlier leader had begun to add. The learner needs a snapshot, but
-// this log may still begin at 1.
-func (e *Engine) trimFirstEntry(running *running) {
+// forceSnapshotForLearners trims entry 1 from a new leader's log if an earlier leader had begun to add a member. That
+// learner must start from a snapshot, which Raft sends only if the log no longer begins at 1.
+func (e *Engine) forceSnapshotForLearners(running *running) {
 	for _, server := range e.servers() {
-		if server.Suffrage == raft.Voter || peers.IsObserver(server) {
+		if !isLearner(server) {
 			continue
 		}
 		go func() {
@@ -84,9 +86,9 @@ func (e *Engine) trimFirstEntry(running *running) {
 	}
 }
 
-// deliverNoops delivers entries that Raft never shows to its state machine, such as a leader's first one. Without them,
-// a read after an election would wait forever. Nothing reports when such entries are committed, so this polls while
-// one is pending.
+// deliverNoops tells the applier when no-op entries, such as a leader's first entry, are committed. Raft never passes
+// them to its state machine, so a read after an election would wait forever for them to be applied. Raft does not
+// report their commit either, so after each new no-op this polls the commit index until the no-op is applied.
 func (e *Engine) deliverNoops(ctx context.Context, running *running) {
 	for {
 		select {
@@ -105,58 +107,72 @@ func (e *Engine) deliverNoops(ctx context.Context, running *running) {
 	}
 }
 
-// watchNode transfers leadership if this member's node does not apply entries that the other voters have applied, and
-// eventually stops the sidecar. An entry that is slow on all members, such as a large delete, causes no transfer.
+// watchNode is a watchdog for the node, the process that applies this member's entries, one batch per call. If a call
+// stalls on entries that the other voters have applied, a leader transfers leadership. If it stalls for the node
+// timeout, the sidecar exits.
 func (e *Engine) watchNode(ctx context.Context, running *running) {
-	patience, timeout := config.Milliseconds(e.config.NodePatienceMS), config.Milliseconds(e.config.NodeTimeoutMS)
+	stallMax := config.Milliseconds(e.config.NodePatienceMS)
+	timeout := config.Milliseconds(e.config.NodeTimeoutMS)
+	checkInterval := stallMax / 10
 	polledAt := time.Now()
-	var pending uint64        // covers the entries of the current call to the node
-	var excused time.Duration // the part of that call which does not count towards patience
+	// The entries of the current call are at or below callIndex. Only its duration beyond excused counts as a stall.
+	var callIndex uint64
+	var excused time.Duration
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(patience / 10):
+		case <-time.After(checkInterval):
 		}
-		now, busy := time.Now(), running.applier.BusyFor()
-		isNewCall := busy <= time.Since(polledAt)
+		now := time.Now()
+		callDuration := running.applier.BusyFor()
+		isIdleOrNewCall := callDuration <= time.Since(polledAt)
 		polledAt = now
 		switch {
-		case busy > timeout:
+		case callDuration > timeout:
 			e.faults.Fatal(report.ExitNode, fmt.Sprintf("the node applied no entries for %v", timeout))
 			return
-		case isNewCall:
-			pending, excused = running.raft.CommitIndex(), 0
-		case !e.haveOtherVotersApplied(running, pending):
-			excused = busy
-		case busy > excused+patience && running.raft.State() == raft.Leader:
-			excused = busy
+		case isIdleOrNewCall:
+			callIndex = running.raft.CommitIndex()
+			excused = 0
+		case !e.haveOtherVotersApplied(running, callIndex):
+			// An entry that is slow on all members, such as a large delete, is no reason for a transfer.
+			excused = callDuration
+		case callDuration > excused+stallMax && running.raft.State() == raft.Leader:
+			// Counting from zero again leaves this transfer its time before the next one starts.
+			excused = callDuration
 			e.logger.Warn("the node has stopped applying entries; transferring leadership",
-				"for", busy.String(), "check", "stalls")
-			go e.transferToBest(ctx, running.raft, patience)
+				"for", callDuration.String(), "check", "stalls")
+			go e.transferToBest(ctx, running.raft, stallMax)
 		}
 	}
 }
 
-// haveOtherVotersApplied reports whether more voters have applied the entries up to an index than are still applying
-// them, like this member. Voters that are unreachable or catching up do not show whether these entries are slow.
+// haveOtherVotersApplied reports whether, among the other voters, more have applied the entries up to index than are
+// still applying them, according to their latest probe responses. Voters that are unreachable or catching up are not
+// counted, because they do not show whether these entries are slow to apply.
 func (e *Engine) haveOtherVotersApplied(running *running, index uint64) bool {
-	servers, ownApplied := voters(running.raft), running.applier.AppliedIndex()
+	servers := voters(running.raft)
+	ownApplied := running.applier.AppliedIndex()
 	applied, applying := 0, 0
 	e.probes.mu.Lock()
 	defer e.probes.mu.Unlock()
 	for _, server := range servers {
-		switch response := e.probes.all[server.ID].response; {
-		case response == nil:
-		case response.GetAppliedIndex() >= index:
+		response := e.probes.all[server.ID].response
+		if response == nil {
+			continue
+		}
+		isCatchingUp := response.GetAppliedIndex() < ownApplied || response.GetCommitIndex() < index
+		if response.GetAppliedIndex() >= index {
 			applied++
-		case response.GetAppliedIndex() >= ownApplied && response.GetCommitIndex() >= index:
+		} else if !isCatchingUp {
 			applying++
 		}
 	}
 	return applied > applying
 }
 
+// probeLoop probes the other members every probeInterval, and does the housekeeping that depends on their responses.
 func (e *Engine) probeLoop(ctx context.Context) {
 	for {
 		e.mux.DropSilent()

@@ -56,48 +56,43 @@ func (e *Engine) Hello() (*pb.HelloResponse, error) {
 	}, nil
 }
 
-// CheckBeforeBootstrap queries all other members whether they belong to a cluster, until each has responded. It returns
-// false if this node's cluster is already bootstrapped.
+// CheckBeforeBootstrap reports whether this node may bootstrap a cluster of the given members. It queries the other
+// members until each has confirmed that it is in no cluster. False without an error means that this node's cluster
+// exists already.
 func (e *Engine) CheckBeforeBootstrap(ctx context.Context, members []*pb.Member) (bool, error) {
 	if e.isBootstrapped() {
 		return false, nil
 	}
 	e.setInitialMembers(members)
-	waiting := map[string]string{}
+	// pending has the members that have yet to respond, each with the last error of its query for the log.
+	pending := map[string]string{}
 	for _, member := range members {
 		if member.GetNodeId() != e.config.NodeID {
-			waiting[member.GetNodeId()] = ""
+			pending[member.GetNodeId()] = ""
 		}
 	}
-	if len(waiting) == 0 {
+	if len(pending) == 0 {
 		return true, e.listenForExistingCluster(ctx)
 	}
-	logAt := time.Now().Add(bootstrapLogInterval)
-	for len(waiting) > 0 {
-		for _, member := range members {
-			if _, ok := waiting[member.GetNodeId()]; !ok {
-				continue
-			}
-			peerStatus, err := e.mux.QueryBootstrap(ctx, peers.Address{HostPort: member.GetAddress(), NodeID: member.GetNodeId()})
-			if err != nil {
-				waiting[member.GetNodeId()] = err.Error()
-				continue
-			}
-			delete(waiting, member.GetNodeId())
-			free, err := e.allowsBootstrap(member, peerStatus, members)
-			if err != nil || !free {
-				return false, err
-			}
-			e.logger.Info("bootstrap check: peer is not in a cluster yet",
-				"peer", member.GetNodeId(), "still_asked", len(waiting))
+	return e.waitForBootstrapConsent(ctx, members, pending)
+}
+
+// waitForBootstrapConsent repeats the bootstrap query until every pending member has responded, and reports whether all
+// of them allow a bootstrap. It returns at the first objection.
+func (e *Engine) waitForBootstrapConsent(ctx context.Context, members []*pb.Member, pending map[string]string,
+) (bool, error) {
+	nextLogAt := time.Now().Add(bootstrapLogInterval)
+	for {
+		if isAllowed, err := e.queryPendingMembers(ctx, members, pending); err != nil || !isAllowed {
+			return false, err
 		}
-		if len(waiting) == 0 {
-			break
+		if len(pending) == 0 {
+			return true, nil
 		}
-		if time.Now().After(logAt) {
-			logAt = time.Now().Add(bootstrapLogInterval)
+		if time.Now().After(nextLogAt) {
+			nextLogAt = time.Now().Add(bootstrapLogInterval)
 			e.logger.Info("waiting for all nodes in cluster.members to respond before bootstrapping",
-				"waiting_for", waiting,
+				"waiting_for", pending,
 				"remedy", "start them; if one was replaced or removed, correct cluster.members in every node's file and restart")
 		}
 		select {
@@ -108,12 +103,33 @@ func (e *Engine) CheckBeforeBootstrap(ctx context.Context, members []*pb.Member)
 		case <-time.After(bootstrapRetryInterval):
 		}
 	}
+}
+
+// queryPendingMembers asks each pending member once whether it is in a cluster, and returns false if a response rules
+// out a bootstrap. Members that respond are deleted from pending; for the others, pending gets the error's text.
+func (e *Engine) queryPendingMembers(ctx context.Context, members []*pb.Member, pending map[string]string) (bool, error) {
+	for _, member := range members {
+		nodeID := member.GetNodeId()
+		if _, isPending := pending[nodeID]; !isPending {
+			continue
+		}
+		peerStatus, err := e.mux.QueryBootstrap(ctx, peers.Address{HostPort: member.GetAddress(), NodeID: nodeID})
+		if err != nil {
+			pending[nodeID] = err.Error()
+			continue
+		}
+		delete(pending, nodeID)
+		if isAllowed, err := e.allowsBootstrap(member, peerStatus, members); err != nil || !isAllowed {
+			return false, err
+		}
+		e.logger.Info("bootstrap check: peer is not in a cluster yet", "peer", nodeID, "still_asked", len(pending))
+	}
 	return true, nil
 }
 
-// listenForExistingCluster waits for connections from members that know this node, as a cluster of one has no peer to
-// query. Without this, a node that bootstrapped alone and lost its disk would bootstrap a second cluster. A leader
-// dials an unreachable member twice within this time.
+// listenForExistingCluster waits one heartbeat timeout, and returns an error if a member that knows this node has
+// connected. A leader dials an unreachable member twice within that time. A cluster of one has no peer to query, so
+// without this check, a node that bootstrapped alone and later lost its disk would bootstrap a second cluster.
 func (e *Engine) listenForExistingCluster(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
@@ -135,33 +151,43 @@ func (e *Engine) setInitialMembers(members []*pb.Member) {
 	e.bootstrap.directories = map[string]string{e.config.NodeID: e.config.DirectoryID}
 }
 
-// allowsBootstrap reports whether a peer belongs to no cluster; false if it belongs to the one that this node is to
-// join.
-func (e *Engine) allowsBootstrap(member *pb.Member, peerStatus *peerpb.StandResponse, wanted []*pb.Member) (bool, error) {
-	name, theirs := member.GetNodeId(), addressesByID(peerStatus.GetMembership().GetMembers())
-	if !peerStatus.GetBegun() {
-		if len(theirs) > 0 && !maps.Equal(theirs, addressesByID(wanted)) {
-			return false, refused("%s is set to bootstrap with different members than this node: there %s, here %s; "+
-				"give every node the same cluster.members", name, formatMembers(theirs), formatMembers(addressesByID(wanted)))
-		}
-		e.bootstrap.mu.Lock()
-		defer e.bootstrap.mu.Unlock()
-		e.bootstrap.directories[name] = peerStatus.GetDirectoryId()
-		return true, nil
+// allowsBootstrap reports whether a peer's status lets this node bootstrap a cluster of the wanted members. If so, it
+// records the id of the peer's data directory for the first membership entry. False without an error means that the
+// peer has bootstrapped this cluster already, and this node only has to wait.
+func (e *Engine) allowsBootstrap(peer *pb.Member, peerStatus *peerpb.StandResponse, wanted []*pb.Member) (bool, error) {
+	peerID := peer.GetNodeId()
+	peerMembers := peerStatus.GetMembership().GetMembers()
+	if isInCluster := peerStatus.GetBegun(); isInCluster {
+		return false, e.checkListedInCluster(peerID, peerMembers)
 	}
-	for _, there := range peerStatus.GetMembership().GetMembers() {
-		if there.GetNodeId() != e.config.NodeID {
+	theirs, ours := addressesByID(peerMembers), addressesByID(wanted)
+	peerPlansToBootstrap := len(theirs) > 0
+	if peerPlansToBootstrap && !maps.Equal(theirs, ours) {
+		return false, refused("%s is set to bootstrap with different members than this node: there %s, here %s; "+
+			"give every node the same cluster.members", peerID, formatMembers(theirs), formatMembers(ours))
+	}
+	e.bootstrap.mu.Lock()
+	defer e.bootstrap.mu.Unlock()
+	e.bootstrap.directories[peerID] = peerStatus.GetDirectoryId()
+	return true, nil
+}
+
+// checkListedInCluster returns an error unless the members of a peer's existing cluster include this node. If they have
+// it with another data directory, this node has lost its disk. An empty directory id means that none was recorded.
+func (e *Engine) checkListedInCluster(peerID string, members []*pb.Member) error {
+	for _, member := range members {
+		if member.GetNodeId() != e.config.NodeID {
 			continue
 		}
-		if there.GetDirectoryId() == "" || there.GetDirectoryId() == e.config.DirectoryID {
-			e.logger.Info("a peer has already bootstrapped this cluster; waiting to join", "peer", name)
-			return false, nil
+		if member.GetDirectoryId() == "" || member.GetDirectoryId() == e.config.DirectoryID {
+			e.logger.Info("a peer has already bootstrapped this cluster; waiting to join", "peer", peerID)
+			return nil
 		}
-		return false, refused("cannot bootstrap: according to %s, %v", name, peers.LostDiskError(e.config.NodeID))
+		return refused("cannot bootstrap: according to %s, %v", peerID, peers.LostDiskError(e.config.NodeID))
 	}
-	return false, refused("cannot bootstrap: %s is already in a cluster, whose members are %s; to join it, set "+
+	return refused("cannot bootstrap: %s is already in a cluster, whose members are %s; to join it, set "+
 		"node.bootstrap = false, and node.join_addr (JOIN_ADDR) to the management address of a member",
-		name, formatMembers(theirs))
+		peerID, formatMembers(addressesByID(members)))
 }
 
 func addressesByID(members []*pb.Member) map[string]string {
@@ -194,7 +220,8 @@ func (e *Engine) bootstrapStatus() *peerpb.StandResponse {
 	return response
 }
 
-// Bootstrap creates a cluster in an empty log. Given the same members, every node writes the same first entry.
+// Bootstrap creates a cluster in an empty log, and does nothing if there is one already. base is the position before
+// the log's first entry: zero for a new store, or where the previous log ended after a change of consensus engine.
 func (e *Engine) Bootstrap(members []*pb.Member, base *pb.Position) error {
 	if e.isBootstrapped() {
 		return nil
@@ -202,10 +229,22 @@ func (e *Engine) Bootstrap(members []*pb.Member, base *pb.Position) error {
 	if _, err := e.requireRunning(); err == nil {
 		return refused("cannot bootstrap: Raft is already running")
 	}
+	isNewStore := base.GetIndex() == 0
+	servers := e.initialServers(members, isNewStore)
+	if isNewStore {
+		return e.writeFirstEntry(servers)
+	}
+	return e.writeInitialBase(servers, base)
+}
+
+// initialServers makes all members voters, in place, and converts them for Raft. Only a new store's members get the
+// ids of their data directories. After a change of engine, each member writes the membership itself, so it must hold
+// only what all of them were given.
+func (e *Engine) initialServers(members []*pb.Member, isNewStore bool) []raft.Server {
 	e.bootstrap.mu.Lock()
 	for _, member := range members {
 		member.Learner = false
-		if base.GetIndex() > 0 { // every member writes this entry itself, so it holds only what all were given
+		if !isNewStore {
 			continue
 		}
 		member.DirectoryId = e.bootstrap.directories[member.GetNodeId()]
@@ -214,20 +253,26 @@ func (e *Engine) Bootstrap(members []*pb.Member, base *pb.Position) error {
 		}
 	}
 	e.bootstrap.mu.Unlock()
-	servers := peers.Servers(members)
-	if base.GetIndex() == 0 {
-		// Raft writes its first term before the first entry. After a crash between the two, it would refuse to
-		// bootstrap.
-		if term, err := e.store.GetUint64(currentTermKey); err == nil && term == 1 {
-			_ = e.store.SetUint64(currentTermKey, 0) // the process exits if the write fails
-		}
-		err := raft.BootstrapCluster(e.raftConfig(), e.store, e.store, raft.NewDiscardSnapshotStore(), nil,
-			raft.Configuration{Servers: servers})
-		if err != nil {
-			return refused("%v", err)
-		}
-		return nil
+	return peers.Servers(members)
+}
+
+// writeFirstEntry writes the membership as entry 1. Given the same members, every node writes the same entry.
+func (e *Engine) writeFirstEntry(servers []raft.Server) error {
+	// Raft writes its first term before the first entry. After a crash between the two, it would refuse to bootstrap.
+	if term, err := e.store.GetUint64(currentTermKey); err == nil && term == 1 {
+		// The store exits the process if the write fails.
+		_ = e.store.SetUint64(currentTermKey, 0)
 	}
+	err := raft.BootstrapCluster(e.raftConfig(), e.store, e.store, raft.NewDiscardSnapshotStore(), nil,
+		raft.Configuration{Servers: servers})
+	if err != nil {
+		return refused("%v", err)
+	}
+	return nil
+}
+
+// writeInitialBase records the membership as that of a snapshot at base, so that the log continues after base.
+func (e *Engine) writeInitialBase(servers []raft.Server, base *pb.Position) error {
 	// Write the term first, because the base marks the log as bootstrapped.
 	return errors.Join(
 		e.store.SetUint64(currentTermKey, base.GetTerm()),
@@ -238,7 +283,7 @@ func (e *Engine) Bootstrap(members []*pb.Member, base *pb.Position) error {
 		}))
 }
 
-// ReadLog sends the whole log from an index on. Only before Start.
+// ReadLog calls send for each entry from an index to the end of the log. It works only before Start.
 func (e *Engine) ReadLog(from uint64, send func(*raft.Log) error) error {
 	if _, err := e.requireRunning(); err == nil {
 		return refused("the Raft log can only be read before Raft starts")
@@ -247,7 +292,8 @@ func (e *Engine) ReadLog(from uint64, send func(*raft.Log) error) error {
 	if err != nil {
 		return err
 	}
-	if last == 0 {
+	if isEmpty := last == 0; isEmpty {
+		// An empty log continues after the last snapshot.
 		first = e.stateFile.Get().Base.Index + 1
 	}
 	if from < first {

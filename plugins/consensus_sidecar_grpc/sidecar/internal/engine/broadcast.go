@@ -8,6 +8,7 @@ type signal struct {
 	waiting chan struct{}
 }
 
+// wait returns a channel that the next broadcast closes.
 func (s *signal) wait() <-chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -26,7 +27,7 @@ func (s *signal) broadcast() {
 	}
 }
 
-// notify wakes a goroutine that checks everything when it wakes.
+// notify wakes the goroutine that reads the channel, without blocking. If a wake-up is pending already, one is enough.
 func notify(channel chan struct{}) {
 	select {
 	case channel <- struct{}{}:

@@ -33,7 +33,8 @@ type electionChoice struct {
 	until     time.Time
 }
 
-// chooseElectionRole reports false if this member has lately taken the other side in this term.
+// chooseElectionRole records that this member campaigns in a term, or that it supports another candidate. It reports
+// false, and records nothing, if this member has recently made the opposite choice in that term.
 func (e *Engine) chooseElectionRole(term uint64, campaigns bool) bool {
 	s := &e.electionChoice
 	s.mu.Lock()
@@ -45,45 +46,63 @@ func (e *Engine) chooseElectionRole(term uint64, campaigns bool) bool {
 	return true
 }
 
-// watchLeader checks the leader when a connection closes, when the leader has been silent for too long, or when
-// another member reports its loss.
+// watchLeader starts an election without Raft's random delay once a majority has lost the leader. It checks the leader
+// when a connection closes, when the leader has been silent for the heartbeat timeout, or when a worse candidate than
+// this member reports the loss. While the leader stays lost, it retries with exponential backoff.
 func (e *Engine) watchLeader(ctx context.Context, running *running) {
 	timeout := config.Milliseconds(e.config.HeartbeatTimeoutMS)
-	retry, hasAsked := timeout, false
+	backoff := timeout
+	wasLeaderLost := false
 	for {
-		wait := timeout - time.Since(running.transport.LastContact().At)
-		if wait <= 0 {
-			wait = timeout
+		untilTimeout := timeout - time.Since(running.transport.LastContact().At)
+		if untilTimeout <= 0 {
+			// The timeout has passed already, and not waiting at all would make this a busy loop.
+			untilTimeout = timeout
 		}
 		select {
 		case <-ctx.Done():
 			return
 		case <-e.mux.Disconnected:
-		case <-e.preferred:
-		case <-time.After(min(wait, retry)):
+		case <-e.shouldCampaign:
+		case <-time.After(min(untilTimeout, backoff)):
 		}
 		if !e.hasLostLeader(running, running.raft.CurrentTerm()) {
-			retry, hasAsked = timeout, false
+			backoff = timeout
+			wasLeaderLost = false
 			continue
 		}
-		if retry = min(2*retry, timeout); !hasAsked {
-			retry, hasAsked = initialBackoff, true
+		if wasLeaderLost {
+			backoff = min(2*backoff, timeout)
+		} else {
+			backoff = initialBackoff
 		}
-		own := e.candidacy(running)
-		if own.GetMayLead() && e.wouldWin(ctx, running, own) && e.hasLostLeader(running, own.GetTerm()) &&
-			e.chooseElectionRole(own.GetTerm(), true) {
-			e.logger.Info("a majority has lost the leader; starting an election immediately", "term", own.GetTerm())
-			running.transport.Campaign()
-		}
+		wasLeaderLost = true
+		e.campaignIfBestCandidate(ctx, running)
 	}
 }
 
+// campaignIfBestCandidate asks the other voters, and starts an election if this member would win it.
+func (e *Engine) campaignIfBestCandidate(ctx context.Context, running *running) {
+	own := e.candidacy(running)
+	if !own.GetMayLead() || !e.wouldWin(ctx, running, own) {
+		return
+	}
+	// While the voters were asked, the leader may have returned, or this member may have backed another candidate.
+	const campaigns = true
+	if e.hasLostLeader(running, own.GetTerm()) && e.chooseElectionRole(own.GetTerm(), campaigns) {
+		e.logger.Info("a majority has lost the leader; starting an election immediately", "term", own.GetTerm())
+		running.transport.Campaign()
+	}
+}
+
+// candidacy describes this member as a candidate: its term, its last entry, and whether it may lead.
 func (e *Engine) candidacy(running *running) *peerpb.Candidacy {
-	running.transport.WaitHandled() // the leader's last entries may be on their way to the disk
-	votes := slices.ContainsFunc(voters(running.raft), func(each raft.Server) bool { return each.ID == e.me })
+	// The leader's last entries may still be on their way to the disk, and must count.
+	running.transport.WaitHandled()
+	isVoter := slices.ContainsFunc(voters(running.raft), func(each raft.Server) bool { return each.ID == e.me })
 	return &peerpb.Candidacy{
 		NodeId: e.config.NodeID, Term: running.raft.CurrentTerm(), Last: e.position(running.raft.LastIndex()),
-		MayLead: votes && e.mayLead() && !running.transport.Abstains() && running.raft.State() == raft.Follower,
+		MayLead: isVoter && e.mayLead() && !running.transport.Abstains() && running.raft.State() == raft.Follower,
 	}
 }
 
@@ -99,28 +118,41 @@ func (e *Engine) isSilent(heard peers.LeaderContact) bool {
 	return time.Since(heard.At) >= config.Milliseconds(e.config.HeartbeatTimeoutMS)
 }
 
-// confirmLoss tells a candidate, which may be this member, whether the leader is lost. Closed connections alone prove
-// nothing: a proxy may have restarted. So it dials the leader again for each request.
-func (e *Engine) confirmLoss(ctx context.Context, running *running, asker *peerpb.Candidacy) *peerpb.Candidacy {
-	heard := running.transport.LastContact()
-	leader, err := peers.Decode(heard.Leader)
-	isGone := err == nil && heard.Term == asker.GetTerm() && (e.isSilent(heard) || e.mux.IsPortClosed(ctx, leader))
+// confirmLoss responds to a candidate, which may be this member, that asks whether the leader is lost. It returns this
+// member's own candidacy. HasLostLeader is set if this member has lost the leader too, unless it has just chosen to
+// campaign itself and so cannot back the candidate.
+func (e *Engine) confirmLoss(ctx context.Context, running *running, candidate *peerpb.Candidacy) *peerpb.Candidacy {
+	isLeaderDown := e.isLeaderDown(ctx, running, candidate.GetTerm())
 	own := e.candidacy(running)
-	own.HasLostLeader = isGone && e.hasLostLeader(running, asker.GetTerm())
-	switch {
-	case !own.GetHasLostLeader():
-	case isBetter(own, asker): // this member's own request may have come before the requester noticed the loss
-		notify(e.preferred)
-	case asker.GetNodeId() != own.GetNodeId():
-		own.HasLostLeader = e.chooseElectionRole(asker.GetTerm(), false)
+	// The checks above take time, in which the leader may have been heard again.
+	own.HasLostLeader = isLeaderDown && e.hasLostLeader(running, candidate.GetTerm())
+	if !own.GetHasLostLeader() {
+		return own
+	}
+	if isBetterCandidate(own, candidate) {
+		// This member should ask again now: its own request may have come before the others noticed the loss.
+		notify(e.shouldCampaign)
+	} else if candidate.GetNodeId() != own.GetNodeId() {
+		const campaigns = false
+		own.HasLostLeader = e.chooseElectionRole(candidate.GetTerm(), campaigns)
 	}
 	if own.GetHasLostLeader() {
-		running.transport.UnrequestedTerm.Store(asker.GetTerm() + 1)
+		// The coming election will look like a leadership transfer, so the metrics must be told that it is none.
+		running.transport.UnrequestedTerm.Store(candidate.GetTerm() + 1)
 	}
 	return own
 }
 
-// wouldWin reports whether a majority has lost the leader and could vote for this member, and none of them is better.
+// isLeaderDown reports whether the leader of a term is silent, or its port is closed. It dials the leader, because
+// closed connections alone prove nothing: a proxy may have restarted.
+func (e *Engine) isLeaderDown(ctx context.Context, running *running, term uint64) bool {
+	heard := running.transport.LastContact()
+	leader, err := peers.Decode(heard.Leader)
+	return err == nil && heard.Term == term && (e.isSilent(heard) || e.mux.IsPortClosed(ctx, leader))
+}
+
+// wouldWin asks all voters, and reports whether a majority has lost the leader and could vote for this member. It
+// reports false as soon as a better candidate responds that has lost the leader too.
 func (e *Engine) wouldWin(ctx context.Context, running *running, own *peerpb.Candidacy) bool {
 	ctx, cancel := context.WithTimeout(ctx, config.Milliseconds(e.config.ElectionTimeoutMS))
 	defer cancel()
@@ -128,40 +160,62 @@ func (e *Engine) wouldWin(ctx context.Context, running *running, own *peerpb.Can
 	responses := make(chan *peerpb.Candidacy, len(members))
 	leader, _ := peers.Decode(running.transport.LastContact().Leader)
 	for _, member := range members {
-		go func() {
-			var response *peerpb.Candidacy // nil counts as no, as from a member of release 0.1.4
-			if member.ID == e.me {
-				response = e.confirmLoss(ctx, running, own)
-			} else if address, err := peers.Decode(member.Address); err == nil && address.NodeID != leader.NodeID {
-				if peer, err := e.clients.Peer(address); err == nil {
-					response, _ = peer.ConfirmLoss(ctx, own)
-				}
-			}
-			responses <- response
-		}()
+		go func() { responses <- e.requestLossConfirmation(ctx, running, member, leader, own) }()
 	}
-	lacking := len(members)/2 + 1
+	majority := len(members)/2 + 1
+	supporters := 0
 	for range members {
 		select {
 		case <-ctx.Done():
+			// The remaining iterations no longer wait for a response.
 		case response := <-responses:
-			if response.GetHasLostLeader() && isBetter(response, own) {
+			if !response.GetHasLostLeader() {
+				continue
+			}
+			if isBetterCandidate(response, own) {
 				return false
 			}
-			if response.GetHasLostLeader() && compareLogs(response, own) <= 0 {
-				if lacking--; lacking == 0 {
-					time.AfterFunc(lateResponseGrace, cancel)
-				}
+			if hasNewerLog := compareLogs(response, own) > 0; hasNewerLog {
+				// Raft would not let that member vote for this one.
+				continue
+			}
+			supporters++
+			if supporters == majority {
+				// A better candidate may be about to respond, so the wait ends only after a moment.
+				time.AfterFunc(lateResponseGrace, cancel)
 			}
 		}
 	}
-	return lacking <= 0
+	return supporters >= majority
 }
 
-func isBetter(one, other *peerpb.Candidacy) bool {
+// requestLossConfirmation asks one voter, which may be this member, whether it has lost the leader too. The result is
+// nil, which counts as no, for the lost leader itself and for a voter that is unreachable or too old to know the call.
+func (e *Engine) requestLossConfirmation(ctx context.Context, running *running, voter raft.Server, leader peers.Address,
+	own *peerpb.Candidacy,
+) *peerpb.Candidacy {
+	if voter.ID == e.me {
+		return e.confirmLoss(ctx, running, own)
+	}
+	address, err := peers.Decode(voter.Address)
+	if err != nil || address.NodeID == leader.NodeID {
+		return nil
+	}
+	peer, err := e.clients.Peer(address)
+	if err != nil {
+		return nil
+	}
+	response, _ := peer.ConfirmLoss(ctx, own)
+	return response
+}
+
+// isBetterCandidate reports whether one may lead and has a newer log than other. Among equal logs, the lower node id
+// wins.
+func isBetterCandidate(one, other *peerpb.Candidacy) bool {
 	return one.GetMayLead() && cmp.Or(compareLogs(one, other), cmp.Compare(other.GetNodeId(), one.GetNodeId())) > 0
 }
 
+// compareLogs returns a positive number if one has the newer log, a negative number if other has, and otherwise 0.
 func compareLogs(one, other *peerpb.Candidacy) int {
 	a, b := one.GetLast(), other.GetLast()
 	return cmp.Or(cmp.Compare(a.GetTerm(), b.GetTerm()), cmp.Compare(a.GetIndex(), b.GetIndex()))

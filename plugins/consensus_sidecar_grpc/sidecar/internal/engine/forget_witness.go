@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/hashicorp/raft"
 	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/peerpb"
 	"raftkv/sidecar/internal/peers"
@@ -17,7 +18,9 @@ import (
 const forgetAdvice = "If the peer that reported this was only a clone of a member, stop it, " +
 	"and run `raftkv forget-witness` here"
 
-// ForgetWitness returns the stored refusal, and drops it if that is confirmed. All marks stay.
+// ForgetWitness returns the stored refusal to start, which names the witness: the peer that reported this member's data
+// loss. With confirmed, it also clears the refusal, and records that this member must reach that peer before it votes.
+// It cannot clear a loss that this member detects in its own log.
 func (e *Engine) ForgetWitness(confirmed bool) (*pb.Refusal, error) {
 	d := e.rollback
 	if _, err := e.requireRunning(); err == nil {
@@ -41,7 +44,8 @@ func (e *Engine) ForgetWitness(confirmed bool) (*pb.Refusal, error) {
 	return refusal, nil
 }
 
-// checkVote returns an error while this member has yet to reach a forgotten witness that is still a member.
+// checkVote returns an error while this member must not vote. After an operator has dismissed a peer's report that this
+// member lost data (`raftkv forget-witness`), it votes only once it has reached that peer, or the peer was removed.
 func (d *rollbackDetector) checkVote() error {
 	servers := d.engine.servers()
 	d.mu.Lock()
@@ -49,16 +53,26 @@ func (d *rollbackDetector) checkVote() error {
 	var awaited []string
 	for _, server := range servers {
 		nodeID := string(server.ID)
-		mayBeWitness := slices.Contains(d.forgotten, "") && !peers.IsObserver(server) // older than observers
-		if !d.verified[nodeID] && (slices.Contains(d.forgotten, nodeID) || mayBeWitness) {
+		if !d.verified[nodeID] && mayBeWitness(server, d.forgotten) {
 			awaited = append(awaited, nodeID)
 		}
 	}
 	if len(awaited) > 0 {
 		return fmt.Errorf("does not vote until it has checked its log against %s", strings.Join(awaited, ", "))
 	}
-	if len(servers) > 0 {
+	if isMembershipKnown := len(servers) > 0; isMembershipKnown {
+		// Every dismissed witness was reached or removed, so none needs to be awaited after a restart.
 		d.forgotten = nil
 	}
 	return nil
+}
+
+// unknownWitness stands for the witness of a refusal that was stored by a release that did not record its id.
+const unknownWitness = ""
+
+// mayBeWitness reports whether a member may be one of the witnesses. An unknown witness may be any member but an
+// observer, because such refusals are older than observers.
+func mayBeWitness(server raft.Server, witnesses []string) bool {
+	return slices.Contains(witnesses, string(server.ID)) ||
+		(slices.Contains(witnesses, unknownWitness) && !peers.IsObserver(server))
 }

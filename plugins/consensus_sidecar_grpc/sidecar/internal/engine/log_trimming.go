@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// trimInterval is the time between two attempts to shorten a log that is too long. The node needs it to become
-	// durable.
+	// trimInterval is the time between two attempts to shorten a log that is too long. It gives the node time to sync
+	// its store.
 	trimInterval = time.Second
 	// snapshotReceiverTimeout is the time after which a silent member that was sent a snapshot counts as gone.
 	snapshotReceiverTimeout = 10 * time.Second
@@ -21,7 +21,7 @@ const (
 	defaultSnapshotBudget = 1 << 30
 )
 
-// ErrLogRetained: the log was not trimmed because a member still needs it. This is not a failure.
+// ErrLogRetained means that the log was not trimmed because a member still needs it. This is not a failure.
 var ErrLogRetained = unavailable("cannot compact the Raft log: a follower needs it to catch up from a snapshot")
 
 // SetLogBudget sets how long the log may grow for members that need it.
@@ -34,39 +34,46 @@ func (e *Engine) Trim(ctx context.Context, index uint64) (uint64, error) {
 		return 0, err
 	}
 	err = e.trimTo(ctx, running, e.retainForLagging(index))
-	first, unknown := e.store.FirstIndex()
-	if unknown != nil {
-		return 0, unknown
+	first, readErr := e.store.FirstIndex()
+	if readErr != nil {
+		return 0, readErr
 	}
 	return first, err
 }
 
-// trimTo removes entries at or below an index. For that, Raft makes a snapshot, which here is the node's promise that
-// its store is durable up to the applied index. The removal may happen after ctx is done.
+// trimTo removes the entries at or below an index, except those that a member needs after receiving a snapshot. It
+// returns ErrLogRetained if that leaves nothing to remove. The removal may still happen after ctx is done.
 func (e *Engine) trimTo(ctx context.Context, running *running, index uint64) error {
 	first, err := e.store.FirstIndex()
-	if err != nil || first == 0 || first > index {
+	if err != nil {
 		return err
+	}
+	if hasNothingToTrim := first == 0 || first > index; hasNothingToTrim {
+		return nil
 	}
 	if !running.snapshots.IsSending() {
 		index = e.retainForSnapshots(ctx, running, index)
 	}
-	if running.snapshots.IsSending() { // a snapshot transfer may have started while members were probed
-		index = min(index, e.beyondSnapshotBudget())
+	// This is checked again, because a snapshot transfer may have started while retainForSnapshots probed the members.
+	if running.snapshots.IsSending() {
+		// The receiver will need the entries after its snapshot, so as many stay as the budget allows.
+		index = min(index, e.lastIndexOverSnapshotBudget())
 	}
 	if index < first {
 		return ErrLogRetained
 	}
+	// Raft removes entries only as part of a snapshot, and the store lets it remove only those up to index.
 	e.store.AllowTrim(index)
-	return moveBase(ctx, running)
+	return takeSnapshot(ctx, running)
 }
 
-// moveBase moves the snapshot position to the applied index, and removes the entries that the store allows.
-func moveBase(ctx context.Context, running *running) (err error) {
-	made := make(chan error, 1)
-	go func() { made <- running.raft.Snapshot().Error() }()
+// takeSnapshot makes Raft take a snapshot at the applied index, and then remove the entries that the store allows. No
+// data is copied: here a snapshot is the node's promise that its store is durable up to that index.
+func takeSnapshot(ctx context.Context, running *running) (err error) {
+	result := make(chan error, 1)
+	go func() { result <- running.raft.Snapshot().Error() }()
 	select {
-	case err = <-made:
+	case err = <-result:
 	case <-ctx.Done():
 		return unavailable("timed out waiting for the node to sync its store to disk")
 	}
@@ -76,11 +83,13 @@ func moveBase(ctx context.Context, running *running) (err error) {
 	return unavailable("%v", err)
 }
 
-// retainForSnapshots reduces the index up to which the log may be trimmed. A member that was sent a snapshot needs the
-// entries after it. Without them it would need another snapshot, and under steady writes never catch up.
+// retainForSnapshots lowers the index up to which a leader trims its log, so that members that were sent a snapshot
+// still find the entries after it. Otherwise they would need another snapshot, and under steady writes never catch up.
+// Entries that exceed the snapshot budget are not retained.
 func (e *Engine) retainForSnapshots(ctx context.Context, running *running, index uint64) uint64 {
-	sent := running.snapshots.Sent.Load()
-	if sent == e.snapshotsCaughtUp.Load() || running.raft.State() != raft.Leader {
+	snapshotsSent := running.snapshots.Sent.Load()
+	haveAllReceiversCaughtUp := snapshotsSent == e.snapshotsCaughtUp.Load()
+	if haveAllReceiversCaughtUp || running.raft.State() != raft.Leader {
 		return index
 	}
 	e.probeAll(ctx, listTimeout)
@@ -88,85 +97,117 @@ func (e *Engine) retainForSnapshots(ctx context.Context, running *running, index
 	if err != nil {
 		return index
 	}
-	lowest := index
-	e.probes.mu.Lock()
-	for _, found := range e.probes.all {
-		if found.response.GetLast().GetIndex() == 0 {
-			if min(running.snapshots.IdleFor(), time.Since(found.lastRunningAt)) < snapshotReceiverTimeout {
-				lowest = min(lowest, first-1)
-			}
-			continue
-		}
-		lowest = min(lowest, e.retainForMember(e.matchIndex(found.response), first, index))
+	trimIndex := e.retainForProbedMembers(running, first, index)
+	if trimIndex == index {
+		// No member holds the trim back, so later trims need no probes until the next snapshot is sent.
+		e.snapshotsCaughtUp.Store(snapshotsSent)
 	}
-	e.probes.mu.Unlock()
-	if lowest == index {
-		e.snapshotsCaughtUp.Store(sent)
-	}
-	return max(lowest, min(index, e.beyondSnapshotBudget()))
+	overBudget := min(index, e.lastIndexOverSnapshotBudget())
+	return max(trimIndex, overBudget)
 }
 
-func (e *Engine) beyondSnapshotBudget() uint64 {
+// retainForProbedMembers lowers a trim index until every probed member can continue from the log, which begins at first.
+func (e *Engine) retainForProbedMembers(running *running, first, index uint64) uint64 {
+	keepAll := first - 1
+	trimIndex := index
+	e.probes.mu.Lock()
+	defer e.probes.mu.Unlock()
+	for _, member := range e.probes.all {
+		if member.isRunning() {
+			trimIndex = min(trimIndex, e.retainForMember(e.matchIndex(member.response), first, index))
+			continue
+		}
+		// A silent member may need any entry. It counts as gone once its last response and the last snapshot are old.
+		silentFor := min(running.snapshots.IdleFor(), time.Since(member.lastRunningAt))
+		if silentFor < snapshotReceiverTimeout {
+			trimIndex = min(trimIndex, keepAll)
+		}
+	}
+	return trimIndex
+}
+
+// lastIndexOverSnapshotBudget returns the newest entry that does not fit into the bytes that the log may keep for
+// receivers of snapshots; 0 if the whole log fits.
+func (e *Engine) lastIndexOverSnapshotBudget() uint64 {
 	return e.store.TrimIndex(math.MaxUint64, e.budget.Load().GetCopyBytes())
 }
 
-// retainForMember reduces an index for a member whose log matches up to match. One below first needs a snapshot in any
-// case. For the others, some entries below the match stay: Raft's messages refer to the entry before them, and are
-// repeated if a response is lost.
+// retainForMember lowers a trim index for a member whose log matches this one up to match. This log begins at first.
 func (e *Engine) retainForMember(match, first, index uint64) uint64 {
-	if match > 0 && match+1 >= first && match < index {
-		return match - min(match, uint64(e.config.CatchUpEntries())+1)
-	}
-	return index
-}
-
-// retainForLagging reduces the index up to which the log may be trimmed, within the budget, so that a member that is
-// down or behind needs no snapshot. Followers do that too, as one of them may lead when it returns.
-func (e *Engine) retainForLagging(index uint64) uint64 {
-	budget := e.budget.Load()
-	first, err := e.store.FirstIndex()
-	if err != nil || first == 0 || budget.GetAwayEntries() == 0 || budget.GetAwayBytes() == 0 {
+	needsSnapshotAnyway := match == 0 || match+1 < first
+	if needsSnapshotAnyway || match >= index {
 		return index
 	}
-	lowest, servers := index, e.servers()
+	// Raft repeats a message whose response was lost, and each message refers to the entry before it. So one message's
+	// worth of entries stays, and one more.
+	margin := uint64(e.config.CatchUpEntries()) + 1
+	return match - min(match, margin)
+}
+
+// retainForLagging lowers the index up to which the log is trimmed, so that a member that is down or behind needs no
+// snapshot. Entries that exceed the budget for such members are not retained. Followers retain entries too, as one of
+// them may lead when the member returns.
+func (e *Engine) retainForLagging(index uint64) uint64 {
+	budget := e.budget.Load()
+	entriesMax, bytesMax := budget.GetAwayEntries(), budget.GetAwayBytes()
+	first, err := e.store.FirstIndex()
+	isLogEmpty := first == 0
+	if err != nil || isLogEmpty || entriesMax == 0 || bytesMax == 0 {
+		return index
+	}
+	servers := e.servers()
+	trimIndex := index
 	e.probes.mu.Lock()
 	for _, server := range servers {
 		if response := e.probes.all[server.ID].lastRunning; response != nil {
-			lowest = min(lowest, e.retainForMember(e.matchIndex(response), first, index))
-		} else if server.ID != e.me { // a member that has never responded may need any entry
-			lowest = min(lowest, first-1)
+			trimIndex = min(trimIndex, e.retainForMember(e.matchIndex(response), first, index))
+		} else if server.ID != e.me {
+			// A member that has never responded may need any entry.
+			trimIndex = min(trimIndex, first-1)
 		}
 	}
 	e.probes.mu.Unlock()
-	return max(lowest, min(index, e.store.TrimIndex(budget.GetAwayEntries(), budget.GetAwayBytes())))
+	overBudget := min(index, e.store.TrimIndex(entriesMax, bytesMax))
+	return max(trimIndex, overBudget)
 }
 
-// checkLogSize is called when entries were stored, and when other members may need fewer.
+// checkLogSize wakes trimLoop if the log is well above its retention limit. It is called when entries were stored, and
+// when other members may need fewer.
 func (e *Engine) checkLogSize() {
 	log := e.store.Metrics()
 	if log.Bytes > e.config.KeepBytes+e.config.KeepBytes/4 || log.Entries > 2*e.config.KeepEntries {
-		notify(e.growth)
+		notify(e.logTooLong)
 	}
 }
 
-// trimLoop limits the log's size, even if the node never asks to trim.
+// trimLoop trims the log whenever it has grown too long, even if the node never asks for that. It trims at most once
+// in trimInterval.
 func (e *Engine) trimLoop(ctx context.Context, running *running) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-e.growth:
+		case <-e.logTooLong:
 		}
-		if index := e.retainForLagging(e.store.TrimIndex(e.config.KeepEntries, e.config.KeepBytes)); index > 0 {
-			if err := e.trimTo(ctx, running, index); err != nil && ctx.Err() == nil && !errors.Is(err, ErrLogRetained) {
-				e.logger.Warn("the Raft log exceeds its retention limit and cannot be compacted yet",
-					"reason", err.Error(), "check", "log_growth")
-			}
-		}
+		e.trimToRetentionLimit(ctx, running)
 		select {
 		case <-ctx.Done():
 			return
 		case <-time.After(trimInterval):
 		}
+	}
+}
+
+// trimToRetentionLimit removes the entries beyond the configured limits that no member needs, and logs a failure.
+func (e *Engine) trimToRetentionLimit(ctx context.Context, running *running) {
+	index := e.retainForLagging(e.store.TrimIndex(e.config.KeepEntries, e.config.KeepBytes))
+	if index == 0 {
+		return
+	}
+	err := e.trimTo(ctx, running, index)
+	isStopping := ctx.Err() != nil
+	if err != nil && !isStopping && !errors.Is(err, ErrLogRetained) {
+		e.logger.Warn("the Raft log exceeds its retention limit and cannot be compacted yet",
+			"reason", err.Error(), "check", "log_growth")
 	}
 }

@@ -4,6 +4,8 @@ import (
 	"slices"
 
 	"github.com/hashicorp/raft"
+
+	"raftkv/sidecar/internal/peers"
 )
 
 // servers returns the members, committed or not.
@@ -35,7 +37,8 @@ func (e *Engine) loggedServers() []raft.Server {
 	return e.membersCache.servers
 }
 
-// serversAt returns the members as of an index of the log, or of its base.
+// serversAt returns the members as of an index: those of the last membership entry up to it, or else those of the last
+// snapshot.
 func (e *Engine) serversAt(index uint64) []raft.Server {
 	for first, _ := e.store.FirstIndex(); index >= first && index > 0; index-- {
 		var entry raft.Log
@@ -50,24 +53,31 @@ func (e *Engine) serversAt(index uint64) []raft.Server {
 // listed as learners, and those that it removes are still listed.
 func (e *Engine) committedServers(running *running) []raft.Server {
 	committed := running.machine.Members()
-	found := committed.Servers
-	if base := e.stateFile.Get().Base; base.Index > committed.Index { // a snapshot has a newer membership
-		found = base.Servers
+	servers := committed.Servers
+	if snapshot := e.stateFile.Get().Base; snapshot.Index > committed.Index {
+		servers = snapshot.Servers
 	}
-	newest := e.servers()
-	if len(found) == 0 {
-		return newest
+	latest := e.servers()
+	if len(servers) == 0 {
+		// No committed membership is known yet.
+		return latest
 	}
-	found = slices.Clone(found)
-	for _, server := range newest {
-		if _, isSettled := findServer(found, string(server.ID)); !isSettled {
+	servers = slices.Clone(servers)
+	for _, server := range latest {
+		if _, isCommitted := findServer(servers, string(server.ID)); !isCommitted {
 			server.Suffrage = raft.Nonvoter
-			found = append(found, server)
+			servers = append(servers, server)
 		}
 	}
-	return found
+	return servers
 }
 
+// isLearner reports whether a member is still joining: it is neither a voter nor an observer yet.
+func isLearner(server raft.Server) bool {
+	return server.Suffrage != raft.Voter && !peers.IsObserver(server)
+}
+
+// voters returns the members that have a vote in the latest membership, committed or not.
 func voters(raftNode *raft.Raft) []raft.Server {
 	var found []raft.Server
 	for _, server := range raftNode.GetConfiguration().Configuration().Servers {

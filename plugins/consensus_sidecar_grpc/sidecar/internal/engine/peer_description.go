@@ -11,24 +11,22 @@ import (
 	"raftkv/sidecar/internal/peers"
 )
 
-// DescribeMember returns another node's description of itself. The result is empty if its release lacks this call.
+// DescribeMember asks another member's node to describe itself. The result is empty if its release lacks this call.
 func (e *Engine) DescribeMember(ctx context.Context, request *pb.DescribeMemberRequest) (*pb.Description, error) {
 	ctx, cancel := withTimeoutMS(ctx, request.GetTimeoutMs())
 	defer cancel()
-	for _, server := range e.servers() {
-		if server.ID != raft.ServerID(request.GetNodeId()) {
-			continue
-		}
-		response, err := e.describe(ctx, server, request.GetQuestion())
-		if status.Code(err) == codes.Unimplemented {
-			return &pb.Description{}, nil
-		}
-		if err != nil {
-			return nil, unavailable("%s did not answer: %v", server.ID, err)
-		}
-		return response, nil
+	server, isMember := findServer(e.servers(), request.GetNodeId())
+	if !isMember {
+		return nil, unavailable("%s is not a member", request.GetNodeId())
 	}
-	return nil, unavailable("%s is not a member", request.GetNodeId())
+	response, err := e.describe(ctx, server, request.GetQuestion())
+	if status.Code(err) == codes.Unimplemented {
+		return &pb.Description{}, nil
+	}
+	if err != nil {
+		return nil, unavailable("%s did not answer: %v", server.ID, err)
+	}
+	return response, nil
 }
 
 func (e *Engine) describe(ctx context.Context, server raft.Server, question []byte) (*pb.Description, error) {

@@ -31,24 +31,29 @@ type probes struct {
 	all map[raft.ServerID]probe
 }
 
+// probe is the result of probing one member.
 type probe struct {
-	response      *peerpb.ProbeResponse // nil: no response
+	response      *peerpb.ProbeResponse // nil if the member did not respond
 	lastRunning   *peerpb.ProbeResponse // its last response as a running member; nil if there was none
 	lastRunningAt time.Time             // time of that response
 }
 
-// record stores new probe responses. A member that did not respond keeps its last response.
-func (p *probes) record(found map[raft.ServerID]probe) {
+// isRunning reports whether the member responded and had started Raft. Before that, it reports an empty log.
+func (p probe) isRunning() bool { return p.response.GetLast().GetIndex() != 0 }
+
+// record replaces the probe results. A member that is not running keeps its last response as a running member.
+func (p *probes) record(results map[raft.ServerID]probe) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for id, now := range found {
-		now.lastRunning, now.lastRunningAt = now.response, time.Now()
-		if now.response.GetLast().GetIndex() == 0 { // the member is unreachable, or has not started
-			now.lastRunning, now.lastRunningAt = p.all[id].lastRunning, p.all[id].lastRunningAt
+	for id, result := range results {
+		if result.isRunning() {
+			result.lastRunning, result.lastRunningAt = result.response, time.Now()
+		} else {
+			result.lastRunning, result.lastRunningAt = p.all[id].lastRunning, p.all[id].lastRunningAt
 		}
-		found[id] = now
+		results[id] = result
 	}
-	p.all = found
+	p.all = results
 }
 
 func (e *Engine) probe(ctx context.Context, address peers.Address) (*peerpb.ProbeResponse, error) {
@@ -96,7 +101,7 @@ func (e *Engine) position(index uint64) *pb.Position {
 	return &pb.Position{Index: index, Term: e.termAt(index)}
 }
 
-// isBehind reports whether a log with the given last entry is newer than this member's log.
+// isBehind reports whether this member's log is older than a log whose last entry has the given index and term.
 func (e *Engine) isBehind(index, term uint64) bool {
 	last, err := e.rollback.LastIndex()
 	return err == nil && cmp.Or(cmp.Compare(term, e.termAt(last)), cmp.Compare(index, last)) > 0
@@ -107,69 +112,90 @@ func (e *Engine) hasEntry(index, term uint64) bool {
 	return index < e.stateFile.Get().Base.Index || e.termAt(index) == term
 }
 
-// rebase adapts an append to a log that was trimmed up to the preceding entry. Raft looks for that entry in the log.
-// Without it, Raft would refuse all that follows and be sent the whole store, again and again.
+// rebase rewrites an AppendEntries request whose preceding entry was already trimmed from this follower's log. Raft
+// would not find that entry, so it would reject the request, and the leader would send snapshots again and again.
 func (e *Engine) rebase(request *raft.AppendEntriesRequest) {
 	first, err := e.store.FirstIndex()
-	if first == 0 { // an empty log continues after its base
+	if first == 0 {
+		// An empty log continues after the last snapshot.
 		first = e.stateFile.Get().Base.Index + 1
 	}
 	previous := request.PrevLogEntry
-	if err != nil || previous == 0 || previous >= first || !e.hasEntry(previous, request.PrevLogTerm) {
+	isPreviousTrimmed := previous > 0 && previous < first
+	// hasEntry also recognizes entries that were committed and then trimmed.
+	if err != nil || !isPreviousTrimmed || !e.hasEntry(previous, request.PrevLogTerm) {
 		return
 	}
+	// With zeros, Raft skips its check of the preceding entry.
 	request.PrevLogEntry, request.PrevLogTerm = 0, 0
+	// Entries that were trimmed here must not be appended again.
 	for len(request.Entries) > 0 && request.Entries[0].Index < first {
 		request.Entries = request.Entries[1:]
 	}
 }
 
-// probeAll asks all other members for their state, and forgets nodes that are no longer members.
-func (e *Engine) probeAll(ctx context.Context, wait time.Duration) {
+// probeAll asks all other members for their state in parallel, and records the results. Then it closes the connections
+// to nodes that are no longer members.
+func (e *Engine) probeAll(ctx context.Context, timeout time.Duration) {
 	servers := e.servers()
-	ctx, cancel := context.WithTimeout(ctx, wait)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	found := make(map[raft.ServerID]probe, len(servers))
-	wanted := make(map[peers.Address]bool, len(servers))
-	var mu sync.Mutex
-	var asked sync.WaitGroup
+	results := make(map[raft.ServerID]probe, len(servers))
+	memberAddresses := make(map[peers.Address]bool, len(servers))
+	var resultsMu sync.Mutex
+	var inFlight sync.WaitGroup
 	for _, server := range servers {
 		address, err := peers.Decode(server.Address)
 		if err != nil || server.ID == e.me {
 			continue
 		}
-		wanted[address] = true
-		asked.Add(1)
+		memberAddresses[address] = true
+		inFlight.Add(1)
 		go func() {
-			defer asked.Done()
-			began, wasUnlisted := time.Now(), e.mux.IsAtUnlistedAddress(address.NodeID)
-			response, err := e.probe(ctx, address)
-			if err != nil {
-				response = nil
-			} else {
-				roundTrip := time.Since(began)
-				e.counters.roundTrips.Add(1)
-				e.counters.roundTripsNS.Add(roundTrip.Nanoseconds())
-				e.rollback.merge(address.NodeID, response.GetMarks(), wasUnlisted || e.mux.IsAtUnlistedAddress(address.NodeID))
-				if roundTrip >= preconnectRTT {
-					e.mux.Preconnect(address)
-				}
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			found[server.ID] = probe{response: response}
+			defer inFlight.Done()
+			response := e.probeMember(ctx, address)
+			resultsMu.Lock()
+			defer resultsMu.Unlock()
+			results[server.ID] = probe{response: response}
 		}()
 	}
-	asked.Wait()
-	e.probes.record(found)
-	e.mux.PrunePool(wanted)
-	if running, err := e.requireRunning(); err == nil { // the leader gives its own address, which the membership may not know
-		if leader, ok := e.currentLeader(running.raft); ok {
-			wanted[leader.address] = true
+	inFlight.Wait()
+	e.probes.record(results)
+	e.closeUnusedConnections(memberAddresses, len(servers) > 0)
+}
+
+// probeMember probes one member, measures the round trip, and passes the response's marks to the rollback detector. It
+// returns nil if the member does not respond.
+func (e *Engine) probeMember(ctx context.Context, address peers.Address) *peerpb.ProbeResponse {
+	began := time.Now()
+	wasUnlisted := e.mux.IsAtUnlistedAddress(address.NodeID)
+	response, err := e.probe(ctx, address)
+	if err != nil {
+		return nil
+	}
+	roundTrip := time.Since(began)
+	e.counters.roundTrips.Add(1)
+	e.counters.roundTripsNS.Add(roundTrip.Nanoseconds())
+	e.rollback.merge(address.NodeID, response.GetMarks(), wasUnlisted || e.mux.IsAtUnlistedAddress(address.NodeID))
+	if roundTrip >= preconnectRTT {
+		e.mux.Preconnect(address)
+	}
+	return response
+}
+
+// closeUnusedConnections closes the spare Raft connections and the gRPC clients for all addresses but those in keep,
+// to which it adds the leader's. The clients stay open until the membership is known.
+func (e *Engine) closeUnusedConnections(keep map[peers.Address]bool, isMembershipKnown bool) {
+	e.mux.PrunePool(keep)
+	if running, err := e.requireRunning(); err == nil {
+		// The leader announces its own address, which may differ from the one in the membership.
+		if leader, hasLeader := e.currentLeader(running.raft); hasLeader {
+			keep[leader.address] = true
 		}
 	}
-	if len(servers) > 0 && e.confChangeMu.TryLock() { // a change may need a connection to a node that is not a member yet
-		e.clients.CloseExcept(wanted)
+	// A membership change in progress may need a connection to a node that is not a member yet.
+	if isMembershipKnown && e.confChangeMu.TryLock() {
+		e.clients.CloseExcept(keep)
 		e.confChangeMu.Unlock()
 	}
 }
@@ -178,7 +204,7 @@ func (e *Engine) probeAll(ctx context.Context, wait time.Duration) {
 func (e *Engine) sortByProgress(servers []raft.Server) {
 	e.probes.mu.Lock()
 	defer e.probes.mu.Unlock()
-	has := func(server raft.Server) int64 {
+	matched := func(server raft.Server) int64 {
 		if response := e.probes.all[server.ID].response; response != nil {
 			return int64(e.matchIndex(response))
 		}
@@ -187,51 +213,67 @@ func (e *Engine) sortByProgress(servers []raft.Server) {
 	// Among equal logs, the applied index decides. Otherwise two members whose nodes hang would choose each other.
 	applied := func(server raft.Server) uint64 { return e.probes.all[server.ID].response.GetAppliedIndex() }
 	slices.SortStableFunc(servers, func(a, b raft.Server) int {
-		return cmp.Or(cmp.Compare(has(b), has(a)), cmp.Compare(applied(b), applied(a)))
+		return cmp.Or(cmp.Compare(matched(b), matched(a)), cmp.Compare(applied(b), applied(a)))
 	})
 }
 
-// Members returns the members as this one sees them: voters, then non-voters, each by node id.
+// Members returns the status of each member as this member sees it: voters first, then non-voters, each by node id.
 func (e *Engine) Members() []*pb.MemberStatus {
 	running, err := e.requireRunning()
 	if err != nil {
-		var found []*pb.MemberStatus
-		for _, member := range peers.Membership(e.servers()).GetMembers() {
-			found = append(found, &pb.MemberStatus{Member: member, Role: memberRole(member, "")})
-		}
-		return found
+		return e.membersWithoutRaft()
 	}
-	leads := running.raft.State() == raft.Leader
+	isLeader := running.raft.State() == raft.Leader
 	_, leader := running.raft.LeaderWithID()
 	last := running.raft.LastIndex()
 	e.probes.mu.Lock()
 	defer e.probes.mu.Unlock()
-	var counting, learning []*pb.MemberStatus
+	var voting, nonVoting []*pb.MemberStatus
 	for _, member := range peers.Membership(e.committedServers(running)).GetMembers() {
 		status := &pb.MemberStatus{Member: member, Role: memberRole(member, string(leader))}
-		mine := member.GetNodeId() == e.config.NodeID
-		found, isProbed := e.probes.all[raft.ServerID(member.GetNodeId())]
-		if mine || isProbed {
-			status.Reachable = proto.Bool(mine || found.response != nil)
-		}
-		if leads && (mine || found.response != nil) {
-			match := last
-			if !mine {
-				match = min(last, e.matchIndex(found.response))
-			}
-			status.MatchIndex, status.Lag = proto.Uint64(match), proto.Uint64(last-match)
-		}
+		e.addProbeResult(status, isLeader, last)
 		if member.GetLearner() {
-			learning = append(learning, status)
+			nonVoting = append(nonVoting, status)
 		} else {
-			counting = append(counting, status)
+			voting = append(voting, status)
 		}
 	}
-	return append(counting, learning...)
+	return append(voting, nonVoting...)
 }
 
-// matchIndex returns the index up to which a member's log equals the leader's: logs with one common entry are equal up
-// to it.
+// membersWithoutRaft returns the members while Raft is not running, when neither leader nor reachability is known.
+func (e *Engine) membersWithoutRaft() []*pb.MemberStatus {
+	var statuses []*pb.MemberStatus
+	for _, member := range peers.Membership(e.servers()).GetMembers() {
+		statuses = append(statuses, &pb.MemberStatus{Member: member, Role: memberRole(member, "")})
+	}
+	return statuses
+}
+
+// addProbeResult fills in whether a member is reachable and, on the leader, how far it lags behind the leader's last
+// index. Unknown values stay unset. The caller holds e.probes.mu.
+func (e *Engine) addProbeResult(status *pb.MemberStatus, isLeader bool, last uint64) {
+	nodeID := status.GetMember().GetNodeId()
+	isSelf := nodeID == e.config.NodeID
+	result, wasProbed := e.probes.all[raft.ServerID(nodeID)]
+	if !isSelf && !wasProbed {
+		return
+	}
+	isReachable := isSelf || result.response != nil
+	status.Reachable = proto.Bool(isReachable)
+	if !isLeader || !isReachable {
+		return
+	}
+	match := last
+	if !isSelf {
+		match = min(last, e.matchIndex(result.response))
+	}
+	status.MatchIndex = proto.Uint64(match)
+	status.Lag = proto.Uint64(last - match)
+}
+
+// matchIndex returns the index up to which a probed member's log is known to equal this member's. That is its last
+// index if this log has the same entry there, and otherwise its commit index.
 func (e *Engine) matchIndex(response *peerpb.ProbeResponse) uint64 {
 	last := response.GetLast()
 	if last.GetTerm() > 0 && e.termAt(last.GetIndex()) == last.GetTerm() {
@@ -240,6 +282,8 @@ func (e *Engine) matchIndex(response *peerpb.ProbeResponse) uint64 {
 	return response.GetCommitIndex()
 }
 
+// memberRole returns a member's role, given the leader's id. If that is "" because no leader is known, a voter's role
+// is unspecified.
 func memberRole(member *pb.Member, leader string) pb.Role {
 	switch {
 	case member.GetObserver():
@@ -258,20 +302,32 @@ func memberRole(member *pb.Member, leader string) pb.Role {
 func (e *Engine) ListMembers(ctx context.Context, timeoutMS uint64) []*pb.MemberStatus {
 	ctx, cancel := withTimeoutMS(ctx, timeoutMS)
 	defer cancel()
-	_, found, err := e.waitForLeader(ctx)
-	if err == nil && found.isLocal {
-		e.probeAll(ctx, listTimeout)
-	} else if err == nil {
-		if peer, err := e.clients.Peer(found.address); err == nil {
-			ctx, stop := e.untilLeaderChanges(ctx, found.address, 0)
-			defer stop()
-			response, err := peer.ListMembers(ctx, &pb.ListMembersRequest{TimeoutMs: uint64(timeLeft(ctx).Milliseconds())})
-			if err == nil {
-				return response.GetMembers()
-			}
-		}
+	_, leader, err := e.waitForLeader(ctx)
+	if err != nil {
+		return e.Members()
 	}
-	return e.Members()
+	if leader.isLocal {
+		// Members reports the latest probe results, so they are refreshed first.
+		e.probeAll(ctx, listTimeout)
+		return e.Members()
+	}
+	members, err := e.requestMembers(ctx, leader.address)
+	if err != nil {
+		return e.Members()
+	}
+	return members
+}
+
+// requestMembers asks the leader for the status of all members.
+func (e *Engine) requestMembers(ctx context.Context, leader peers.Address) ([]*pb.MemberStatus, error) {
+	peer, err := e.clients.Peer(leader)
+	if err != nil {
+		return nil, err
+	}
+	ctx, stop := e.untilLeaderChanges(ctx, leader, noGracePeriod)
+	defer stop()
+	response, err := peer.ListMembers(ctx, &pb.ListMembersRequest{TimeoutMs: uint64(timeLeft(ctx).Milliseconds())})
+	return response.GetMembers(), err
 }
 
 // Status returns the current status, without asking other members.
@@ -301,14 +357,18 @@ func (e *Engine) BasicStatus() *pb.Status {
 		status.Term = running.raft.CurrentTerm()
 		_, leader := running.raft.LeaderWithID()
 		status.Leader = string(leader)
-		status.Role = role(running.raft.State(), status.GetMembership(), e.config.NodeID)
-		if running.raft.CurrentTerm() == status.GetTerm() { // else this member could seem to lead in the wrong term
+		status.Role = ownRole(running.raft.State(), status.GetMembership(), e.config.NodeID)
+		// If the term changed between these reads, they are repeated. Otherwise this member could seem to lead in the
+		// wrong term.
+		if running.raft.CurrentTerm() == status.GetTerm() {
 			return status
 		}
 	}
 }
 
-func role(state raft.RaftState, membership *pb.Membership, me string) pb.Role {
+// ownRole returns the role of this member, whose id is me. Raft calls learners and observers followers too, so the
+// membership tells them apart.
+func ownRole(state raft.RaftState, membership *pb.Membership, me string) pb.Role {
 	switch state {
 	case raft.Leader:
 		return pb.Role_ROLE_LEADER

@@ -23,23 +23,29 @@ type leadership struct {
 	isLocal bool
 }
 
-// responseShare is the fraction of a call's time reserved for the response, so that an error message arrives in time.
+// responseShare divides a call's timeout: one such share is reserved for the response, so that an error arrives in
+// time.
 const responseShare = 10
 
+// withTimeoutMS returns a context that ends shortly before the caller's timeout; see responseShare.
 func withTimeoutMS(ctx context.Context, milliseconds uint64) (context.Context, context.CancelFunc) {
 	timeout := time.Duration(min(milliseconds, 1<<31)) * time.Millisecond
 	return context.WithTimeout(ctx, timeout-timeout/responseShare)
 }
 
-// isExpired reports whether a time of CLOCK_MONOTONIC has passed. All processes of a machine share that clock.
+// isExpired reports whether a time of CLOCK_MONOTONIC has passed; 0 never expires. All processes of a machine share
+// that clock.
 func isExpired(untilNs uint64) bool {
 	var now unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &now); err != nil {
-		panic(err) // every Linux has this clock
+		// Every Linux kernel has this clock.
+		panic(err)
 	}
 	return untilNs != 0 && uint64(now.Nano()) > untilNs
 }
 
+// timeLeft returns the time until ctx's deadline, or a minute if it has none. The result is always positive, because
+// Raft treats a timeout of 0 as unlimited.
 func timeLeft(ctx context.Context) time.Duration {
 	deadline, ok := ctx.Deadline()
 	if !ok {
@@ -48,26 +54,31 @@ func timeLeft(ctx context.Context) time.Duration {
 	return max(time.Millisecond, time.Until(deadline))
 }
 
-// waitForLeader waits for a leader that accepts requests.
+// waitForLeader waits until a leader is known that accepts requests, and returns it with the engine's running parts. It
+// fails at once if Raft is not running.
 func (e *Engine) waitForLeader(ctx context.Context) (*running, leadership, error) {
 	for {
+		// Subscribing before the check ensures that no change in between is missed.
 		changed := e.changed.wait()
 		running, err := e.requireRunning()
 		if err != nil {
 			return nil, leadership{}, err
 		}
-		if found, ok := e.currentLeader(running.raft); ok {
-			return running, found, nil
+		if leader, ok := e.currentLeader(running.raft); ok {
+			return running, leader, nil
 		}
 		select {
 		case <-ctx.Done():
 			return nil, leadership{}, unavailable("%s knows no leader; retry later", e.config.NodeID)
 		case <-changed:
-		case <-time.After(20 * time.Millisecond): // a busy Raft drops notifications
+		case <-time.After(pollInterval):
+			// A busy Raft drops notifications, so the leader is polled too.
 		}
 	}
 }
 
+// currentLeader returns the leader, and whether there is one that accepts requests. This member accepts none while it
+// transfers leadership.
 func (e *Engine) currentLeader(raftNode *raft.Raft) (leadership, bool) {
 	term := raftNode.CurrentTerm()
 	address, id := raftNode.LeaderWithID()
@@ -84,50 +95,59 @@ func (e *Engine) currentLeader(raftNode *raft.Raft) (leadership, bool) {
 	return leadership{address: decoded, term: term}, true
 }
 
-// leaderChangePollInterval is how often a slow call to the leader checks for a new one.
+// leaderChangePollInterval is how often a slow call to the leader checks for a new leader.
 const leaderChangePollInterval = 50 * time.Millisecond
 
-// untilLeaderChanges returns a context for a call to the leader, which ends a grace period after another member leads. A
-// leader that is suspended or has lost its network closes no connection, so the call would use up its time.
-func (e *Engine) untilLeaderChanges(ctx context.Context, asked peers.Address, grace time.Duration,
+// noGracePeriod makes untilLeaderChanges cancel a call as soon as it sees another leader.
+const noGracePeriod = 0
+
+// untilLeaderChanges returns a context for a call to the leader, which is cancelled a grace period after another member
+// has become leader. A leader that is suspended or has lost its network closes no connection, so the call would
+// otherwise wait for its whole timeout.
+func (e *Engine) untilLeaderChanges(ctx context.Context, leader peers.Address, grace time.Duration,
 ) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
-	slow := time.AfterFunc(leaderChangePollInterval, func() {
+	// Polling begins only after one interval, so that a quick call starts no goroutine.
+	watcher := time.AfterFunc(leaderChangePollInterval, func() {
 		for ; ctx.Err() == nil; time.Sleep(leaderChangePollInterval) {
-			if _, found, err := e.waitForLeader(ctx); err == nil && found.address.NodeID != asked.NodeID {
+			if _, current, err := e.waitForLeader(ctx); err == nil && current.address.NodeID != leader.NodeID {
 				time.AfterFunc(grace, cancel)
 				return
 			}
 		}
 	})
 	return ctx, func() {
-		slow.Stop()
+		watcher.Stop()
 		cancel()
 	}
 }
 
-// Submit appends entries, here or at the leader. Each has its own result.
+// Submit appends entries to the log, here if this member leads, or else by forwarding them to the leader. The response
+// has a result for each entry.
 func (e *Engine) Submit(ctx context.Context, request *pb.SubmitRequest) *pb.SubmitResponse {
 	ctx, cancel := withTimeoutMS(ctx, request.GetTimeoutMs())
 	defer cancel()
 	for {
-		running, found, err := e.waitForLeader(ctx)
-		if err == nil && isExpired(request.GetUntilNs()) { // checked after reading the term to which the entry is bound
+		running, leader, err := e.waitForLeader(ctx)
+		// The entries are bound to the term that was just read. Checking the sender's deadline afterwards ensures that
+		// they never go into a term that began after the sender gave up.
+		if err == nil && isExpired(request.GetUntilNs()) {
 			err = unavailable("the proposal timed out before the sidecar read it")
 		}
-		switch {
-		case err != nil:
+		if err != nil {
 			return sameResultForAll(request.GetEntries(), notApplied(err))
-		case found.isLocal:
-			return e.append(ctx, running.raft, request.GetEntries(), found.term)
 		}
-		peer, err := e.connectToLeader(ctx, found.address)
+		if leader.isLocal {
+			return e.append(ctx, running.raft, request.GetEntries(), leader.term)
+		}
+		peer, err := e.connectToLeader(ctx, leader.address)
 		if err == nil {
-			return e.forward(ctx, peer, found, request.GetEntries())
+			return e.forward(ctx, peer, leader, request.GetEntries())
 		}
-		if ctx.Err() != nil { // otherwise nothing was sent, and another member may lead by now
+		if ctx.Err() != nil {
 			return sameResultForAll(request.GetEntries(), notApplied(err))
 		}
+		// Nothing was sent, so a retry is safe, and another member may lead by now.
 	}
 }
 
@@ -162,7 +182,8 @@ func outcomeUnknown(term uint64, reason string) *pb.SubmitResult {
 	}
 }
 
-// append appends entries as the leader of the given term, or not at all.
+// append proposes entries to Raft as the leader of the given term, and returns a result for each. All entries are
+// proposed before any is awaited, so that Raft can write them in one batch.
 func (e *Engine) append(ctx context.Context, raftNode *raft.Raft, submitted [][]byte, term uint64) *pb.SubmitResponse {
 	response := &pb.SubmitResponse{Results: make([]*pb.SubmitResult, len(submitted))}
 	proposals := make([]*logstore.Proposal, len(submitted))
@@ -176,6 +197,7 @@ func (e *Engine) append(ctx context.Context, raftNode *raft.Raft, submitted [][]
 		proposal := e.store.RegisterProposal(data, term)
 		proposals[i] = proposal
 		future := raftNode.ApplyLog(raft.Log{Data: data}, timeLeft(ctx))
+		// The store completes a proposal when it stores the entry. Only failures have to come from Raft's future.
 		go func() {
 			if err := future.Error(); err != nil {
 				e.store.Fail(proposal, err)
@@ -185,6 +207,7 @@ func (e *Engine) append(ctx context.Context, raftNode *raft.Raft, submitted [][]
 	}
 	for i, proposal := range proposals {
 		if proposal == nil {
+			// The entry was invalid, and has its result already.
 			continue
 		}
 		select {
@@ -199,8 +222,9 @@ func (e *Engine) append(ctx context.Context, raftNode *raft.Raft, submitted [][]
 	return response
 }
 
-// resultOf of a finished proposal. When leadership is lost, Raft returns the same error whether the entry was appended
-// or not. The store knows, because it has seen the entry or not.
+// resultOf returns the result of a finished proposal. When leadership is lost, Raft returns the same error whether or
+// not the entry was appended. But the store fails only proposals whose entries it has not seen, so these errors mean
+// that the entry was not applied.
 func resultOf(proposal *logstore.Proposal) *pb.SubmitResult {
 	position, err := proposal.Result()
 	switch {

@@ -23,57 +23,67 @@ type confirmation struct {
 // quorum collects the confirmations of a majority, one round at a time. Any majority will do, so frequent rounds ask
 // only the quickest one, which saves half of the messages.
 type quorum struct {
-	fastest    []raft.ServerID
-	hedgeDelay time.Duration
-	until      time.Time
+	fastest      []raft.ServerID // the majority that agreed first when all voters were last asked
+	hedgeDelay   time.Duration   // how long to wait for them before the other voters are asked too
+	fastestUntil time.Time       // when fastest expires
 }
 
-// confirm reports whether a majority of the voters agrees. `ask` must not block, and sends at most one response.
+// confirm reports whether a majority of the voters agrees. It first asks only the majority that was fastest recently,
+// and the other voters if those refuse or are late. ask must not block, and sends at most one response.
 func (q *quorum) confirm(ctx context.Context, voters []raft.Server, me raft.ServerID,
 	ask func(raft.Server, chan<- confirmation),
 ) bool {
-	began, needed, open := time.Now(), len(voters)/2+1, 0
+	began := time.Now()
+	majority := len(voters)/2 + 1
 	responses := make(chan confirmation, len(voters))
+	inFlight := 0
 	var agreed []raft.ServerID
-	var spare []raft.Server
+	var notAsked []raft.Server
 	for _, member := range voters {
 		switch {
 		case member.ID == me:
 			agreed = append(agreed, me)
-		case began.Before(q.until) && slices.Contains(q.fastest, member.ID):
+		case began.Before(q.fastestUntil) && slices.Contains(q.fastest, member.ID):
 			ask(member, responses)
-			open++
+			inFlight++
 		default:
-			spare = append(spare, member)
+			notAsked = append(notAsked, member)
 		}
 	}
-	asksAll, isLate := open == 0, false
-	late := time.NewTimer(q.hedgeDelay)
-	defer late.Stop()
-	for len(agreed) < needed {
-		if isLate || len(agreed)+open < needed {
-			for _, member := range spare {
+	// Only a round that asks all voters at the same moment shows which of them are fastest.
+	asksAllAtOnce := inFlight == 0
+
+	hedgeTimer := time.NewTimer(q.hedgeDelay)
+	defer hedgeTimer.Stop()
+	areFastestLate := false
+	for len(agreed) < majority {
+		needsMoreVoters := len(agreed)+inFlight < majority
+		if areFastestLate || needsMoreVoters {
+			for _, member := range notAsked {
 				ask(member, responses)
 			}
-			open, spare, q.until = open+len(spare), nil, time.Time{}
+			inFlight += len(notAsked)
+			notAsked = nil
+			// The remembered majority was not enough, so the next round must not rely on it.
+			q.fastestUntil = time.Time{}
 		}
-		if open == 0 {
+		if inFlight == 0 {
 			return false
 		}
 		select {
 		case response := <-responses:
-			open--
+			inFlight--
 			if response.agreed {
 				agreed = append(agreed, response.member)
 			}
-		case <-late.C:
-			isLate = true
+		case <-hedgeTimer.C:
+			areFastestLate = true
 		case <-ctx.Done():
 			return false
 		}
 	}
-	if asksAll {
-		*q = quorum{agreed, time.Since(began) + fastestGrace, began.Add(fastestTTL)}
+	if asksAllAtOnce {
+		*q = quorum{fastest: agreed, hedgeDelay: time.Since(began) + fastestGrace, fastestUntil: began.Add(fastestTTL)}
 	}
 	return true
 }

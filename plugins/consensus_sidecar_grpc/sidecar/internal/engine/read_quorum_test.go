@@ -40,7 +40,7 @@ func TestReadQuorumTriesTheFastestMajorityFirst(t *testing.T) {
 		if confirmed != each.confirmed || asked != each.asked {
 			t.Error(name, confirmed, asked)
 		}
-		if len(asked) > 2 && !known.until.IsZero() {
+		if len(asked) > 2 && !known.fastestUntil.IsZero() {
 			t.Error(name, "the next round would wait for the same members")
 		}
 	}

@@ -37,6 +37,8 @@ type confirmRequest struct {
 	responses chan<- confirmation
 }
 
+// round is one confirmation of leadership, shared by the reads that joined it. index and err are valid once done is
+// closed.
 type round struct {
 	done  chan struct{}
 	index uint64
@@ -55,15 +57,16 @@ func (e *Engine) ReadIndex(ctx context.Context, timeoutMS uint64) *pb.ReadIndexR
 	ctx, cancel := withTimeoutMS(ctx, timeoutMS)
 	defer cancel()
 	for {
-		running, found, err := e.waitForLeader(ctx)
-		index := uint64(0)
-		switch {
-		case err != nil:
+		running, leader, err := e.waitForLeader(ctx)
+		if err != nil {
 			return &pb.ReadIndexResponse{Reason: err.Error()}
-		case found.isLocal:
+		}
+		var index uint64
+		if leader.isLocal {
+			// Reads share the rounds in which the leader confirms with a majority that it still leads.
 			index, err = e.reads.joinRound(ctx)
-		default:
-			index, err = e.requestReadIndex(ctx, running, found)
+		} else {
+			index, err = e.requestReadIndex(ctx, running, leader)
 		}
 		if err == nil {
 			return &pb.ReadIndexResponse{Index: index}
@@ -78,26 +81,27 @@ func (e *Engine) ReadIndex(ctx context.Context, timeoutMS uint64) *pb.ReadIndexR
 	}
 }
 
-func (e *Engine) requestReadIndex(ctx context.Context, running *running, found leadership) (uint64, error) {
-	leader := found.address
-	peer, err := e.clients.Peer(leader)
+// requestReadIndex asks the leader for a read index on behalf of this follower.
+func (e *Engine) requestReadIndex(ctx context.Context, running *running, leader leadership) (uint64, error) {
+	peer, err := e.clients.Peer(leader.address)
 	if err != nil {
 		return 0, err
 	}
-	asked, cancel := context.WithTimeout(ctx, config.Milliseconds(e.config.PeerTimeoutMS))
+	ctx, cancel := context.WithTimeout(ctx, config.Milliseconds(e.config.PeerTimeoutMS))
 	defer cancel()
-	asked, stop := e.untilLeaderChanges(asked, leader, 0)
+	ctx, stop := e.untilLeaderChanges(ctx, leader.address, noGracePeriod)
 	defer stop()
-	request := &pb.ReadIndexRequest{TimeoutMs: uint64(timeLeft(asked).Milliseconds())}
-	if running.transport.CheckVote() == nil {
-		request.Asker, request.AskerTerm = string(e.me), found.term
+	request := &pb.ReadIndexRequest{TimeoutMs: uint64(timeLeft(ctx).Milliseconds())}
+	if mayVote := running.transport.CheckVote() == nil; mayVote {
+		// The request then counts as this member's confirmation of the leader, which may save the leader a quorum round.
+		request.Asker, request.AskerTerm = string(e.me), leader.term
 	}
-	response, err := peer.ReadIndex(asked, request)
+	response, err := peer.ReadIndex(ctx, request)
 	if err != nil {
-		return 0, unavailable("the leader, %s, did not answer: %v", leader.NodeID, err)
+		return 0, unavailable("the leader, %s, did not answer: %v", leader.address.NodeID, err)
 	}
 	if response.GetReason() != "" {
-		return 0, unavailable("%s: %s", leader.NodeID, response.GetReason())
+		return 0, unavailable("%s: %s", leader.address.NodeID, response.GetReason())
 	}
 	return response.GetIndex(), nil
 }
@@ -143,40 +147,47 @@ func (r *reads) joinRound(ctx context.Context) (uint64, error) {
 	}
 }
 
-// overlapRTT is the round trip from which rounds overlap. They sync nothing, so that pays sooner than a pipeline.
+// overlapRTT is the round trip time from which rounds overlap. A round syncs nothing to disk, so overlapping pays at a
+// shorter distance than pipelining entries does.
 const overlapRTT = time.Millisecond
 
-// run decides rounds until the context is done. With distant members, a round starts while others await responses.
+// run serves linearizable reads until ctx is done. Waiting reads share a round, in which a majority confirms the leader.
+// With nearby voters, one round runs at a time. With distant voters, rounds overlap, so that a read need not first wait
+// for the previous round's responses.
 func (r *reads) run(ctx context.Context, running *running) {
 	newRunner := func() *roundRunner {
 		return &roundRunner{engine: r.engine, pending: map[raft.ServerID]*confirmRequest{}}
 	}
-	own, spare := newRunner(), make(chan *roundRunner, peers.ConfirmsMax)
-	for range cap(spare) {
-		spare <- newRunner()
+	serialRunner := newRunner()
+	// This pool limits how many rounds overlap.
+	idleRunners := make(chan *roundRunner, peers.ConfirmsMax)
+	for range cap(idleRunners) {
+		idleRunners <- newRunner()
 	}
 	for {
 		select {
 		case <-ctx.Done():
 			r.takeRound().finish(0, unavailable("the node is stopped"))
-			for range cap(spare) {
-				<-spare
+			// Taking back all runners waits for the rounds that are still in progress.
+			for range cap(idleRunners) {
+				<-idleRunners
 			}
 			return
 		case <-r.wake:
 		}
 		if !running.transport.HasDistantVoter(overlapRTT) {
-			own.serve(ctx, running, r.takeRound())
+			serialRunner.serve(ctx, running, r.takeRound())
 			continue
 		}
-		free := <-spare
+		runner := <-idleRunners
 		go func() {
-			free.serve(ctx, running, r.takeRound())
-			spare <- free
+			runner.serve(ctx, running, r.takeRound())
+			idleRunners <- runner
 		}()
 	}
 }
 
+// serve runs a round and wakes its reads. The round is nil if an earlier call has taken all waiting reads.
 func (r *roundRunner) serve(ctx context.Context, running *running, begun *round) {
 	if begun != nil {
 		r.engine.counters.readRounds.Add(1)
@@ -184,6 +195,7 @@ func (r *roundRunner) serve(ctx context.Context, running *running, begun *round)
 	}
 }
 
+// takeRound returns the round that reads are joining, or nil if none waits. Later reads join a new round.
 func (r *reads) takeRound() *round {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -219,10 +231,11 @@ func (r *roundRunner) readIndex(ctx context.Context, running *running) (uint64, 
 	return index, nil
 }
 
-// waitCommitInTerm returns the commit index once an entry of this term is committed; before that, a new leader's may be
-// too low.
-func (r *roundRunner) waitCommitInTerm(ctx context.Context, raftNode *raft.Raft, term uint64, leads func() bool) (uint64, error) {
-	for leads() {
+// waitCommitInTerm returns the commit index once an entry of this term is committed. Before that, a new leader's commit
+// index may be too low for a read. It fails as soon as isLeader reports false.
+func (r *roundRunner) waitCommitInTerm(ctx context.Context, raftNode *raft.Raft, term uint64, isLeader func() bool,
+) (uint64, error) {
+	for isLeader() {
 		index := raftNode.CommitIndex()
 		if r.engine.termAt(index) == term {
 			return index, nil
@@ -247,26 +260,36 @@ func (r *roundRunner) confirm(ctx context.Context, running *running, term uint64
 	return nil
 }
 
-// sendConfirm sends a confirmation request to a member. While one is in flight, only the newest further request is kept.
-func (r *roundRunner) sendConfirm(transport *peers.Transport, member raft.Server, next *confirmRequest) {
+// sendConfirm asks a member in the background to confirm this leader's term. A member has at most one request in flight.
+// Of the requests that arrive meanwhile, only the newest is sent afterwards, as the rounds of the others have ended.
+//
+// A key in r.pending means that a request to that member is in flight. Its value is the queued request, or nil.
+func (r *roundRunner) sendConfirm(transport *peers.Transport, member raft.Server, request *confirmRequest) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	_, open := r.pending[member.ID]
-	if open {
-		r.pending[member.ID] = next
+	if _, isInFlight := r.pending[member.ID]; isInFlight {
+		r.pending[member.ID] = request
 		return
 	}
 	r.pending[member.ID] = nil
 	go func() {
-		for next != nil {
-			next.responses <- confirmation{member.ID, transport.Confirm(member.ID, member.Address, next.term)}
-			r.mu.Lock()
-			next = r.pending[member.ID]
-			r.pending[member.ID] = nil
-			if next == nil {
-				delete(r.pending, member.ID)
-			}
-			r.mu.Unlock()
+		for request != nil {
+			request.responses <- confirmation{member.ID, transport.Confirm(member.ID, member.Address, request.term)}
+			request = r.takeQueuedRequest(member.ID)
 		}
 	}()
+}
+
+// takeQueuedRequest returns the request that waits for a member. If there is none, it returns nil and records that no
+// request is in flight.
+func (r *roundRunner) takeQueuedRequest(id raft.ServerID) *confirmRequest {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	queued := r.pending[id]
+	if queued == nil {
+		delete(r.pending, id)
+	} else {
+		r.pending[id] = nil
+	}
+	return queued
 }

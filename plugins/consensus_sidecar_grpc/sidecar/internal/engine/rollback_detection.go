@@ -38,7 +38,8 @@ type rollbackDetector struct {
 	refused map[string]*peerpb.Mark // the marks that members were found to lack
 	refusal *pb.Refusal             // why this member must not run; forget_witness.go clears it
 
-	forgotten []string        // as in peerpb.SavedMarks
+	// forgotten has the witnesses whose reports an operator dismissed. This member must reach them before it votes.
+	forgotten []string
 	verified  map[string]bool // members that were reached at their addresses since the start
 
 	saving     sync.Mutex
@@ -62,7 +63,8 @@ func newRollbackDetector(e *Engine) *rollbackDetector {
 	return d
 }
 
-// start returns ErrRefused if this member must not take part.
+// start returns ErrRefused if this member is known to have lost data. Otherwise it advances this member's mark to the
+// node's applied position.
 func (d *rollbackDetector) start(applied *pb.Position) error {
 	e := d.engine
 	if err := d.checkOwnMark(); err != nil {
@@ -86,7 +88,8 @@ func (d *rollbackDetector) checkOwnMark() error {
 
 // ------------------------------------------------------------------------------------------------------------ learning
 
-// Marks brings the marks up to date, and returns a copy.
+// Marks updates the marks from Raft's current state, and returns a copy of them by node id. A member's mark is the
+// newest committed entry that it is known to have synced.
 func (d *rollbackDetector) Marks() map[string]*peerpb.Mark {
 	e := d.engine
 	if running, err := e.requireRunning(); err == nil {
@@ -114,7 +117,9 @@ func (d *rollbackDetector) recordSynced(nodeID, directoryID string, index uint64
 	}
 }
 
-// merge adopts the marks from a member's probe response, unless that member is not at its listed address.
+// merge adopts the marks (the newest committed entry that each member has synced) from the probe response of the member
+// from. With isUnlisted, the response came from another address than the member's listed one. It may then be a clone's,
+// so its marks are ignored.
 func (d *rollbackDetector) merge(from string, theirs map[string]*peerpb.Mark, isUnlisted bool) {
 	for nodeID, mark := range theirs {
 		if !isUnlisted && d.isPeer(nodeID, mark.GetDirectoryId()) {
@@ -123,8 +128,11 @@ func (d *rollbackDetector) merge(from string, theirs map[string]*peerpb.Mark, is
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.verified[from] = d.verified[from] || !isUnlisted
-	delete(d.refused, from) // the refused process was a stale clone, or the right disk is back
+	if !isUnlisted {
+		d.verified[from] = true
+	}
+	// The member responds again, so a process that was refused earlier was a stale clone, or the right disk is back.
+	delete(d.refused, from)
 }
 
 // isPeer reports whether a data directory is that of another member.
@@ -133,6 +141,7 @@ func (d *rollbackDetector) isPeer(nodeID, directoryID string) bool {
 	return isMember && nodeID != d.engine.config.NodeID && cmp.Or(member.DirectoryID, directoryID) == directoryID
 }
 
+// advance stores a member's mark, unless a mark at least as new is known for the same data directory.
 func (d *rollbackDetector) advance(nodeID string, mark *peerpb.Mark) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -146,7 +155,8 @@ func (d *rollbackDetector) advance(nodeID string, mark *peerpb.Mark) {
 }
 
 func (d *rollbackDetector) saveLoop(ctx context.Context) {
-	defer d.save() // also if the stop comes during a periodic save, whose marks are older
+	// The final save is needed even if the stop comes during a periodic save, whose marks are older.
+	defer d.save()
 	for {
 		select {
 		case <-ctx.Done():
@@ -157,7 +167,8 @@ func (d *rollbackDetector) saveLoop(ctx context.Context) {
 	}
 }
 
-// save makes the marks durable. A failure only weakens the check, so the sidecar continues.
+// save writes the marks to disk if they have changed. A failure only weakens rollback detection, so the sidecar
+// continues, and logs only the first of consecutive failures.
 func (d *rollbackDetector) save() {
 	d.saving.Lock()
 	defer d.saving.Unlock()
@@ -186,7 +197,8 @@ func (d *rollbackDetector) AddressOf(nodeID string) (peers.Address, bool) {
 	return address, err == nil
 }
 
-// LastIndex reads the log before its base: the log is trimmed only after the base has moved.
+// LastIndex returns the last index of this member's log, or that of its snapshot if the log is empty. It reads the log
+// first, because the log is trimmed only after the snapshot's index has moved.
 func (d *rollbackDetector) LastIndex() (uint64, error) {
 	last, err := d.engine.store.LastIndex()
 	return max(last, d.engine.stateFile.Get().Base.Index), err
@@ -209,11 +221,20 @@ func (d *rollbackDetector) CheckOwn(from peers.Process, mark *peerpb.Mark) error
 	return nil
 }
 
-// describeOwnLoss returns the reason to stop if this member lacks its mark, else "". It reads in the order of LastIndex.
+// describeOwnLoss returns the reason to stop if this member's log lacks the entry that a mark says it had synced, and
+// otherwise "".
 func (d *rollbackDetector) describeOwnLoss(mark *peerpb.Mark) string {
 	e := d.engine
-	if mark.GetDirectoryId() != e.config.DirectoryID || e.termAt(mark.GetIndex()) == mark.GetTerm() ||
-		mark.GetIndex() < e.stateFile.Get().Base.Index || e.ctx.Err() != nil { // a closed log shows no entries
+	if mark.GetDirectoryId() != e.config.DirectoryID {
+		return ""
+	}
+	// The log is read before the snapshot's index, so that a concurrent trim cannot look like a loss.
+	isInLog := e.termAt(mark.GetIndex()) == mark.GetTerm()
+	if isInLog || mark.GetIndex() < e.stateFile.Get().Base.Index {
+		return ""
+	}
+	if e.ctx.Err() != nil {
+		// The sidecar is stopping, and a closed log shows no entries.
 		return ""
 	}
 	return fmt.Sprintf("%s. If the member has a newer data directory elsewhere, run only that one. Otherwise, if the "+
@@ -222,18 +243,24 @@ func (d *rollbackDetector) describeOwnLoss(mark *peerpb.Mark) string {
 		describeLoss(e.config.NodeID, mark), e.config.NodeID, recoverAdvice)
 }
 
-// checkLeader stops this member if a current leader has another entry than the one that was committed here. Raft would
-// overwrite it.
+// checkLeader stops this member if the current leader's entry at index, which has the given term, differs from the
+// entry that was committed here. Raft would overwrite the committed entry.
 func (d *rollbackDetector) checkLeader(leader []byte, leaderTerm, index, term uint64) error {
 	e := d.engine
-	if index > d.ownIndex.Load() {
+	if isKnownCommitted := index <= d.ownIndex.Load(); !isKnownCommitted {
 		return nil
 	}
-	if here := e.termAt(index); here == 0 || here == term {
+	ownTerm := e.termAt(index)
+	if isTrimmed := ownTerm == 0; isTrimmed || ownTerm == term {
 		return nil
 	}
-	if running, err := e.requireRunning(); err != nil || leaderTerm < running.raft.CurrentTerm() {
+	running, err := e.requireRunning()
+	if err != nil {
 		return err
+	}
+	if leaderTerm < running.raft.CurrentTerm() {
+		// A deposed leader may have entries that were never committed, and Raft rejects its messages anyway.
+		return nil
 	}
 	return d.stopOnReport(e.mux.AcceptedProcess(string(leader)), fmt.Sprintf("entry %d of the leader is not the one "+
 		"that was committed here: logs have diverged. Other members have lost data, and %s may have the only copy of "+
@@ -241,8 +268,9 @@ func (d *rollbackDetector) checkLeader(leader []byte, leaderTerm, index, term ui
 		index, e.config.NodeID, recoverAdvice))
 }
 
-// stopOnReport stops this sidecar, and keeps all later ones from starting. If the witness has not responded at its
-// member's address, the witness is refused instead.
+// stopOnReport stops this sidecar because a peer, the witness, has shown that data was lost. The refusal is stored, so
+// that later sidecars do not start either. A witness that has not responded at its member's address may be a clone, and
+// is refused instead.
 func (d *rollbackDetector) stopOnReport(witness peers.Process, reason string) error {
 	if err := d.engine.mux.RejectIfClone(witness); err != nil {
 		return err
@@ -267,6 +295,8 @@ func (d *rollbackDetector) ownRefusal() string {
 	return d.refusal.GetReason()
 }
 
+// findings returns the problems to show in this member's status: that it does not vote until it has reached certain
+// peers, and each member that it refuses because that member has lost committed entries.
 func (d *rollbackDetector) findings() (found []*pb.Finding) {
 	if err := d.checkVote(); err != nil {
 		found = append(found, &pb.Finding{

@@ -7,7 +7,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Stop shuts everything down. With transfer, a leader transfers leadership first.
+// Stop shuts the engine down; only the first call has an effect. With transfer, a leader first spends up to half of the
+// given time on transferring leadership.
 func (e *Engine) Stop(transfer bool, within time.Duration) {
 	if !e.stopping.CompareAndSwap(false, true) {
 		return
@@ -15,26 +16,44 @@ func (e *Engine) Stop(transfer bool, within time.Duration) {
 	if transfer {
 		e.transferBeforeStop(within / 2)
 	}
-	e.rollback.Marks() // refresh the marks for the final save, while Raft still runs
+	// Marks refreshes the rollback detector's state for its final save, which is possible only while Raft runs.
+	e.rollback.Marks()
+	running := e.markStopped()
+	e.cancel()
+	e.changed.broadcast()
+	e.shutDownRaft(running)
+	e.tasks.Wait()
+	e.closeResources()
+}
+
+// markStopped makes all further requests fail, and returns the running parts; nil if Raft was never started.
+func (e *Engine) markStopped() *running {
 	e.mu.Lock()
+	defer e.mu.Unlock()
 	running := e.running
 	if running != nil {
 		e.lastServers = running.raft.GetConfiguration().Configuration().Servers
 	}
 	e.running = nil
 	e.stopped = true
-	e.mu.Unlock()
-	e.cancel()
-	e.changed.broadcast()
-	ended := func() error { return nil }
+	return running
+}
+
+// shutDownRaft disconnects all peers, and shuts down Raft and its transport unless running is nil.
+func (e *Engine) shutDownRaft(running *running) {
+	waitForShutdown := func() error { return nil }
 	if running != nil {
-		ended = running.raft.Shutdown().Error // also closes its transport
+		waitForShutdown = running.raft.Shutdown().Error
 	}
-	e.mux.DisconnectAll() // otherwise Raft and the gRPC servers would wait for suspended peers
-	if err := ended(); err != nil {
+	// With open connections, Raft and the gRPC servers would wait for suspended peers.
+	e.mux.DisconnectAll()
+	if err := waitForShutdown(); err != nil {
 		e.logger.Warn("Raft did not shut down cleanly", "reason", err.Error())
 	}
-	e.tasks.Wait()
+}
+
+// closeResources closes the servers, the connections and the log, and then unlocks the directory.
+func (e *Engine) closeResources() {
 	e.bootstrapServer.Stop()
 	e.peerServer.Stop()
 	e.clients.Close()
@@ -57,16 +76,18 @@ func (e *Engine) transferBeforeStop(within time.Duration) {
 	ctx, cancel := context.WithTimeout(e.ctx, within)
 	defer cancel()
 	for ctx.Err() == nil {
-		leads := running.raft.State() == raft.Leader
-		if _, leader := running.raft.LeaderWithID(); !leads && leader != "" {
+		isLeader := running.raft.State() == raft.Leader
+		_, leaderID := running.raft.LeaderWithID()
+		if hasSuccessor := !isLeader && leaderID != ""; hasSuccessor {
 			return
 		}
-		if leads {
+		if isLeader {
 			e.transferToBest(ctx, running.raft, within)
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(leaderPollInterval): // another transfer or an election may be running
+		case <-time.After(leaderPollInterval):
+			// Another transfer or an election may be in progress, so the loop checks again.
 		}
 	}
 }

@@ -24,8 +24,8 @@ import (
 	"raftkv/sidecar/internal/state"
 )
 
-// ErrDirectoryLocked: an earlier sidecar has not exited yet. It can be no other process, as the node has locked the data
-// directory.
+// ErrDirectoryLocked means that an earlier sidecar has not exited yet. No other process can hold the lock, as the node
+// has locked the data directory.
 var ErrDirectoryLocked = errors.New("the Raft directory is still locked by a previous sidecar")
 
 // Open opens the log and listens for peers, which are told that Raft has not started yet. The caller serves the socket
@@ -41,8 +41,8 @@ func Open(c *config.Config, socket *frames.Socket, logger *slog.Logger, faults r
 	}
 	e := &Engine{
 		config: c, me: raft.ServerID(c.NodeID), logger: logger, faults: faults, lockFile: locked,
-		growth: make(chan struct{}, 1), noops: make(chan struct{}, 1),
-		mustNotLead: make(chan struct{}), preferred: make(chan struct{}, 1),
+		logTooLong: make(chan struct{}, 1), noops: make(chan struct{}, 1),
+		mustNotLead: make(chan struct{}), shouldCampaign: make(chan struct{}, 1),
 		learnerSilenceMax: max(newMemberTimeout, 3*config.Milliseconds(c.PeerTimeoutMS)),
 	}
 	e.ctx, e.cancel = context.WithCancel(context.Background())
@@ -51,7 +51,7 @@ func Open(c *config.Config, socket *frames.Socket, logger *slog.Logger, faults r
 	if err := e.openLog(folder); err != nil {
 		return nil, errors.Join(err, locked.Close())
 	}
-	if err := e.openMux(socket); err != nil {
+	if err := e.openConnections(socket); err != nil {
 		return nil, errors.Join(err, e.store.Close(), locked.Close())
 	}
 	return e, nil
@@ -79,6 +79,7 @@ func lockDirectory(directory string) (*os.File, error) {
 
 const lockTimeout = 2 * time.Second
 
+// openLog opens the state file and the Raft log, and cleans up after an interrupted installation of a snapshot.
 func (e *Engine) openLog(folder string) (err error) {
 	c := e.config
 	if e.stateFile, err = state.Open(c.Directory); err != nil {
@@ -93,27 +94,33 @@ func (e *Engine) openLog(folder string) (err error) {
 		return errors.Join(err, disk.Close())
 	}
 	e.store.Base = func() uint64 { return e.stateFile.Get().Base.Index }
-	if err := e.dropSuperseded(); err != nil {
+	if err := e.dropLogReplacedBySnapshot(); err != nil {
 		return errors.Join(err, e.store.Close())
 	}
 	return nil
 }
 
-// dropSuperseded removes the log from before a snapshot, if a crash prevented that. No entry could be appended to it.
-func (e *Engine) dropSuperseded() error {
-	base := e.stateFile.Get().Base
+// dropLogReplacedBySnapshot deletes a log that does not lead up to the last snapshot, as no entry could be appended to
+// it. Such a log is left behind by a crash during the installation of a snapshot.
+func (e *Engine) dropLogReplacedBySnapshot() error {
+	snapshot := e.stateFile.Get().Base
 	first, last, err := e.logBounds()
-	switch {
-	case err != nil || last == 0:
+	if err != nil {
 		return err
-	case first > base.Index+1:
+	}
+	if isEmpty := last == 0; isEmpty {
+		return nil
+	}
+	if first > snapshot.Index+1 {
 		return refused("the Raft log begins at index %d, but the last snapshot is at index %d: entries are missing; %s",
-			first, base.Index, report.ReplaceAdvice)
-	case last >= base.Index && e.termAt(base.Index) == base.Term:
+			first, snapshot.Index, report.ReplaceAdvice)
+	}
+	continuesSnapshot := last >= snapshot.Index && e.termAt(snapshot.Index) == snapshot.Term
+	if continuesSnapshot {
 		return nil
 	}
 	e.logger.Info("discarding Raft log entries that an installed snapshot has replaced",
-		"first", first, "last", last, "base", base.Index)
+		"first", first, "last", last, "base", snapshot.Index)
 	e.store.AllowTrim(last)
 	return e.store.DeleteRange(first, last)
 }
@@ -126,7 +133,8 @@ func (e *Engine) logBounds() (first, last uint64, err error) {
 	return first, last, err
 }
 
-func (e *Engine) openMux(socket *frames.Socket) error {
+// openConnections sets up the client for calls to the node, and the listener and clients for the other members.
+func (e *Engine) openConnections(socket *frames.Socket) error {
 	handshaker, err := peers.NewHandshaker(e.config, localState{e})
 	if err != nil {
 		return err
@@ -143,16 +151,23 @@ func (e *Engine) openMux(socket *frames.Socket) error {
 		e.machine.Close()
 		return err
 	}
+	// A meeting records where a member last responded, which the mux needs to tell members from their clones.
 	e.mux.RestoreMeetings(e.rollback.saved.GetMeetings())
 	e.clients = peers.NewClients(e.mux)
 	e.isReceiving = e.mux.IsReceiving
-	e.bootstrapServer, e.peerServer = grpc.NewServer(peers.ServerOptions()...), grpc.NewServer(peers.ServerOptions()...)
+	e.startPeerServers()
+	return nil
+}
+
+// startPeerServers serves the gRPC calls of other nodes. Both servers run until the mux closes.
+func (e *Engine) startPeerServers() {
+	e.bootstrapServer = grpc.NewServer(peers.ServerOptions()...)
+	e.peerServer = grpc.NewServer(peers.ServerOptions()...)
 	peerpb.RegisterBeginningServer(e.bootstrapServer, &bootstrapService{engine: e})
 	peerpb.RegisterPeerServer(e.peerServer, &peerService{engine: e})
 	for kind, server := range map[peerpb.Kind]*grpc.Server{
 		peerpb.Kind_KIND_ASK: e.bootstrapServer, peerpb.Kind_KIND_CALLS: e.peerServer,
 	} {
-		go func() { _ = server.Serve(e.mux.Listener(kind)) }() // returns when the mux closes
+		go func() { _ = server.Serve(e.mux.Listener(kind)) }()
 	}
-	return nil
 }

@@ -39,8 +39,8 @@ func (e *Engine) mayLead() bool {
 	}
 }
 
-// avoidLeadership transfers leadership whenever this member leads although it must not: right after RefuseToLead, or if
-// late votes elect it. A single member continues to lead, as no other member could.
+// avoidLeadership waits until RefuseToLead is called. From then on, it transfers leadership whenever this member leads,
+// which can still happen if late votes elect it. A sole voter continues to lead, as no other member could.
 func (e *Engine) avoidLeadership(ctx context.Context, running *running) {
 	select {
 	case <-ctx.Done():
@@ -67,7 +67,8 @@ func (e *Engine) transferToBest(ctx context.Context, raftNode *raft.Raft, within
 	}
 	ctx, cancel := context.WithTimeout(ctx, within)
 	defer cancel()
-	if response, err := e.transfer(ctx, raftNode, ""); err == nil {
+	if response, err := e.transfer(ctx, raftNode, anyMember); err == nil {
+		// A successful transfer returns errNotLeader, so this member still leads.
 		e.logger.Warn("leadership transfer has not succeeded yet", "reason", response.GetReason())
 	}
 }

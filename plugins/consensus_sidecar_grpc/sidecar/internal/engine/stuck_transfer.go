@@ -23,16 +23,19 @@ const stuckTransferGrace = 3 * time.Second
 // transferAttempts tracks Raft's attempts, which may outlast the requests that started them.
 type transferAttempts struct {
 	mu      sync.Mutex
-	running int
-	stuckAt time.Time // from this time on, no finished attempt explains a refused write
+	running int // number of attempts in progress
+	// stuckAt is the time from which a finished attempt no longer explains why Raft refuses a write.
+	stuckAt time.Time
 }
 
-// waitAcknowledged waits until Raft has a member's acknowledgement of the whole log, which the transport withholds until
-// the leader's own sync.
+// waitAcknowledged waits until the leader's Raft has seen a member acknowledge the whole log. The transport holds
+// acknowledgements back until the leader has synced the entries itself, so that sync is awaited too. When ctx ends, the
+// error says which of the two is missing.
 func (e *Engine) waitAcknowledged(ctx context.Context, running *running, id raft.ServerID) error {
 	for running.raft.State() == raft.Leader {
 		var reason error
-		switch last := running.raft.LastIndex(); {
+		last := running.raft.LastIndex()
+		switch {
 		case !e.store.IsSynced(last):
 			reason = fmt.Errorf("the leader's disk has not synced entry %d", last)
 		case !running.transport.HasAcknowledged(id, last):
@@ -46,7 +49,7 @@ func (e *Engine) waitAcknowledged(ctx context.Context, running *running, id raft
 		case <-time.After(commitPollInterval):
 		}
 	}
-	return fmt.Errorf("%s %w", e.config.NodeID, errNotLeader)
+	return e.notLeaderError()
 }
 
 // attemptTransfer runs one attempt of Raft to transfer leadership.
@@ -59,7 +62,8 @@ func (e *Engine) attemptTransfer(running *running, server raft.Server) error {
 	attempts.mu.Lock()
 	defer attempts.mu.Unlock()
 	attempts.running--
-	if !errors.Is(err, raft.ErrLeadershipTransferInProgress) { // otherwise Raft did not start this attempt
+	wasStarted := !errors.Is(err, raft.ErrLeadershipTransferInProgress)
+	if wasStarted {
 		attempts.stuckAt = time.Now().Add(running.transport.TransferTimeout + stuckTransferGrace)
 	}
 	return err
