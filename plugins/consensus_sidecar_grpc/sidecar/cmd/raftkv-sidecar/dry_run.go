@@ -30,17 +30,19 @@ func dryRun() {
 	_ = json.NewEncoder(os.Stdout).Encode(response)
 }
 
+// readAndCheck reads a dryRunRequest from standard input. Without a configuration, it checks only the TLS files. With
+// one, it connects to the members, and returns the reason for each one that it could not reach, by node id.
 func readAndCheck() (map[string]string, error) {
-	var asked dryRunRequest
-	if err := json.NewDecoder(os.Stdin).Decode(&asked); err != nil {
+	var request dryRunRequest
+	if err := json.NewDecoder(os.Stdin).Decode(&request); err != nil {
 		return nil, err
 	}
-	if asked.Config == nil {
-		return nil, peers.CheckFiles(asked.TLS)
+	if request.Config == nil {
+		return nil, peers.CheckFiles(request.TLS)
 	}
-	settings, err := config.Read(asked.Config)
+	settings, err := config.Read(request.Config)
 	if err != nil {
 		return nil, err
 	}
-	return peers.DryRun(settings, asked.Members)
+	return peers.DryRun(settings, request.Members)
 }

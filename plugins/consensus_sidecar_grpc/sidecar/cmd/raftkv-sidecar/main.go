@@ -35,7 +35,7 @@ import (
 	"raftkv/sidecar/internal/sockets"
 )
 
-// version of the distribution, set by the build.
+// version is the version of the distribution. The build sets it.
 var version = "unknown"
 
 // stopGracePeriod is the time for the response to Stop to reach the node.
@@ -64,6 +64,7 @@ func usage() {
 	os.Exit(report.ExitConfiguration)
 }
 
+// builtWith returns the versions of Go and of the Raft library in this program.
 func builtWith() string {
 	raft := ""
 	if info, ok := debug.ReadBuildInfo(); ok {
@@ -91,6 +92,12 @@ func (p *exiter) Fatal(code int, reason string) {
 	select {}
 }
 
+// exitCleanly exits the process with status 0, unless Fatal is already exiting it.
+func (p *exiter) exitCleanly() {
+	p.once.Do(func() { os.Exit(report.ExitOK) })
+}
+
+// run reads the configuration from standard input, which is a socket to the node, and then serves the node until exit.
 func run() {
 	faults := &exiter{logger: report.New(os.Stderr, slog.LevelInfo)}
 	dieWithParent(faults)
@@ -108,18 +115,19 @@ func run() {
 	if err != nil {
 		faults.Fatal(report.ExitConfiguration, err.Error())
 	}
-	level, _ := settings.Level() // checked by config.Read
+	// config.Read has checked the level already.
+	level, _ := settings.Level()
 	faults.logger = report.New(os.Stderr, level)
 	serve(settings, frames.New(node, input), faults)
 }
 
 // serveFrames serves the node's frames. The sidecar exits when the socket closes.
-func serveFrames(socket *frames.Socket, response frames.Handler, faults *exiter) {
-	err := socket.Serve(response)
+func serveFrames(socket *frames.Socket, handle frames.Handler, faults *exiter) {
+	err := socket.Serve(handle)
 	if errors.Is(err, frames.ErrInvalidFrame) {
 		faults.Fatal(report.ExitNode, fmt.Sprintf("cannot read from the node process: %v", err))
 	}
-	faults.once.Do(func() { os.Exit(report.ExitOK) })
+	faults.exitCleanly()
 }
 
 // dieWithParent makes the kernel kill this process when the node dies, even if this process is suspended.
@@ -131,62 +139,82 @@ func dieWithParent(faults *exiter) {
 	}
 }
 
+// serve opens the consensus engine and serves the node's requests until the process exits.
 func serve(settings *config.Config, socket *frames.Socket, faults *exiter) {
+	// These two goroutines start before the engine opens, so that a closed socket or a hang is noticed meanwhile too.
+	// They use member only after opened is closed.
 	var member *engine.Engine
 	opened := make(chan struct{})
 	go serveFrames(socket, func(kind pb.Frame, message []byte) (proto.Message, error) {
 		<-opened
 		return service.HandleFrame(member, kind, message)
 	}, faults)
-	go func() {
-		// Both calls take the engine's locks, so a deadlock stops the heartbeat.
-		if err := heartbeat.Run(func() { <-opened; member.BasicStatus(); member.Members() }); err != nil {
-			faults.logger.Warn("cannot send heartbeats to the supervisor; it will not detect a hang of the sidecar",
-				"error", err.Error())
-		}
-	}()
+	go sendHeartbeats(faults, func() {
+		<-opened
+		// Both calls take the engine's locks, so a deadlock stops the heartbeats.
+		member.BasicStatus()
+		member.Members()
+	})
 	member, err := engine.Open(settings, socket, faults.logger, faults)
 	if err != nil {
 		faults.Fatal(exitStatusOf(err), err.Error())
 	}
 	close(opened)
+	serveGRPC(settings, member, faults)
+	faults.exitCleanly()
+}
+
+// sendHeartbeats shows the supervisor that this process is alive, for as long as checkAlive keeps returning.
+func sendHeartbeats(faults *exiter, checkAlive func()) {
+	if err := heartbeat.Run(checkAlive); err != nil {
+		faults.logger.Warn("cannot send heartbeats to the supervisor; it will not detect a hang of the sidecar",
+			"error", err.Error())
+	}
+}
+
+// serveGRPC serves the node's gRPC calls until the node calls Stop or the process receives SIGTERM.
+func serveGRPC(settings *config.Config, member *engine.Engine, faults *exiter) {
 	listener, err := service.Listen(settings.SidecarAddress)
 	if err != nil {
 		faults.Fatal(exitStatusOf(err), fmt.Sprintf("sidecar_address: %v", err))
 	}
-	stop := make(chan struct{}, 1)
+	stoppedByNode := make(chan struct{}, 1)
 	server := service.New(member, settings.Session, service.BuildInfo{Version: version, BuiltWith: builtWith()},
-		func() { stop <- struct{}{} })
-	signals := make(chan os.Signal, 1)
-	signal.Notify(signals, syscall.SIGTERM)
-	signal.Ignore(syscall.SIGINT, syscall.SIGHUP) // the supervisor handles both
+		func() { stoppedByNode <- struct{}{} })
+	sigterm := make(chan os.Signal, 1)
+	signal.Notify(sigterm, syscall.SIGTERM)
+	// The supervisor process handles these two signals.
+	signal.Ignore(syscall.SIGINT, syscall.SIGHUP)
 	go func() {
 		select {
-		case <-stop:
-		case <-signals:
-			member.Stop(false, 0)
+		case <-stoppedByNode:
+			// The Stop call has shut the engine down already.
+		case <-sigterm:
+			const transferLeadership = false
+			member.Stop(transferLeadership, 0)
 		}
+		// Calls in progress may finish, but only within the grace period.
 		time.AfterFunc(stopGracePeriod, server.Stop)
 		server.GracefulStop()
 	}()
 	if err := server.Serve(listener); err != nil {
 		faults.Fatal(report.ExitConfiguration, fmt.Sprintf("sidecar_address: %v", err))
 	}
-	faults.once.Do(func() { os.Exit(report.ExitOK) })
 }
 
 // exitStatusOf returns the exit status for an error during the start.
 func exitStatusOf(err error) int {
-	var path *os.PathError
-	var network *net.OpError
+	var pathErr *os.PathError
+	var networkErr *net.OpError
 	switch {
-	case errors.Is(err, peers.ErrTLS): // before disk errors, as it may be a missing file
+	case errors.Is(err, peers.ErrTLS):
+		// This case comes first, because a missing TLS file would also match the disk errors below.
 		return report.ExitConfiguration
-	case errors.As(err, &network):
+	case errors.As(err, &networkErr):
 		return report.ExitAddress
 	case errors.Is(err, engine.ErrRefused):
 		return report.ExitMismatch
-	case errors.As(err, &path), errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EIO),
+	case errors.As(err, &pathErr), errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EIO),
 		errors.Is(err, engine.ErrDirectoryLocked):
 		return report.ExitDisk
 	}

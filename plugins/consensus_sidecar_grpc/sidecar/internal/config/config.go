@@ -16,7 +16,8 @@ import (
 	"time"
 )
 
-// Protocol version of the boundary (proto/consensus.proto) and of the messages between sidecars.
+// Protocol is the version of the calls between node and sidecar (proto/consensus.proto) and of the messages between
+// sidecars.
 const Protocol = 1
 
 // Config has the values that docs-boundary.md describes.
@@ -72,7 +73,7 @@ type TLS struct {
 // lineBytesMax limits the line's length before it is parsed.
 const lineBytesMax = 64 << 10
 
-// Read parses and checks the line.
+// Read parses the line of JSON that a node sends its sidecar, fills in defaults, and validates the result.
 func Read(line []byte) (*Config, error) {
 	if len(line) > lineBytesMax {
 		return nil, fmt.Errorf("the configuration has more than %d bytes", lineBytesMax)
@@ -119,74 +120,85 @@ func defaults() *Config {
 
 var hexID = regexp.MustCompile(`^[0-9a-f]{32}$`)
 
+// check returns one error that lists all invalid settings, or nil if there are none.
 func (c *Config) check() error {
-	var found []error
-	wrong := func(condition bool, format string, arguments ...any) {
+	var problems []error
+	rejectIf := func(condition bool, format string, arguments ...any) {
 		if condition {
-			found = append(found, fmt.Errorf(format, arguments...))
+			problems = append(problems, fmt.Errorf(format, arguments...))
 		}
 	}
-	wrong(!hexID.MatchString(c.Session), "session: must be 32 hex digits")
-	wrong(c.NodeID == "" || len(c.NodeID) > 64, "node_id: must have 1 to 64 bytes")
-	wrong(c.ClusterName == "" || len(c.ClusterName) > 64, "cluster_name: must have 1 to 64 bytes")
-	wrong(c.ClusterID != "" && !hexID.MatchString(c.ClusterID), "cluster_id: must be 32 hex digits or empty")
-	wrong(c.DirectoryID != "" && !hexID.MatchString(c.DirectoryID), "directory_id: must be 32 hex digits or empty")
-	wrong(c.Directory == "", "directory is missing")
+	rejectIf(!hexID.MatchString(c.Session), "session: must be 32 hex digits")
+	rejectIf(c.NodeID == "" || len(c.NodeID) > 64, "node_id: must have 1 to 64 bytes")
+	rejectIf(c.ClusterName == "" || len(c.ClusterName) > 64, "cluster_name: must have 1 to 64 bytes")
+	rejectIf(c.ClusterID != "" && !hexID.MatchString(c.ClusterID), "cluster_id: must be 32 hex digits or empty")
+	rejectIf(c.DirectoryID != "" && !hexID.MatchString(c.DirectoryID), "directory_id: must be 32 hex digits or empty")
+	rejectIf(c.Directory == "", "directory is missing")
 	for name, milliseconds := range map[string]int{
 		"heartbeat_timeout_ms":    c.HeartbeatTimeoutMS,
 		"election_timeout_ms":     c.ElectionTimeoutMS,
 		"leader_lease_timeout_ms": int(c.LeaderLease().Milliseconds()),
 	} {
-		wrong(milliseconds < 5, "%s: must be at least 5", name)
+		rejectIf(milliseconds < 5, "%s: must be at least 5", name)
 	}
-	wrong(c.CommitTimeoutMS < 1, "commit_timeout_ms: must be at least 1")
-	wrong(c.ElectionTimeoutMS < c.HeartbeatTimeoutMS, "election_timeout_ms must be at least heartbeat_timeout_ms")
-	wrong(c.LeaderLeaseTimeoutMS > c.HeartbeatTimeoutMS,
+	rejectIf(c.CommitTimeoutMS < 1, "commit_timeout_ms: must be at least 1")
+	rejectIf(c.ElectionTimeoutMS < c.HeartbeatTimeoutMS, "election_timeout_ms must be at least heartbeat_timeout_ms")
+	rejectIf(c.LeaderLeaseTimeoutMS > c.HeartbeatTimeoutMS,
 		"leader_lease_timeout_ms must be at most heartbeat_timeout_ms, or two members could lead at once")
-	wrong(c.BatchEntries() < 1 || c.BatchEntries() > 1024, "max_append_entries: must be 1 to 1024")
-	wrong(c.DiskTimeoutMS < 100, "disk_timeout_ms: must be at least 100")
-	wrong(c.NodePatienceMS < 100, "node_patience_ms: must be at least 100")
-	wrong(c.NodeTimeoutMS <= c.NodePatienceMS, "node_timeout_ms must be above node_patience_ms")
-	wrong(c.PeerTimeoutMS < c.ElectionTimeoutMS, "peer_timeout_ms must be at least election_timeout_ms")
-	wrong(c.KeepEntries < 1, "keep_entries: must be at least 1")
-	wrong(c.LogSegmentBytes < 64<<10, "log_segment_bytes: must be at least %d", 64<<10)
-	wrong(c.CacheBytes < 0, "cache_bytes: must be at least 0")
+	rejectIf(c.BatchEntries() < 1 || c.BatchEntries() > 1024, "max_append_entries: must be 1 to 1024")
+	rejectIf(c.DiskTimeoutMS < 100, "disk_timeout_ms: must be at least 100")
+	rejectIf(c.NodePatienceMS < 100, "node_patience_ms: must be at least 100")
+	rejectIf(c.NodeTimeoutMS <= c.NodePatienceMS, "node_timeout_ms must be above node_patience_ms")
+	rejectIf(c.PeerTimeoutMS < c.ElectionTimeoutMS, "peer_timeout_ms must be at least election_timeout_ms")
+	rejectIf(c.KeepEntries < 1, "keep_entries: must be at least 1")
+	rejectIf(c.LogSegmentBytes < 64<<10, "log_segment_bytes: must be at least %d", 64<<10)
+	rejectIf(c.CacheBytes < 0, "cache_bytes: must be at least 0")
 	if _, err := c.Level(); err != nil {
-		found = append(found, err)
+		problems = append(problems, err)
 	}
-	return errors.Join(append(found, c.checkAddresses()...)...)
+	problems = append(problems, c.checkAddresses()...)
+	problems = append(problems, c.checkAuthentication()...)
+	return errors.Join(problems...)
 }
 
+// checkAddresses returns an error for each invalid address.
 func (c *Config) checkAddresses() []error {
-	var found []error
+	var problems []error
 	for name, address := range map[string]string{
 		"sidecar_address": c.SidecarAddress, "node_address": c.NodeAddress,
 	} {
 		if !strings.HasPrefix(address, "unix:/") && !isLoopback(address) {
-			found = append(found, fmt.Errorf(
+			problems = append(problems, fmt.Errorf(
 				"%s must be unix:/path or host:port on loopback, as node and sidecar share a machine", name))
 		}
 	}
 	for name, address := range map[string]string{"bind": c.Bind, "advertise": c.Advertise} {
 		if _, _, err := net.SplitHostPort(address); err != nil {
-			found = append(found, fmt.Errorf("%s must be host:port: %w", name, err))
+			problems = append(problems, fmt.Errorf("%s must be host:port: %w", name, err))
 		}
 	}
+	return problems
+}
+
+// checkAuthentication returns an error for each problem with the secrets and TLS settings that authenticate peers.
+func (c *Config) checkAuthentication() []error {
+	var problems []error
 	secret, err := c.SecretBytes()
 	if err != nil {
-		found = append(found, err)
+		problems = append(problems, err)
 	}
 	if _, err := c.PreviousSecretBytes(); err != nil {
-		found = append(found, err)
+		problems = append(problems, err)
 	}
-	if len(secret) == 0 && !c.RequiresTLS() && !c.Insecure && !isLoopback(c.Bind) {
-		found = append(found, errors.New(
+	authenticatesPeers := len(secret) > 0 || c.RequiresTLS()
+	if !authenticatesPeers && !c.Insecure && !isLoopback(c.Bind) {
+		problems = append(problems, errors.New(
 			"bind is not a loopback address, so any host could join: set a secret, TLS or insecure = true"))
 	}
 	if c.TLS != nil && (c.TLS.Certificate == "" || c.TLS.Key == "" || c.TLS.Authority == "") {
-		found = append(found, errors.New("tls: set certificate, key and authority together"))
+		problems = append(problems, errors.New("tls: set certificate, key and authority together"))
 	}
-	return found
+	return problems
 }
 
 func isLoopback(address string) bool {

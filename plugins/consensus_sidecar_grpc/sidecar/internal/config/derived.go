@@ -8,14 +8,14 @@ import (
 // longestRoundTripMS is the time that the defaults allow for a response of a member on another continent.
 const longestRoundTripMS = 500
 
-// LeaderLease returns the time after which a leader without a majority steps down. The default yields to a shorter
-// heartbeat timeout.
+// LeaderLease returns the time after which a leader without a majority steps down. Unless it is configured, it is the
+// longest round trip, but at most the heartbeat timeout.
 func (c *Config) LeaderLease() time.Duration {
 	return Milliseconds(cmp.Or(c.LeaderLeaseTimeoutMS, min(longestRoundTripMS, c.HeartbeatTimeoutMS)))
 }
 
-// HandlerTimeout returns how long a busy member may delay its response to a heartbeat. It takes less of the default
-// lease, which must also cover a long round trip.
+// HandlerTimeout returns how long a busy member may delay its response to a heartbeat: a quarter of a configured lease.
+// It is a smaller part of the default lease, which must also cover a long round trip.
 func (c *Config) HandlerTimeout() time.Duration {
 	return Milliseconds(cmp.Or(c.LeaderLeaseTimeoutMS, min(longestRoundTripMS/2, c.HeartbeatTimeoutMS))) / 4
 }

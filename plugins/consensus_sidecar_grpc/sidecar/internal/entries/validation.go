@@ -21,10 +21,10 @@ const (
 // BytesMax is the size of the largest entry (raftkv_core/limits.py).
 const BytesMax = 4 << 20
 
-// ErrCorrupt: the checksum does not match.
+// ErrCorrupt means that an entry's checksum does not match.
 var ErrCorrupt = errors.New("an entry's checksum does not match: it was corrupted in transit or on disk")
 
-// Check reports why an entry may not be appended; nil if it may.
+// Check returns an error if an entry must not be appended to the log because of its size, format or checksum.
 func Check(data []byte) error {
 	if len(data) < bodyOffset {
 		return fmt.Errorf("invalid log entry: %d bytes is shorter than its header", len(data))
@@ -32,9 +32,13 @@ func Check(data []byte) error {
 	if len(data) > BytesMax {
 		return fmt.Errorf("a log entry has %d bytes; the limit is %d", len(data), BytesMax)
 	}
-	if data[0] < FormatMin || data[0] > FormatMax || data[1] != 0 || data[2] != 0 || data[3] != 0 {
-		return fmt.Errorf("log entry format %d is unknown to this release (it reads %d to %d); upgrade raftkv", data[0], FormatMin, FormatMax)
+	format, kind, flags := data[0], data[1], binary.BigEndian.Uint16(data[2:])
+	// The known formats define no kind and no flags other than 0.
+	if format < FormatMin || format > FormatMax || kind != 0 || flags != 0 {
+		return fmt.Errorf("log entry format %d is unknown to this release (it reads %d to %d); upgrade raftkv",
+			format, FormatMin, FormatMax)
 	}
+	// The checksum lies between the header and the body, and covers both.
 	sum := crc32.Update(crc32.ChecksumIEEE(data[:headerBytes]), crc32.IEEETable, data[bodyOffset:])
 	if sum != binary.BigEndian.Uint32(data[headerBytes:]) {
 		return ErrCorrupt

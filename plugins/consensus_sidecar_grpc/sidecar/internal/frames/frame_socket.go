@@ -30,7 +30,7 @@ const (
 	spareBytesMax = 1 << 20
 )
 
-// ErrInvalidFrame: the other side sent invalid data, as it is broken or from another release.
+// ErrInvalidFrame means that the other side sent invalid data, because it is broken or from another release.
 var ErrInvalidFrame = errors.New("invalid frame")
 
 // Handler handles incoming requests, each in its own goroutine. The other side receives an error with its gRPC code.
@@ -48,12 +48,12 @@ type Socket struct {
 	input      *bufio.Reader
 	closed     chan struct{}
 
-	mu      sync.Mutex
-	last    uint32 // number of the newest request
-	pending map[uint32]chan<- frame
-	out     []byte // not written yet
-	spare   []byte
-	writing bool
+	mu         sync.Mutex
+	lastNumber uint32                  // number of the newest request
+	pending    map[uint32]chan<- frame // callers that wait for a response, by request number
+	queued     []byte                  // encoded frames that are not written yet
+	spare      []byte                  // a written buffer, kept for reuse
+	writing    bool                    // whether a goroutine has been started to write the queue
 }
 
 // New returns a socket on a connection. input may hold data that was read from it already.
@@ -63,31 +63,35 @@ func New(connection net.Conn, input *bufio.Reader) *Socket {
 	}
 }
 
-// Serve handles requests until the other end closes the socket or sends an invalid frame (ErrInvalidFrame). Then it
-// closes this end.
+// Serve reads frames until the other end closes the socket or sends an invalid frame (ErrInvalidFrame), and then closes
+// this end. It passes responses to the waiting callers, and handles each request in its own goroutine.
 func (s *Socket) Serve(handle Handler) error {
 	defer close(s.closed)
 	defer s.connection.Close()
 	for {
-		found, err := s.read()
+		received, err := s.read()
 		if err != nil {
 			return err
 		}
-		if found.kind == pb.Frame_FRAME_ANSWER || found.kind == pb.Frame_FRAME_FAILURE {
-			s.deliver(found)
-			continue
+		isResponse := received.kind == pb.Frame_FRAME_ANSWER || received.kind == pb.Frame_FRAME_FAILURE
+		if isResponse {
+			s.deliver(received)
+		} else {
+			go s.respond(handle, received)
 		}
-		go func() {
-			response, err := handle(found.kind, found.message)
-			if err == nil {
-				err = s.send(pb.Frame_FRAME_ANSWER, found.number, response)
-			}
-			if err != nil {
-				failure := status.Convert(err)
-				_ = s.send(pb.Frame_FRAME_FAILURE, found.number,
-					&pb.Failure{Code: uint32(failure.Code()), Reason: failure.Message()})
-			}
-		}()
+	}
+}
+
+// respond handles a request and sends the response. If either step fails, it sends the error instead.
+func (s *Socket) respond(handle Handler, request frame) {
+	response, err := handle(request.kind, request.message)
+	if err == nil {
+		err = s.send(pb.Frame_FRAME_ANSWER, request.number, response)
+	}
+	if err != nil {
+		failure := status.Convert(err)
+		_ = s.send(pb.Frame_FRAME_FAILURE, request.number,
+			&pb.Failure{Code: uint32(failure.Code()), Reason: failure.Message()})
 	}
 }
 
@@ -100,32 +104,33 @@ func (s *Socket) read() (frame, error) {
 	if length < headerBytes || length > headerBytes+MessageBytesMax {
 		return frame{}, fmt.Errorf("%w: its length is %d bytes", ErrInvalidFrame, length)
 	}
-	found := frame{
+	received := frame{
 		kind:    pb.Frame(head[lengthBytes]),
 		number:  binary.BigEndian.Uint32(head[lengthBytes+1:]),
 		message: make([]byte, length-headerBytes),
 	}
-	_, err := io.ReadFull(s.input, found.message)
-	return found, err
+	_, err := io.ReadFull(s.input, received.message)
+	return received, err
 }
 
 // deliver passes a response to the caller, if it still waits.
-func (s *Socket) deliver(found frame) {
+func (s *Socket) deliver(received frame) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if asked, ok := s.pending[found.number]; ok {
-		delete(s.pending, found.number)
-		asked <- found
+	if caller, ok := s.pending[received.number]; ok {
+		delete(s.pending, received.number)
+		caller <- received
 	}
 }
 
-// Call sends a request and waits for the response. An error says what was done only if it has a code that
-// consensus.proto lists.
+// Call sends a request and waits for its response, which it decodes into response. A failure at the other end is
+// returned as a gRPC status. After any error whose code consensus.proto does not list, the request may or may not have
+// been carried out.
 func (s *Socket) Call(ctx context.Context, kind pb.Frame, request, response proto.Message) error {
 	responded := make(chan frame, 1)
 	s.mu.Lock()
-	s.last++
-	number := s.last
+	s.lastNumber++
+	number := s.lastNumber
 	s.pending[number] = responded
 	s.mu.Unlock()
 	defer func() {
@@ -137,12 +142,12 @@ func (s *Socket) Call(ctx context.Context, kind pb.Frame, request, response prot
 		return err
 	}
 	select {
-	case found := <-responded:
-		if found.kind == pb.Frame_FRAME_ANSWER {
-			return proto.Unmarshal(found.message, response)
+	case received := <-responded:
+		if received.kind == pb.Frame_FRAME_ANSWER {
+			return proto.Unmarshal(received.message, response)
 		}
 		var failure pb.Failure
-		if err := proto.Unmarshal(found.message, &failure); err != nil {
+		if err := proto.Unmarshal(received.message, &failure); err != nil {
 			return err
 		}
 		return status.Error(codes.Code(failure.GetCode()), failure.GetReason())
@@ -153,13 +158,14 @@ func (s *Socket) Call(ctx context.Context, kind pb.Frame, request, response prot
 	}
 }
 
-// send queues a frame and does not wait for the other end, which may be suspended. Frames queued during a write leave
-// together.
+// send queues a frame without waiting for the other end, which may be suspended. Frames that are queued during a write
+// go out together in the next write.
 func (s *Socket) send(kind pb.Frame, number uint32, message proto.Message) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	start := len(s.out)
-	out, err := proto.MarshalOptions{}.MarshalAppend(append(s.out, make([]byte, lengthBytes+headerBytes)...), message)
+	start := len(s.queued)
+	// Space is reserved for the length and the header, which are filled in once the message's size is known.
+	out, err := proto.MarshalOptions{}.MarshalAppend(append(s.queued, make([]byte, lengthBytes+headerBytes)...), message)
 	if err != nil {
 		return err
 	}
@@ -171,7 +177,7 @@ func (s *Socket) send(kind pb.Frame, number uint32, message proto.Message) error
 	binary.BigEndian.PutUint32(out[start:], uint32(length))
 	out[start+lengthBytes] = byte(kind)
 	binary.BigEndian.PutUint32(out[start+lengthBytes+1:], number)
-	s.out = out
+	s.queued = out
 	if !s.writing {
 		s.writing = true
 		go s.write()
@@ -179,17 +185,18 @@ func (s *Socket) send(kind pb.Frame, number uint32, message proto.Message) error
 	return nil
 }
 
-// write sends queued frames until none are left.
+// write writes queued frames until none are left. It swaps two buffers, so that send can queue frames during a write.
 func (s *Socket) write() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for len(s.out) > 0 {
-		data := s.out
-		s.out = s.spare[:0]
+	for len(s.queued) > 0 {
+		data := s.queued
+		s.queued = s.spare[:0]
 		s.mu.Unlock()
 		_, err := s.connection.Write(data)
 		s.mu.Lock()
-		if err != nil { // Serve notices the closed socket, too
+		if err != nil {
+			// Serve notices the closed socket too, and wakes the waiting callers.
 			return
 		}
 		s.spare = nil

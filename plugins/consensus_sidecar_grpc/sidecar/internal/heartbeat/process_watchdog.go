@@ -18,52 +18,69 @@ import (
 )
 
 const (
-	variable      = "RAFTKV_HEARTBEATS"
+	// tableVariable is the environment variable that begins with the table's path and inode, separated by a comma.
+	tableVariable = "RAFTKV_HEARTBEATS"
+	// A row has the heartbeat count, the kind of process at kindOffset, and its name at nameOffset.
 	rowBytes      = 64
+	kindOffset    = 8
+	nameOffset    = 9
 	rowsMax       = 1000
 	kindOther     = 4
 	stackBytesMax = 256 << 10
 	stackSignal   = syscall.Signal(50)
 )
 
-// Run claims a row, and then writes a heartbeat each time that probe has returned, once a second. It returns only
-// with an error, or at once if there is no supervisor.
-func Run(probe func()) error {
-	fields := strings.Split(os.Getenv(variable), ",")
-	if len(fields) < 2 {
+// Run claims a row in the supervisor's heartbeat table, a shared file, and writes a heartbeat to it once a second. It
+// calls checkAlive between heartbeats, so they stop if that call hangs. Run returns only with an error, or at once if
+// there is no supervisor.
+func Run(checkAlive func()) error {
+	fields := strings.Split(os.Getenv(tableVariable), ",")
+	if hasSupervisor := len(fields) >= 2; !hasSupervisor {
 		return nil
 	}
-	table, err := open(fields[0], fields[1])
+	path, inode := fields[0], fields[1]
+	table, err := openTable(path, inode)
 	if err != nil {
 		return err
 	}
-	defer table.Close() // frees the row, so that the supervisor expects no more heartbeats
-	asked := make(chan os.Signal, 1)
-	signal.Notify(asked, stackSignal)
+	// Closing the file frees the row, so that the supervisor expects no more heartbeats.
+	defer table.Close()
+	stackRequests := make(chan os.Signal, 1)
+	signal.Notify(stackRequests, stackSignal)
 	row, err := lockRow(table)
 	if err != nil {
 		return err
 	}
-	go func() {
-		for range asked {
-			stack := make([]byte, stackBytesMax)
-			// After an error, the supervisor logs that it got no stack.
-			_, _ = table.WriteAt(stack[:runtime.Stack(stack, true)], (row+1)*stackBytesMax)
-		}
-	}()
-	written := [rowBytes]byte{8: kindOther}
-	copy(written[9:], "sidecar")
-	for beats := uint64(0); ; beats++ {
-		binary.LittleEndian.PutUint64(written[:], beats)
-		if _, err := table.WriteAt(written[:], row*rowBytes); err != nil {
-			return err
-		}
-		time.Sleep(time.Second)
-		probe()
+	go dumpStacks(stackRequests, table, row)
+	return writeHeartbeats(table, row, checkAlive)
+}
+
+// dumpStacks writes the stacks of all goroutines to the row's dump area whenever the supervisor requests them.
+func dumpStacks(requests <-chan os.Signal, table *os.File, row int64) {
+	// The first area of this size holds the rows themselves.
+	offset := (row + 1) * stackBytesMax
+	for range requests {
+		stack := make([]byte, stackBytesMax)
+		// After an error, the supervisor logs that it got no stack.
+		_, _ = table.WriteAt(stack[:runtime.Stack(stack, true)], offset)
 	}
 }
 
-func open(path, inode string) (*os.File, error) {
+// writeHeartbeats increments the count in a row once a second, until a write fails.
+func writeHeartbeats(table *os.File, row int64, checkAlive func()) error {
+	content := [rowBytes]byte{kindOffset: kindOther}
+	copy(content[nameOffset:], "sidecar")
+	for beats := uint64(0); ; beats++ {
+		binary.LittleEndian.PutUint64(content[:], beats)
+		if _, err := table.WriteAt(content[:], row*rowBytes); err != nil {
+			return err
+		}
+		time.Sleep(time.Second)
+		checkAlive()
+	}
+}
+
+func openTable(path, inode string) (*os.File, error) {
 	var stat unix.Stat_t
 	if err := unix.Stat(path, &stat); err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
@@ -74,6 +91,7 @@ func open(path, inode string) (*os.File, error) {
 	return os.OpenFile(path, os.O_RDWR, 0)
 }
 
+// lockRow claims the first free row by locking its first byte, and returns the row's number.
 func lockRow(table *os.File) (int64, error) {
 	for row := range int64(rowsMax) {
 		err := unix.FcntlFlock(table.Fd(), unix.F_SETLK, &unix.Flock_t{Type: unix.F_WRLCK, Start: row * rowBytes, Len: 1})

@@ -48,43 +48,54 @@ func Hclog(logger *slog.Logger) hclog.Logger {
 
 type sink struct{ logger *slog.Logger }
 
-// Accept implements hclog.SinkAdapter.
+// Accept implements hclog.SinkAdapter: it writes a message of HashiCorp's libraries to the sidecar's log. The arguments
+// are alternating names and values.
 func (s *sink) Accept(_ string, level hclog.Level, message string, arguments ...any) {
 	handler := s.logger.Handler()
-	translated := slog.LevelDebug
-	switch level {
-	case hclog.Error:
-		translated = slog.LevelError
-	case hclog.Warn:
-		translated = slog.LevelWarn
-	case hclog.Info:
-		if !strings.Contains(message, "pipelin") { // every backlog closes and reopens a pipeline
-			translated = slog.LevelInfo
-		}
-	}
-	if !handler.Enabled(context.Background(), translated) {
+	slogLevel := translateLevel(level, message)
+	if !handler.Enabled(context.Background(), slogLevel) {
 		return
 	}
-	record := slog.NewRecord(time.Now(), translated, message, 0)
+	record := slog.NewRecord(time.Now(), slogLevel, message, 0)
 	for i := 0; i+1 < len(arguments); i += 2 {
-		name, ok := arguments[i].(string)
-		if !ok {
+		name, isString := arguments[i].(string)
+		if !isString {
 			continue
 		}
-		if value, ok := jsonValue(arguments[i+1]); ok {
+		if value, shouldLog := jsonValue(arguments[i+1]); shouldLog {
 			record.AddAttrs(slog.Any(name, value))
 		}
 	}
-	_ = handler.Handle(context.Background(), record) // without standard error there is nowhere to report a failure
+	// If standard error cannot be written, there is nowhere to report that.
+	_ = handler.Handle(context.Background(), record)
 }
 
-// jsonValue converts a value for JSON, which would show an error as {}. It omits Raft itself, which says nothing new.
+// translateLevel returns the level at which the sidecar logs a message of HashiCorp's libraries.
+func translateLevel(level hclog.Level, message string) slog.Level {
+	switch level {
+	case hclog.Error:
+		return slog.LevelError
+	case hclog.Warn:
+		return slog.LevelWarn
+	case hclog.Info:
+		// Every backlog closes and reopens a replication pipeline, so messages on "pipeline" or "pipelining" are noise.
+		if strings.Contains(message, "pipelin") {
+			return slog.LevelDebug
+		}
+		return slog.LevelInfo
+	}
+	return slog.LevelDebug
+}
+
+// jsonValue converts a log argument to a value that is readable as JSON, where an error would otherwise appear as {}.
+// It returns false for an argument to leave out, such as the Raft instance itself, which adds no information.
 func jsonValue(value any) (any, bool) {
 	switch value := value.(type) {
 	case *raft.Raft:
 		return nil, false
 	case hclog.Format:
-		format, ok := value[0].(string) // set by hclog.Fmt
+		// hclog.Fmt makes a slice of a format string and its arguments.
+		format, ok := value[0].(string)
 		return fmt.Sprintf(format, value[1:]...), ok
 	case error:
 		return value.Error(), true

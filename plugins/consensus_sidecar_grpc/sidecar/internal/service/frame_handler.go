@@ -16,13 +16,13 @@ func HandleFrame(e *engine.Engine, kind pb.Frame, message []byte) (proto.Message
 	switch kind {
 	case pb.Frame_FRAME_SUBMIT:
 		var request pb.SubmitRequest
-		if err := read(message, &request); err != nil {
+		if err := decodeRequest(message, &request); err != nil {
 			return nil, err
 		}
 		return e.Submit(context.Background(), &request), nil
 	case pb.Frame_FRAME_READ_INDEX:
 		var request pb.ReadIndexRequest
-		if err := read(message, &request); err != nil {
+		if err := decodeRequest(message, &request); err != nil {
 			return nil, err
 		}
 		return e.ReadIndex(context.Background(), request.GetTimeoutMs()), nil
@@ -30,7 +30,7 @@ func HandleFrame(e *engine.Engine, kind pb.Frame, message []byte) (proto.Message
 	return nil, status.Errorf(codes.InvalidArgument, "the node sent a message of the unexpected type %v", kind)
 }
 
-func read(message []byte, into proto.Message) error {
+func decodeRequest(message []byte, into proto.Message) error {
 	if err := proto.Unmarshal(message, into); err != nil {
 		return status.Error(codes.InvalidArgument, err.Error())
 	}

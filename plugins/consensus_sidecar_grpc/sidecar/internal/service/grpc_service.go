@@ -28,8 +28,8 @@ const (
 	statusInterval = time.Second
 	// connectTimeout limits the setup of a connection; GracefulStop waits for connections that are being set up.
 	connectTimeout = 2 * time.Second
-	// logBytes limits the entries in one message of ReadLog.
-	logBytes = 1 << 20
+	// readLogBatchBytes limits the entries in one message of ReadLog.
+	readLogBatchBytes = 1 << 20
 )
 
 // Service implements pb.RaftNodeServer.
@@ -49,7 +49,8 @@ func Listen(address string) (net.Listener, error) {
 	if !isUnix {
 		return net.Listen("tcp", address)
 	}
-	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) { // left behind by an earlier sidecar
+	// An earlier sidecar may have left its socket file behind.
+	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, err
 	}
 	before := syscall.Umask(0o177)
@@ -57,7 +58,8 @@ func Listen(address string) (net.Listener, error) {
 	return net.Listen("unix", path)
 }
 
-// New returns a server that accepts calls from one session only.
+// New returns the gRPC server for the node's calls. It requires the session token that the node gave this sidecar, and
+// calls stop once the node has stopped the engine.
 func New(e *engine.Engine, session string, build BuildInfo, stop func()) *grpc.Server {
 	server := grpc.NewServer(
 		grpc.ConnectionTimeout(connectTimeout),
@@ -66,6 +68,7 @@ func New(e *engine.Engine, session string, build BuildInfo, stop func()) *grpc.S
 		grpc.UnaryInterceptor(func(ctx context.Context, request any, info *grpc.UnaryServerInfo,
 			handle grpc.UnaryHandler,
 		) (any, error) {
+			// Propose comes from outside callers, whose token the node checks instead.
 			if info.FullMethod != pb.RaftNode_Propose_FullMethodName {
 				if err := fsm.CheckSession(ctx, session); err != nil {
 					return nil, err
@@ -98,17 +101,19 @@ func toStatus(err error) error {
 	case errors.Is(err, engine.ErrOutOfRange):
 		return status.Error(codes.OutOfRange, err.Error())
 	}
-	if _, ok := status.FromError(err); ok {
+	if _, isStatusAlready := status.FromError(err); isStatusAlready {
 		return err
 	}
+	// FromContextError recognizes a cancelled context and an exceeded deadline, and returns Unknown for other errors.
 	if code := status.FromContextError(err).Code(); code != codes.Unknown {
 		return status.Error(code, err.Error())
 	}
 	return status.Error(codes.Internal, err.Error())
 }
 
-// Propose passes a command of the first version to the node, which checks the caller's token, encodes the command and
-// proposes it.
+// Propose serves the write call of the protocol's first version. It passes the command and the caller's token to the
+// node, which checks the token and proposes the command. A failure's text begins with "not_applied" if the command
+// certainly had no effect, and otherwise with "unknown".
 func (s *Service) Propose(ctx context.Context, command *pb.Command) (*pb.ProposeResponse, error) {
 	for _, token := range metadata.ValueFromIncomingContext(ctx, "authorization") {
 		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", token)
@@ -160,24 +165,27 @@ func (s *Service) ForgetWitness(_ context.Context, request *pb.ForgetWitnessRequ
 	return refusal, toStatus(err)
 }
 
-// ReadLog sends the log in messages of about logBytes.
+// ReadLog streams the log to the node, in batches of about readLogBatchBytes.
 func (s *Service) ReadLog(request *pb.ReadLogRequest, stream pb.RaftNode_ReadLogServer) error {
-	gathered, bytes := &pb.ReadLogResponse{}, 0
+	batch := &pb.ReadLogResponse{}
+	batchBytes := 0
 	err := s.engine.ReadLog(request.GetFromIndex(), func(entry *raft.Log) error {
-		translated, err := fsm.EntryToProto(entry)
+		message, err := fsm.EntryToProto(entry)
 		if err != nil {
 			return err
 		}
-		gathered.Entries = append(gathered.Entries, translated)
-		if bytes += len(entry.Data); bytes < logBytes {
+		batch.Entries = append(batch.Entries, message)
+		batchBytes += len(entry.Data)
+		if batchBytes < readLogBatchBytes {
 			return nil
 		}
-		send := gathered
-		gathered, bytes = &pb.ReadLogResponse{}, 0
-		return stream.Send(send)
+		fullBatch := batch
+		batch = &pb.ReadLogResponse{}
+		batchBytes = 0
+		return stream.Send(fullBatch)
 	})
-	if err == nil && len(gathered.GetEntries()) > 0 {
-		err = stream.Send(gathered)
+	if err == nil && len(batch.GetEntries()) > 0 {
+		err = stream.Send(batch)
 	}
 	return toStatus(err)
 }
@@ -199,6 +207,7 @@ func (s *Service) Watch(_ *pb.WatchRequest, stream pb.RaftNode_WatchServer) erro
 	var sent *pb.Status
 	var sentAt time.Time
 	for {
+		// Subscribing before the status is read ensures that no change in between is missed.
 		changed := s.engine.Changed()
 		if time.Since(sentAt) >= statusInterval || hasChanged(sent, s.engine.BasicStatus()) {
 			sent, sentAt = s.engine.Status(), time.Now()
@@ -209,7 +218,8 @@ func (s *Service) Watch(_ *pb.WatchRequest, stream pb.RaftNode_WatchServer) erro
 		select {
 		case <-stream.Context().Done():
 			return toStatus(stream.Context().Err())
-		case <-s.engine.Done(): // otherwise the process would wait for this call to return
+		case <-s.engine.Done():
+			// The stream ends with a final status. Otherwise the stopping process would wait for this call.
 			return stream.Send(s.engine.Status())
 		case <-changed:
 		case <-time.After(time.Until(sentAt.Add(statusInterval))):

@@ -2,4 +2,4 @@
 
 package sockets
 
-func order() {}
+func syncForRaceDetector() {}

@@ -6,5 +6,5 @@ import "sync/atomic"
 
 var calls atomic.Uint64
 
-// order tells the race detector that a write comes before the read of its bytes, as package syscall does.
-func order() { calls.Add(1) }
+// syncForRaceDetector tells the race detector that a write comes before the read of its bytes, as package syscall does.
+func syncForRaceDetector() { calls.Add(1) }

@@ -28,43 +28,47 @@ func Wrap(connection net.Conn) net.Conn {
 	return connection
 }
 
+// Read implements net.Conn. When the callback returns false, the runtime waits for data and calls it again.
 func (s *socket) Read(into []byte) (int, error) {
 	if len(into) == 0 {
 		return 0, nil
 	}
-	var done int
+	var count int
 	var errno syscall.Errno
 	err := s.raw.Read(func(descriptor uintptr) bool {
-		done, errno = call(syscall.SYS_READ, descriptor, into)
+		count, errno = rawSyscall(syscall.SYS_READ, descriptor, into)
 		return errno != syscall.EAGAIN
 	})
-	if err == nil && errno == 0 && done == 0 {
+	if err == nil && errno == 0 && count == 0 {
 		return 0, io.EOF
 	}
-	return done, s.failure("read", err, errno)
+	return count, s.netError("read", err, errno)
 }
 
+// Write implements net.Conn. When the callback returns false, the runtime waits for buffer space and calls it again.
 func (s *socket) Write(data []byte) (int, error) {
-	var done int
+	var count int
 	var errno syscall.Errno
 	err := s.raw.Write(func(descriptor uintptr) bool {
-		for errno = 0; done < len(data) && errno == 0; {
+		for errno = 0; count < len(data) && errno == 0; {
 			var part int
-			part, errno = call(syscall.SYS_WRITE, descriptor, data[done:])
-			done += part
+			part, errno = rawSyscall(syscall.SYS_WRITE, descriptor, data[count:])
+			count += part
 		}
 		return errno != syscall.EAGAIN
 	})
-	return done, s.failure("write", err, errno)
+	return count, s.netError("write", err, errno)
 }
 
-func call(number, descriptor uintptr, data []byte) (int, syscall.Errno) {
+// rawSyscall makes a read or write system call without telling Go's scheduler, and repeats it if a signal interrupts it.
+// It returns the number of bytes transferred.
+func rawSyscall(number, descriptor uintptr, data []byte) (int, syscall.Errno) {
 	for {
-		order()
-		done, _, errno := syscall.RawSyscall(number, descriptor, uintptr(unsafe.Pointer(&data[0])), uintptr(len(data)))
-		order()
+		syncForRaceDetector()
+		count, _, errno := syscall.RawSyscall(number, descriptor, uintptr(unsafe.Pointer(&data[0])), uintptr(len(data)))
+		syncForRaceDetector()
 		if errno == 0 {
-			return int(done), 0
+			return int(count), 0
 		}
 		if errno != syscall.EINTR {
 			return 0, errno
@@ -72,8 +76,8 @@ func call(number, descriptor uintptr, data []byte) (int, syscall.Errno) {
 	}
 }
 
-// failure returns the error that package net would, for a failed wait or a failed call; nil if neither failed.
-func (s *socket) failure(operation string, err error, errno syscall.Errno) error {
+// netError returns the error that package net would, for a failed wait or a failed call; nil if neither failed.
+func (s *socket) netError(operation string, err error, errno syscall.Errno) error {
 	if wait, ok := err.(*net.OpError); ok {
 		wait.Op = operation
 	}

@@ -15,10 +15,11 @@ import (
 	"raftkv/sidecar/internal/peerpb"
 )
 
-// marksName is a file of its own: it changes every second, and a sidecar can do without it.
+// marksName is the name of the file with the marks. They are not in state.json, because they change every second, and a
+// sidecar can do without them.
 const marksName = "marks"
 
-// LoadMarks returns what SaveMarks wrote; nil if there is no file.
+// LoadMarks reads the rollback detection state that SaveMarks wrote. It returns nil if there is no file.
 func LoadMarks(directory string) (*peerpb.SavedMarks, error) {
 	path := filepath.Join(directory, marksName)
 	content, err := os.ReadFile(path)
@@ -28,7 +29,9 @@ func LoadMarks(directory string) (*peerpb.SavedMarks, error) {
 	if err != nil {
 		return nil, err
 	}
-	data, saved := content[min(len(content), crc32.Size):], &peerpb.SavedMarks{}
+	// The file is a checksum followed by the data. A file that is too short for a checksum fails the comparison.
+	data := content[min(len(content), crc32.Size):]
+	saved := &peerpb.SavedMarks{}
 	if !bytes.Equal(content, prependChecksum(data)) || proto.Unmarshal(data, saved) != nil {
 		return nil, fmt.Errorf("rollback detection file %s is damaged", path)
 	}

@@ -31,26 +31,28 @@ type Base struct {
 
 // Data is the content of the file.
 type Data struct {
-	Format    int    `json:"format"`
-	HistoryID string `json:"history_id"` // hex; "": unknown
+	Format int `json:"format"`
+	// HistoryID is in hex, and empty if it is unknown.
+	HistoryID string `json:"history_id"`
 	ClusterID string `json:"cluster_id"`
-	Base      Base   `json:"base,omitzero"` // index 0: none, so the log is complete
-	// Installing: a snapshot is being installed, or was when the sidecar exited, so the store may be ahead of the
-	// log.
+	// Base has index 0 if there is no snapshot, so the log is complete.
+	Base Base `json:"base,omitzero"`
+	// Installing is set while a snapshot is being installed, and stays set if the sidecar exits meanwhile. The store
+	// may then be ahead of the log.
 	Installing bool `json:"installing"`
-	// Ahead is the store's index after the last snapshot, whose data may be newer than its label. 0: there was none.
+	// Ahead is the store's index after the last snapshot, whose data may be newer than the snapshot's own index.
+	// It is 0 if no snapshot was installed.
 	Ahead uint64 `json:"ahead"`
 }
 
-// File writes its whole content at each change: to a new file that is synced and renamed, then the directory is
-// synced.
+// File is state.json and its current content. Each change replaces the whole file atomically and durably.
 type File struct {
 	path    string
 	mu      sync.Mutex
 	current Data
 }
 
-// Open reads the file; if there is none, the content is empty.
+// Open reads state.json from a directory. If there is no such file, the state is empty.
 func Open(directory string) (*File, error) {
 	f := &File{path: filepath.Join(directory, "state.json"), current: Data{Format: format}}
 	data, err := os.ReadFile(f.path)
@@ -66,7 +68,7 @@ func Open(directory string) (*File, error) {
 	if f.current.Format != format {
 		return nil, fmt.Errorf("%s has file format version %d, but this release reads only version %d", f.path, f.current.Format, format)
 	}
-	// A killed process may have left its rename unsynced, and the log is about to be trimmed by what the file says.
+	// A killed process may have left its rename unsynced, and the caller is about to trim the log based on this file.
 	return f, syncParent(f.path)
 }
 
@@ -102,6 +104,7 @@ func withChecksum(fields []byte) []byte {
 	return fmt.Appendf(nil, "%s%s%d}", fields, checksumField, crc32.ChecksumIEEE(fields))
 }
 
+// decode parses the file's content, and verifies its checksum if it has one.
 func decode(data []byte, into *Data) error {
 	if at := bytes.LastIndex(data, []byte(checksumField)); at >= 0 && !bytes.Equal(data, withChecksum(data[:at])) {
 		return errors.New("its checksum does not match")
@@ -109,6 +112,7 @@ func decode(data []byte, into *Data) error {
 	return json.Unmarshal(data, into)
 }
 
+// writeAtomically replaces a file durably, so that a crash leaves either the old or the new content.
 func writeAtomically(path string, data []byte) (err error) {
 	tempPath := path + ".new"
 	file, err := os.OpenFile(tempPath, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
