@@ -11,7 +11,10 @@ import (
 // as having them. This is safe because Raft receives the followers' responses only once the entries are synced here;
 // see WaitSynced.
 
-// pendingBatch is a batch on its way to disk.
+// allSynced is the value of Store.firstUnsynced while every entry is synced.
+const allSynced = 0
+
+// pendingBatch is a batch of entries that waits to be written to disk.
 type pendingBatch struct {
 	logs      []*raft.Log
 	proposals []*Proposal
@@ -40,28 +43,30 @@ func (s *Store) mayDeferSync(logs []*raft.Log) bool {
 func (s *Store) enqueue(batch pendingBatch) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.unsynced == 0 {
-		s.unsynced = batch.logs[0].Index
+	if s.firstUnsynced == allSynced {
+		s.firstUnsynced = batch.logs[0].Index
 	}
 	s.queue = append(s.queue, batch)
 }
 
-// WaitSynced waits until all entries at or below an index are synced. The first caller writes them.
+// WaitSynced waits until all entries at or below an index are synced. There is no writer goroutine: a caller that
+// finds the disk idle writes all queued batches itself, and the other callers wait for it.
 func (s *Store) WaitSynced(index uint64) {
 	s.mu.Lock()
-	for s.unsynced > 0 && s.unsynced <= index {
+	for s.firstUnsynced != allSynced && s.firstUnsynced <= index {
 		if s.writing {
 			s.synced.Wait()
 			continue
 		}
 		queue := s.queue
 		s.queue, s.writing, s.writeBegan = nil, true, time.Now()
+		// The lock is released during the write, so that further batches can be queued meanwhile.
 		s.mu.Unlock()
 		s.write(queue)
 		s.mu.Lock()
-		s.writing, s.unsynced = false, 0
+		s.writing, s.firstUnsynced = false, allSynced
 		if len(s.queue) > 0 {
-			s.unsynced = s.queue[0].logs[0].Index
+			s.firstUnsynced = s.queue[0].logs[0].Index
 		}
 		s.synced.Broadcast()
 	}
@@ -72,12 +77,13 @@ func (s *Store) WaitSynced(index uint64) {
 func (s *Store) IsSynced(index uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.unsynced == 0 || s.unsynced > index
+	return s.firstUnsynced == allSynced || s.firstUnsynced > index
 }
 
 // WaitAllSynced waits until everything that Raft's thread has stored is synced.
 func (s *Store) WaitAllSynced() { s.WaitSynced(math.MaxUint64) }
 
+// write writes and syncs the batches in one disk operation, and then completes their proposals.
 func (s *Store) write(queue []pendingBatch) {
 	var logs []*raft.Log
 	for _, batch := range queue {

@@ -6,17 +6,21 @@ import (
 	"hash/fnv"
 )
 
-// hasBothHeaders checks bbolt's two meta pages. Without the newer one, bbolt would silently go back by a transaction,
-// and forget a vote. No crash tears one, as its content is the first 80 bytes of a sector.
+// hasBothHeaders reports whether both meta pages at the start of a bbolt file are complete and match their checksums.
+// Without the newer one, bbolt would silently go back by a transaction, and forget a vote. A crash cannot tear a meta
+// page, as its content is the first 80 bytes of a sector.
 func hasBothHeaders(data []byte) bool {
-	const start, pageSizeAt, checksumAt, end = 16, 24, 72, 80
+	// These are byte offsets within a meta page.
+	const contentStart, pageSizeAt, checksumAt, contentEnd = 16, 24, 72, 80
 	for range 2 {
-		if len(data) < end {
+		if len(data) < contentEnd {
 			return false
 		}
-		sum, pageSize := fnv.New64a(), int(binary.NativeEndian.Uint32(data[pageSizeAt:]))
-		sum.Write(data[start:checksumAt])
-		if sum.Sum64() != binary.NativeEndian.Uint64(data[checksumAt:]) || len(data) < pageSize {
+		pageSize := int(binary.NativeEndian.Uint32(data[pageSizeAt:]))
+		storedSum := binary.NativeEndian.Uint64(data[checksumAt:])
+		sum := fnv.New64a()
+		sum.Write(data[contentStart:checksumAt])
+		if sum.Sum64() != storedSum || len(data) < pageSize {
 			return false
 		}
 		data = data[pageSize:]
@@ -27,44 +31,78 @@ func hasBothHeaders(data []byte) bool {
 // pageChecker checks that all offsets and lengths in a bbolt file stay in bounds. bbolt turns them into pointers
 // unchecked, and Go's garbage collector crashes the process if it finds an invalid pointer.
 type pageChecker struct {
-	file    []byte
-	size    uint64
-	visited map[uint64]bool
+	file     []byte
+	pageSize uint64
+	visited  map[uint64]bool
 }
 
 var errMalformed = errors.New("malformed page in the Raft log's metadata file")
 
 // check checks the page with this number, and all below it.
 func (p pageChecker) check(number uint64) error {
-	if number >= uint64(len(p.file))/p.size || p.visited[number] {
+	if number >= uint64(len(p.file))/p.pageSize || p.visited[number] {
 		return errMalformed
 	}
 	p.visited[number] = true
-	return p.checkElements(p.file[number*p.size:])
+	return p.checkElements(p.file[number*p.pageSize:])
 }
 
-func (p pageChecker) checkElements(page []byte) (err error) {
-	const headerBytes, elementBytes, branch, leaf, isBucket = 16, 16, 1, 2, 1
+// checkElements returns errMalformed unless a bbolt page is a valid branch or leaf whose elements all stay in bounds.
+// A page is a header followed by an array of fixed-size elements.
+func (p pageChecker) checkElements(page []byte) error {
+	const headerBytes, elementBytes = 16, 16
+	const kindAt, countAt = 8, 10
+	const branchKind, leafKind = 1, 2
 	if len(page) < headerBytes {
 		return errMalformed
 	}
-	kind, count := binary.NativeEndian.Uint16(page[8:]), int(binary.NativeEndian.Uint16(page[10:]))
-	if kind != leaf && (kind != branch || count == 0) || headerBytes+count*elementBytes > len(page) {
+	kind := binary.NativeEndian.Uint16(page[kindAt:])
+	count := int(binary.NativeEndian.Uint16(page[countAt:]))
+	isLeaf := kind == leafKind
+	isBranchWithChildren := kind == branchKind && count > 0
+	elementsFit := headerBytes+count*elementBytes <= len(page)
+	if !(isLeaf || isBranchWithChildren) || !elementsFit {
 		return errMalformed
 	}
-	for place := 0; place < count && err == nil; place++ {
-		element := page[headerBytes+place*elementBytes:]
-		field := func(n int) uint64 { return uint64(binary.NativeEndian.Uint32(element[4*n:])) }
-		switch room := uint64(len(element)); {
-		case kind == branch && field(0)+field(1) <= room: // offset, length of the key, child
-			err = p.check(binary.NativeEndian.Uint64(element[8:]))
-		case kind == branch || field(1)+field(2)+field(3) > room: // flags, offset, lengths of key and value
-			err = errMalformed
-		case field(0)&isBucket != 0:
-			err = p.checkBucket(element[field(1)+field(2):][:field(3)])
+
+	checkElement := p.checkBranchElement
+	if isLeaf {
+		checkElement = p.checkLeafElement
+	}
+	for i := range count {
+		if err := checkElement(page[headerBytes+i*elementBytes:]); err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
+}
+
+// checkBranchElement checks the key and the child page of the branch element with which data begins.
+func (p pageChecker) checkBranchElement(data []byte) error {
+	keyOffset := uint64(binary.NativeEndian.Uint32(data[0:]))
+	keyBytes := uint64(binary.NativeEndian.Uint32(data[4:]))
+	childPage := binary.NativeEndian.Uint64(data[8:])
+	if keyOffset+keyBytes > uint64(len(data)) {
+		return errMalformed
+	}
+	return p.check(childPage)
+}
+
+// checkLeafElement checks the key and the value of the leaf element with which data begins.
+func (p pageChecker) checkLeafElement(data []byte) error {
+	const bucketFlag = 1
+	flags := binary.NativeEndian.Uint32(data[0:])
+	keyOffset := uint64(binary.NativeEndian.Uint32(data[4:]))
+	keyBytes := uint64(binary.NativeEndian.Uint32(data[8:]))
+	valueBytes := uint64(binary.NativeEndian.Uint32(data[12:]))
+	valueOffset := keyOffset + keyBytes
+	if valueOffset+valueBytes > uint64(len(data)) {
+		return errMalformed
+	}
+	if flags&bucketFlag != 0 {
+		return p.checkBucket(data[valueOffset:][:valueBytes])
+	}
+	return nil
 }
 
 // checkBucket checks a value that names the root page of a bucket, or holds that page itself.

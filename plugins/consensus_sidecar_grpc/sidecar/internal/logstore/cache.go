@@ -9,20 +9,23 @@ import (
 // cache holds the newest entries up to a number of bytes. The library's own cache limits their number, though one
 // entry may have 4 MiB.
 type cache struct {
-	mu       sync.Mutex
-	entries  map[uint64]*raft.Log
-	first    uint64 // the entries have no gaps
+	mu      sync.Mutex
+	entries map[uint64]*raft.Log
+	// first and last are the lowest and the highest cached index. There are no gaps between them.
+	first    uint64
 	last     uint64
 	bytes    int
 	bytesMax int
 }
 
+// overheadBytes is the memory that is counted for each entry in addition to its data.
 const overheadBytes = 128
 
 func newCache(bytesMax int) *cache {
 	return &cache{entries: map[uint64]*raft.Log{}, bytesMax: bytesMax}
 }
 
+// get copies the entry at an index into entry, and reports whether it was cached.
 func (c *cache) get(index uint64, entry *raft.Log) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -33,6 +36,7 @@ func (c *cache) get(index uint64, entry *raft.Log) bool {
 	return ok
 }
 
+// add caches appended entries, and evicts the oldest ones until the size limit is met.
 func (c *cache) add(logs []*raft.Log) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -50,10 +54,12 @@ func (c *cache) add(logs []*raft.Log) {
 	}
 }
 
+// remove drops at least the entries from first to last, which are at one end of the log.
 func (c *cache) remove(first, last uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if first > c.first { // the end of the log was truncated, which is rare
+	if first > c.first {
+		// The end of the log was truncated. That is rare, so the whole cache is simply dropped.
 		c.clear()
 		return
 	}

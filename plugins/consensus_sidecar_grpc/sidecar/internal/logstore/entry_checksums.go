@@ -9,8 +9,9 @@ import (
 	"github.com/hashicorp/raft-wal/types"
 )
 
-// segments gives raft-wal segments that check each entry they read, as it may have been corrupt since the start. On
-// disk only whole batches have a checksum, so those of the entries are kept in memory.
+// segments opens segment files for raft-wal, and makes them verify each entry that is read, because the disk may
+// corrupt it after the check at startup. On disk only whole batches have a checksum, so those of the entries are kept
+// in memory.
 type segments struct {
 	types.SegmentFiler
 	directory string
@@ -34,11 +35,13 @@ func (s *segments) Open(info types.SegmentInfo) (types.SegmentReader, error) {
 	return s.checked(info, reader), err
 }
 
+// checked wraps a segment's reader, and hands it the checksums that recovery has computed for that segment.
 func (s *segments) checked(info types.SegmentInfo, reader types.SegmentReader) *checkedReader {
 	defer delete(s.recovered, info.ID)
 	return &checkedReader{SegmentReader: reader, path: s.path(info), base: info.BaseIndex, sums: s.recovered[info.ID]}
 }
 
+// checkedReader reads a segment, and compares each entry with its checksum. sums[0] belongs to the entry at index base.
 type checkedReader struct {
 	types.SegmentReader
 	path string
@@ -62,6 +65,7 @@ func (r *checkedReader) sum(index uint64) uint32 {
 	return r.sums[index-r.base]
 }
 
+// checkedWriter appends to the newest segment, and records the checksums for its reader.
 type checkedWriter struct {
 	types.SegmentWriter
 	reader *checkedReader
@@ -71,7 +75,7 @@ func (w checkedWriter) GetLog(index uint64) (*types.PooledBuffer, error) {
 	return w.reader.GetLog(index)
 }
 
-// Append is never called again after it failed; see Store.
+// Append records the entries' checksums and writes the entries. It is never called again after it failed; see Store.
 func (w checkedWriter) Append(entries []types.LogEntry) error {
 	w.reader.mu.Lock()
 	for _, entry := range entries {

@@ -22,8 +22,12 @@ import (
 )
 
 const (
-	checksumKey  = "checksum"         // beside the list of segments
-	allocatedKey = "AllocatedSegment" // among Raft's values
+	// checksumKey is in the bucket that holds the list of segments.
+	checksumKey = "checksum"
+	// allocatedKey is in the bucket of Raft's values. It names the newest segment that durably has its full size.
+	allocatedKey = "AllocatedSegment"
+	// transactionIDBytes is the length of the transaction id with which a stored checksum begins.
+	transactionIDBytes = 8
 )
 
 // metadata keeps term, vote and the list of segments in raft-wal's own bbolt file, and adds a checksum. It reads the
@@ -39,7 +43,8 @@ type metadata struct {
 	values   map[string][]byte
 }
 
-// readMetadata reads and checks the file; if there is none, the content is empty.
+// readMetadata reads and checks the bbolt file that holds term, vote and the list of segments. If the file is missing,
+// as in a new log, the result is empty.
 func readMetadata(directory string) (*metadata, error) {
 	m := &metadata{path: filepath.Join(directory, metadb.FileName), values: map[string][]byte{}}
 	data, err := os.ReadFile(m.path)
@@ -74,22 +79,29 @@ func transact(run func(func(*bbolt.Tx) error) error, work func(*bbolt.Tx) error)
 	return run(work)
 }
 
+// read loads the list of segments and Raft's values (term and vote) from a bbolt transaction, and verifies them.
+// file is the raw content of the bbolt file.
 func (m *metadata) read(tx *bbolt.Tx, file []byte) error {
 	if tx.Size() > int64(len(file)) {
 		return errors.New("the file is truncated")
 	}
-	all := pageChecker{file, uint64(tx.DB().Info().PageSize), map[uint64]bool{}}
-	if err := all.check(uint64(tx.Cursor().Bucket().Root())); err != nil {
+	// bbolt follows offsets in its pages without checking their bounds, so they are checked before any lookup.
+	pages := pageChecker{file: file, pageSize: uint64(tx.DB().Info().PageSize), visited: map[uint64]bool{}}
+	if err := pages.check(uint64(tx.Cursor().Bucket().Root())); err != nil {
 		return err
 	}
-	list := tx.Bucket([]byte(metadb.MetaBucket))
-	m.segments = bytes.Clone(list.Get([]byte(metadb.MetaKey)))
+
+	metaBucket := tx.Bucket([]byte(metadb.MetaBucket))
+	m.segments = bytes.Clone(metaBucket.Get([]byte(metadb.MetaKey)))
 	cursor := tx.Bucket([]byte(metadb.StableBucket)).Cursor()
 	for key, value := cursor.Seek(nil); key != nil; key, value = cursor.Next() {
 		m.values[string(key)] = bytes.Clone(value)
 	}
-	stored, computed := list.Get([]byte(checksumKey)), m.checksum(tx)
-	if bytes.HasPrefix(stored, computed[:8]) && !bytes.Equal(stored, computed) {
+
+	// Releases up to 0.1.4 change the file without updating the checksum, which then has an older transaction's id.
+	stored, computed := metaBucket.Get([]byte(checksumKey)), m.checksum(tx)
+	isChecksumCurrent := bytes.HasPrefix(stored, computed[:transactionIDBytes])
+	if isChecksumCurrent && !bytes.Equal(stored, computed) {
 		return errors.New("the checksum does not match")
 	}
 	return nil
@@ -105,11 +117,13 @@ func (m *metadata) checksum(tx *bbolt.Tx) []byte {
 	return sum.Sum(binary.BigEndian.AppendUint64(nil, uint64(tx.ID())))
 }
 
+// write replaces the content of the bbolt file with Raft's values, the list of segments and a checksum of both.
 func (m *metadata) write(tx *bbolt.Tx) error {
 	list, err := tx.CreateBucketIfNotExists([]byte(metadb.MetaBucket))
 	if err != nil {
 		return err
 	}
+	// The bucket of Raft's values is created anew, so that deleted keys disappear from the file too.
 	if err := tx.DeleteBucket([]byte(metadb.StableBucket)); err != nil && !errors.Is(err, bbolt.ErrBucketNotFound) {
 		return err
 	}
@@ -127,15 +141,19 @@ func (m *metadata) write(tx *bbolt.Tx) error {
 }
 
 // openForWriting replaces the file by a new one with the same content, because no checksum covers bbolt's list of free
-// pages. On a full disk the old file has to do.
+// pages, and opens it. On a full disk, an existing log keeps its old file.
 func (m *metadata) openForWriting() error {
 	err := m.rewrite()
-	if full := errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT); err == nil || full && len(m.segments) > 0 {
+	isDiskFull := errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
+	isExistingLog := len(m.segments) > 0
+	if err == nil || isDiskFull && isExistingLog {
 		m.db, err = bbolt.Open(m.path, 0o600, nil)
 	}
 	return err
 }
 
+// rewrite replaces the metadata file atomically and durably: it writes a temporary bbolt file, and renames it. A
+// temporary file that a crash has left is removed first.
 func (m *metadata) rewrite() error {
 	tempPath := m.path + ".tmp"
 	if err := os.RemoveAll(tempPath); err != nil {
@@ -155,13 +173,14 @@ func (m *metadata) rewrite() error {
 }
 
 func syncDirectory(path string) error {
-	folder, err := os.Open(path)
+	directory, err := os.Open(path)
 	if err != nil {
 		return err
 	}
-	return errors.Join(folder.Sync(), folder.Close())
+	return errors.Join(directory.Sync(), directory.Close())
 }
 
+// isAllocated reports whether a segment file is the newest one that was recorded as durably having its full size.
 func (m *metadata) isAllocated(name string) bool { return string(m.values[allocatedKey]) == name }
 
 func (m *metadata) setAllocated(name string) error {

@@ -20,7 +20,7 @@ const (
 
 var zeroPage [pageBytes]byte
 
-// zeroAheadFS opens segments for such appends. The wrapped VFS must have synced their names and sizes.
+// zeroAheadFS opens segments as zeroAheadFile. The wrapped VFS must have synced their names and sizes.
 type zeroAheadFS struct {
 	types.VFS
 	segmentBytes int64
@@ -44,8 +44,9 @@ func (a zeroAheadFS) wrap(file types.WritableFile, err error) (types.WritableFil
 // zeroAheadFile is a segment whose first write is at the end of its records.
 type zeroAheadFile struct {
 	types.WritableFile
-	size    int64
-	written int64 // the end of the last page with records or zeros; zeros are only written from here on
+	size int64
+	// written is the end of the last page that has records or zeros. Zeros are only written from here on.
+	written int64
 }
 
 // WriteAt also writes zeros after a small append that reaches a new page. It writes them page by page, because the

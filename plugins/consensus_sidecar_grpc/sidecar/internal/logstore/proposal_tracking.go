@@ -47,8 +47,8 @@ func (p *Proposal) Done() <-chan struct{} { return p.done }
 // Result returns the entry's position in the synced log, or why no log has it. Call it after Done.
 func (p *Proposal) Result() (Position, error) { return p.position, p.err }
 
-// matchProposals matches stored entries with expected ones. An entry whose term is over becomes a no-op, as members that
-// forwarded it rely on.
+// matchProposals finds the registered proposals among the entries that Raft is appending, sets their results, and
+// returns them. Raft does not copy an entry's data, so the address of its first byte identifies the proposal.
 func (s *Store) matchProposals(logs []*raft.Log) []*Proposal {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -60,18 +60,20 @@ func (s *Store) matchProposals(logs []*raft.Log) []*Proposal {
 		if entry.Type != raft.LogCommand || len(entry.Data) == 0 {
 			continue
 		}
-		p := s.expected[&entry.Data[0]]
-		if p == nil {
+		dataAddress := &entry.Data[0]
+		proposal := s.expected[dataAddress]
+		if proposal == nil {
 			continue
 		}
-		delete(s.expected, &entry.Data[0])
-		if entry.Term == p.Term {
-			p.position = Position{entry.Index, entry.Term}
+		delete(s.expected, dataAddress)
+		if entry.Term == proposal.Term {
+			proposal.position = Position{entry.Index, entry.Term}
 		} else {
-			p.err = raft.ErrNotLeader
+			// A member that forwards a command relies on it being appended in the requested term or never.
+			proposal.err = raft.ErrNotLeader
 			entry.Type, entry.Data = raft.LogNoop, nil
 		}
-		proposals = append(proposals, p)
+		proposals = append(proposals, proposal)
 	}
 	return proposals
 }

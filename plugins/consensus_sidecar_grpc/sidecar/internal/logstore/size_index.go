@@ -18,6 +18,7 @@ const (
 	sampleBytes   = 1 << 20
 )
 
+// add records an appended entry. After a gap in the indexes, it forgets all earlier entries.
 func (s *sizeIndex) add(index, bytes uint64) {
 	if s.last == 0 || index != s.last+1 {
 		*s = sizeIndex{first: index, last: index - 1}
@@ -29,7 +30,7 @@ func (s *sizeIndex) add(index, bytes uint64) {
 	s.total += bytes
 }
 
-// hasRecentSample reports whether the last mark is close enough to the next entry.
+// hasRecentSample reports whether the last sample is close enough to the next entry.
 func (s *sizeIndex) hasRecentSample(index uint64) bool {
 	if len(s.samples) == 0 {
 		return false
@@ -52,7 +53,7 @@ func (s *sizeIndex) dropFront(last uint64) {
 	s.samples = append([]sample(nil), s.samples[keep:]...)
 }
 
-// truncate removes entries above last. It ignores the bytes of entries between the last mark and that index.
+// truncate removes entries above last. It ignores the bytes of entries between the last sample and that index.
 func (s *sizeIndex) truncate(last uint64) {
 	if last < s.first {
 		*s = sizeIndex{}
@@ -79,23 +80,31 @@ func (s *sizeIndex) bytes() uint64 {
 	return s.total - s.samples[0].before
 }
 
-func (s *sizeIndex) trimIndex(entries, bytes uint64) uint64 {
-	if s.last == 0 {
+// trimIndex returns the last index to remove so that the log keeps at most this many entries and about this many
+// bytes, or 0 if nothing needs to be removed. Sizes are known only at samples, so a cut for size is just before one.
+func (s *sizeIndex) trimIndex(entriesMax, bytesMax uint64) uint64 {
+	if isEmpty := s.last == 0; isEmpty {
 		return 0
 	}
-	index := uint64(0)
-	if s.entries() > entries {
-		index = s.last - entries
+	var trimForCount, trimForSize uint64
+	if s.entries() > entriesMax {
+		trimForCount = s.last - entriesMax
 	}
-	// the first mark with at most that many bytes after it
-	at := sort.Search(len(s.samples), func(i int) bool { return s.total-s.samples[i].before <= bytes })
+
+	firstWithinLimit := sort.Search(len(s.samples), func(i int) bool {
+		bytesFromSample := s.total - s.samples[i].before
+		return bytesFromSample <= bytesMax
+	})
 	switch {
-	case at == len(s.samples):
-		index = max(index, s.samples[len(s.samples)-1].index-1)
-	case at > 0:
-		index = max(index, s.samples[at].index-1)
+	case firstWithinLimit == len(s.samples):
+		// Even the entries from the newest sample on exceed the limit, but there is no later place to cut.
+		trimForSize = s.samples[len(s.samples)-1].index - 1
+	case firstWithinLimit > 0:
+		trimForSize = s.samples[firstWithinLimit].index - 1
 	}
-	if index < s.first {
+
+	index := max(trimForCount, trimForSize)
+	if isAlreadyRemoved := index < s.first; isAlreadyRemoved {
 		return 0
 	}
 	return index

@@ -35,17 +35,17 @@ type Store struct {
 	closed      atomic.Bool
 	leadsOthers atomic.Pointer[func() bool]
 
-	mu         sync.Mutex
-	queue      []pendingBatch // waiting for the disk
-	writing    bool
-	unsynced   uint64     // index of the first unsynced entry, or 0
-	synced     *sync.Cond // signalled after each write
-	sizes      sizeIndex
-	trimLimit  uint64 // entries at or below it may be removed
-	expected   map[*byte]*Proposal
-	lastNoop   uint64 // newest entry that Raft may not show to its state machine; after the start, this may be any entry
-	metrics    Metrics
-	writeBegan time.Time // start of the write that is running, while `writing` is set
+	mu            sync.Mutex
+	queue         []pendingBatch // waiting for the disk
+	writing       bool
+	firstUnsynced uint64     // index of the first unsynced entry, or allSynced
+	synced        *sync.Cond // signalled after each write
+	sizes         sizeIndex
+	trimLimit     uint64 // entries at or below it may be removed
+	expected      map[*byte]*Proposal
+	lastNoop      uint64 // see LastNoop
+	metrics       Metrics
+	writeBegan    time.Time // start of the write that is running, while `writing` is set
 
 	// Base returns the index up to which entries are committed and durable in the node's store. If Raft removes
 	// entries from above it, they were never committed.
@@ -91,6 +91,7 @@ func Open(disk Disk, faults report.Faults, timeout time.Duration, cacheBytes int
 		}
 		s.sizes.add(index, uint64(len(entry.Data)))
 	}
+	// Any stored entry may be a no-op, so the last one is assumed to be.
 	s.lastNoop = last
 	return s, nil
 }
@@ -106,24 +107,28 @@ func (s *Store) LastIndex() (uint64, error) { return s.disk.LastIndex() }
 // IsMonotonic makes Raft empty the log after installing a snapshot.
 func (s *Store) IsMonotonic() bool { return true }
 
-// GetLog returns raft.ErrLogNotFound for a missing entry. Until Close, any other error exits the process.
+// GetLog reads an entry from the cache or the disk, and returns raft.ErrLogNotFound for a missing one. Corruption
+// exits the process, and so does any other error unless the store was closed.
 func (s *Store) GetLog(index uint64, entry *raft.Log) error {
 	if s.cache.get(index, entry) {
 		return nil
 	}
+	// The entry may still be queued for the disk.
 	s.WaitSynced(index)
-	// raft-wal still finds removed entries in its newest file. Without this check, followers would be sent those.
 	first, err := s.disk.FirstIndex()
 	if err == nil && index < first {
+		// raft-wal still finds removed entries in its newest file. Without this check, followers would be sent those.
 		return raft.ErrLogNotFound
 	}
 	if err == nil {
 		err = s.disk.GetLog(index, entry)
 	}
+
 	if errors.Is(err, ErrCorrupt) {
 		s.faults.Fatal(report.ExitMismatch, err.Error())
 	}
-	if err != nil && !errors.Is(err, raft.ErrLogNotFound) && !s.closed.Load() {
+	hasReadFailed := err != nil && !errors.Is(err, raft.ErrLogNotFound)
+	if hasReadFailed && !s.closed.Load() {
 		s.faults.Fatal(report.ExitDisk, fmt.Sprintf("entry %d of the log cannot be read: %v", index, err))
 	}
 	return err
@@ -138,7 +143,9 @@ func (s *Store) StoreLogs(logs []*raft.Log) error {
 	s.enqueue(pendingBatch{logs, s.matchProposals(logs)})
 	if s.mayDeferSync(logs) {
 		go func() {
-			runtime.Gosched() // send to the followers first: a sync keeps its core until Go notices that it blocks
+			// Yielding lets the entries go to the followers first: a sync keeps its core until Go notices that it
+			// blocks.
+			runtime.Gosched()
 			s.WaitSynced(last)
 		}()
 	} else {
@@ -149,15 +156,18 @@ func (s *Store) StoreLogs(logs []*raft.Log) error {
 	return nil
 }
 
-// DeleteRange removes entries from one end of the log. It keeps committed entries above the allowed index, so it may
-// remove nothing.
+// DeleteRange removes entries from one end of the log: old ones after a snapshot (compaction), or uncommitted ones
+// that conflict with the leader's. Compaction stops at the limit set by AllowTrim, so it may remove nothing.
 func (s *Store) DeleteRange(first, last uint64) error {
 	s.WaitSynced(last)
-	from, err := s.FirstIndex()
+	logStart, err := s.FirstIndex()
 	if err != nil {
 		return err
 	}
-	if first <= from && first <= s.Base() {
+	isPrefix := first <= logStart
+	// Base is the index of the latest snapshot. A range that begins above it was never committed.
+	isCompaction := isPrefix && first <= s.Base()
+	if isCompaction {
 		s.mu.Lock()
 		last = min(last, s.trimLimit)
 		s.mu.Unlock()
@@ -167,25 +177,33 @@ func (s *Store) DeleteRange(first, last uint64) error {
 	}
 	s.runOrExit("truncated", false, func() error { return s.disk.DeleteRange(first, last) })
 	s.cache.remove(first, last)
+	s.recordDelete(first, last, isPrefix)
+	return nil
+}
+
+// recordDelete updates what the store tracks about the log after the entries from first to last were removed. They
+// were the log's oldest entries if isPrefix is set, and else its newest.
+func (s *Store) recordDelete(first, last uint64, isPrefix bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if last >= s.sizes.last {
+	if includesNewestEntry := last >= s.sizes.last; includesNewestEntry {
 		s.lastNoop = min(s.lastNoop, first-1)
 	}
-	if first <= from {
-		s.sizes.dropFront(last)
-		if s.sizes.last == 0 {
-			s.trimLimit = 0
-		}
-	} else {
+	if !isPrefix {
 		s.sizes.truncate(first - 1)
+		return
 	}
-	return nil
+	s.sizes.dropFront(last)
+	if isLogEmpty := s.sizes.last == 0; isLogEmpty {
+		// The permission to trim must not carry over to entries that are appended later.
+		s.trimLimit = 0
+	}
 }
 
 // Set stores a value for Raft.
 func (s *Store) Set(key, value []byte) error {
-	s.WaitAllSynced() // other members rely on all entries that were stored before a new term or vote
+	// Other members rely on all entries that were stored before a new term or vote.
+	s.WaitAllSynced()
 	s.runOrExit("written", false, func() error { return s.disk.Set(key, value) })
 	return nil
 }
@@ -210,32 +228,27 @@ func (s *Store) Get(key []byte) ([]byte, error) { return s.disk.Get(key) }
 // GetUint64 returns a number stored by Raft.
 func (s *Store) GetUint64(key []byte) (uint64, error) { return s.disk.GetUint64(key) }
 
-// runOrExit runs a disk operation, and exits the process if it fails or takes too long.
-func (s *Store) runOrExit(what string, counted bool, work func() error) {
-	began, timeout := time.Now(), s.timeout
-	if !counted { // not an append but a change of the metadata, which takes two syncs
+// runOrExit runs a disk operation, and exits the process if it fails or takes too long. verb describes it in messages,
+// such as "written". isAppend is true for an append of entries, and false for a change of the log's metadata.
+func (s *Store) runOrExit(verb string, isAppend bool, operation func() error) {
+	began := time.Now()
+	timeout := s.timeout
+	if !isAppend {
+		// A change of the metadata takes two syncs.
 		timeout *= 2
 	}
-	// The last part of the timeout starts only once this process runs again: a suspended process may not have seen yet
-	// that the disk operation has finished.
-	recheck := min(time.Second, timeout/2)
-	var responded atomic.Bool
-	watch := time.AfterFunc(timeout-recheck, func() {
-		time.Sleep(recheck)
-		if !responded.Load() {
-			s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log was not %s within %v: the disk is stalled", what, timeout))
-		}
-	})
-	err := work()
-	responded.Store(true)
-	watch.Stop()
+	var hasFinished atomic.Bool
+	watchdog := s.startWatchdog(verb, timeout, &hasFinished)
+	err := operation()
+	hasFinished.Store(true)
+	watchdog.Stop()
 	if err != nil {
-		s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log could not be %s: %v", what, err))
+		s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log could not be %s: %v", verb, err))
 	}
 	if took := time.Since(began); took > slowSync {
 		s.OnSlowSync(took)
 	}
-	if counted {
+	if isAppend {
 		s.mu.Lock()
 		seconds := time.Since(began).Seconds()
 		s.metrics.Syncs++
@@ -245,25 +258,40 @@ func (s *Store) runOrExit(what string, counted bool, work func() error) {
 	}
 }
 
+// startWatchdog starts a timer that exits the process unless hasFinished is set within the timeout.
+func (s *Store) startWatchdog(verb string, timeout time.Duration, hasFinished *atomic.Bool) *time.Timer {
+	// The last part of the timeout starts only once this process runs again: a suspended process may not have seen yet
+	// that the disk operation has finished.
+	gracePeriod := min(time.Second, timeout/2)
+	return time.AfterFunc(timeout-gracePeriod, func() {
+		time.Sleep(gracePeriod)
+		if !hasFinished.Load() {
+			s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log was not %s within %v: the disk is stalled", verb, timeout))
+		}
+	})
+}
+
 // ---------------------------------------------------------------------------------------------------------------- ours
 
+// recordAppend updates the log's size and its newest no-op after an append, and calls OnNoop and OnGrowth.
 func (s *Store) recordAppend(logs []*raft.Log) {
 	s.mu.Lock()
-	silent := false
+	hasNoop := false
 	for _, entry := range logs {
 		s.sizes.add(entry.Index, uint64(len(entry.Data)))
 		if entry.Type != raft.LogCommand && entry.Type != raft.LogConfiguration {
-			s.lastNoop, silent = entry.Index, true
+			s.lastNoop, hasNoop = entry.Index, true
 		}
 	}
 	s.mu.Unlock()
-	if silent {
+	if hasNoop {
 		s.OnNoop()
 	}
 	s.OnGrowth()
 }
 
-// LastNoop returns the index of the newest entry that Raft will not show to its state machine, or may not.
+// LastNoop returns the index of the newest entry that Raft may not pass to its state machine. After a start, that is
+// assumed of the log's last entry.
 func (s *Store) LastNoop() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -304,7 +332,7 @@ func (s *Store) Metrics() Metrics {
 	return f
 }
 
-// Close closes the log on disk, which must be settled.
+// Close closes the log on disk. All entries must be synced by then; see WaitAllSynced.
 func (s *Store) Close() error {
 	s.closed.Store(true)
 	return s.disk.Close()
