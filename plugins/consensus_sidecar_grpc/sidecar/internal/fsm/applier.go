@@ -30,7 +30,7 @@ const retryInterval = 20 * time.Millisecond
 // always continues from the position that the node reports: it skips entries that the node has, and first sends those
 // that it lacks.
 type Applier struct {
-	machine    *Client
+	node       *Client
 	log        raft.LogStore
 	stateFile  *state.File
 	faults     report.Faults
@@ -40,13 +40,14 @@ type Applier struct {
 	committed atomic.Uint64
 	wake      chan struct{}
 
-	mu           sync.Mutex // one call at a time
+	mu           sync.Mutex // held during each call that changes the node's store
 	stateChecked bool       // the node's state was checked since the last failed call
 
 	applied   atomic.Uint64
 	responded chan struct{} // wakes WaitForProgress
-	createdAt time.Time     // times count from here, as the system's date may change
-	busySince atomic.Int64  // nanoseconds since createdAt; 0: no call is waiting
+	// Durations are measured from createdAt on the monotonic clock, as the system's date may change.
+	createdAt time.Time
+	busySince atomic.Int64 // nanoseconds since createdAt; 0: no call is waiting
 
 	metricsMu sync.Mutex
 	metrics   ApplierMetrics
@@ -62,11 +63,11 @@ type ApplierMetrics struct {
 }
 
 // NewApplier starts from the node's state, which must fit the log.
-func NewApplier(machine *Client, log raft.LogStore, stateFile *state.File, at *pb.NodeState,
+func NewApplier(node *Client, log raft.LogStore, stateFile *state.File, at *pb.NodeState,
 	faults report.Faults, logger *slog.Logger, entriesMax int,
 ) (*Applier, error) {
 	a := &Applier{
-		machine: machine, log: log, stateFile: stateFile, faults: faults, logger: logger,
+		node: node, log: log, stateFile: stateFile, faults: faults, logger: logger,
 		entriesMax: entriesMax, wake: make(chan struct{}, 1), responded: make(chan struct{}, 1), createdAt: time.Now(),
 		OnCommitted: func(uint64) {},
 	}
@@ -79,8 +80,9 @@ func (a *Applier) AppliedIndex() uint64 { return a.applied.Load() }
 // WaitForProgress waits up to limit for the node's next response, unless the node has applied index. If there are
 // several callers, a response wakes one of them.
 func (a *Applier) WaitForProgress(index uint64, limit time.Duration) {
+	// A signal that is left from an earlier response is discarded, or it would end the wait at once.
 	select {
-	case <-a.responded: // an earlier response
+	case <-a.responded:
 	default:
 	}
 	if a.AppliedIndex() < index {
@@ -107,7 +109,8 @@ func (a *Applier) Metrics() ApplierMetrics {
 	return a.metrics
 }
 
-// SetCommitIndex schedules the delivery of entries up to an index.
+// SetCommitIndex raises the commit index, and wakes Run to deliver the entries up to it. It never lowers the index,
+// also if it is called concurrently.
 func (a *Applier) SetCommitIndex(index uint64) {
 	for known := a.committed.Load(); known < index; known = a.committed.Load() {
 		if a.committed.CompareAndSwap(known, index) {
@@ -128,32 +131,34 @@ func (a *Applier) Run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-a.wake:
-			_ = a.ApplyUpTo(ctx, a.committed.Load()) // fails only when the context is done
+			// ApplyUpTo fails only when the context is done, which the next iteration handles.
+			_ = a.ApplyUpTo(ctx, a.committed.Load())
 		}
 	}
 }
 
-// ApplyUpTo delivers entries until the node has applied `index`, which is committed. It fails only when the context is
-// done.
+// ApplyUpTo sends batches of entries to the node until it has applied index, which must be committed. It retries
+// after every error, so it fails only when the context is done.
 func (a *Applier) ApplyUpTo(ctx context.Context, index uint64) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	defer a.busySince.Store(0)
+	defer a.markIdle()
 	for a.AppliedIndex() < index {
-		before := a.AppliedIndex()
+		appliedBefore := a.AppliedIndex()
 		a.markBusy()
 		if err := a.applyBatch(ctx, index); err != nil {
 			if ctx.Err() != nil {
 				return ctx.Err()
 			}
+			// It is unknown what the node has applied now, so the next attempt begins by querying its state.
 			a.stateChecked = false
-			a.logger.Warn("the node failed to apply entries; retrying", "from", before+1, "reason", err.Error())
+			a.logger.Warn("the node failed to apply entries; retrying", "from", appliedBefore+1, "reason", err.Error())
 		}
-		if a.AppliedIndex() > before {
-			a.busySince.Store(0)
+		if hasProgressed := a.AppliedIndex() > appliedBefore; hasProgressed {
+			a.markIdle()
 			continue
 		}
-		select { // the position is unchanged or lower
+		select {
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-time.After(retryInterval):
@@ -162,40 +167,55 @@ func (a *Applier) ApplyUpTo(ctx context.Context, index uint64) error {
 	return ctx.Err()
 }
 
+// markIdle resets the time that BusyFor reports.
+func (a *Applier) markIdle() { a.busySince.Store(0) }
+
+// markBusy starts the time that BusyFor reports, unless it is running already.
 func (a *Applier) markBusy() {
 	a.busySince.CompareAndSwap(0, max(1, int64(time.Since(a.createdAt))))
 }
 
+// applyBatch sends the node the next batch of entries, at most up to index, and records the position that it reports.
 func (a *Applier) applyBatch(ctx context.Context, index uint64) error {
 	if !a.stateChecked {
-		if err := a.handshake(ctx); err != nil || a.AppliedIndex() >= index {
+		// After a failed call the node's position is unknown. The handshake fetches it, and updates AppliedIndex.
+		if err := a.handshake(ctx); err != nil {
 			return err
+		}
+		if a.AppliedIndex() >= index {
+			return nil
 		}
 	}
 	batch, err := a.nextBatch(index)
 	if err != nil {
 		return err
 	}
-	began, sent := time.Now(), batch[len(batch)-1]
-	response, err := a.machine.ApplyEntries(ctx, &pb.ApplyEntriesRequest{
-		PrevIndex: batch[0].Index - 1, Entries: batch, IsAll: sent.Index >= max(index, a.committed.Load()),
+
+	began := time.Now()
+	lastSent := batch[len(batch)-1]
+	includesAllCommitted := lastSent.Index >= max(index, a.committed.Load())
+	nodeState, err := a.node.ApplyEntries(ctx, &pb.ApplyEntriesRequest{
+		PrevIndex: batch[0].Index - 1, Entries: batch, IsAll: includesAllCommitted,
 	})
 	if err != nil {
 		return err
 	}
 	a.recordCall(time.Since(began))
-	if response.GetApplied().GetIndex() != sent.Index || response.GetApplied().GetTerm() != sent.Term {
-		a.logger.Warn("the node's applied position differs from the last entry sent to it", "sent", sent.Index,
-			"applied", response.GetApplied().GetIndex())
-		if err := a.checkState(response); err != nil {
+
+	if applied := nodeState.GetApplied(); applied.GetIndex() != lastSent.Index || applied.GetTerm() != lastSent.Term {
+		a.logger.Warn("the node's applied position differs from the last entry sent to it", "sent", lastSent.Index,
+			"applied", applied.GetIndex())
+		// Delivery may continue from an unexpected position only if that position belongs to this log.
+		if err := a.checkState(nodeState); err != nil {
 			return err
 		}
 	}
-	return a.acceptState(response)
+	return a.acceptState(nodeState)
 }
 
+// handshake queries the node's state, checks it against the log, and takes it as the position to continue from.
 func (a *Applier) handshake(ctx context.Context) error {
-	response, err := a.machine.Handshake(ctx, &pb.HandshakeRequest{Protocol: config.Protocol})
+	response, err := a.node.Handshake(ctx, &pb.HandshakeRequest{Protocol: config.Protocol})
 	if err != nil {
 		if status.Code(err) == codes.FailedPrecondition {
 			a.faults.Fatal(report.ExitMismatch, "the node rejected the sidecar's handshake: "+status.Convert(err).Message())
@@ -210,8 +230,8 @@ func (a *Applier) handshake(ctx context.Context) error {
 }
 
 // checkState exits the process if an unexpected position does not belong to this log.
-func (a *Applier) checkState(found *pb.NodeState) error {
-	err := CheckConsistency(found, a.stateFile.Get(), a.log)
+func (a *Applier) checkState(nodeState *pb.NodeState) error {
+	err := CheckConsistency(nodeState, a.stateFile.Get(), a.log)
 	if errors.Is(err, ErrMismatch) {
 		a.faults.Fatal(report.ExitMismatch, err.Error())
 	}
@@ -219,11 +239,11 @@ func (a *Applier) checkState(found *pb.NodeState) error {
 }
 
 // acceptState accepts the node's state as the new position.
-func (a *Applier) acceptState(found *pb.NodeState) error {
-	if err := a.saveHistoryID(found); err != nil {
+func (a *Applier) acceptState(nodeState *pb.NodeState) error {
+	if err := a.saveHistoryID(nodeState); err != nil {
 		return err
 	}
-	a.applied.Store(found.GetApplied().GetIndex())
+	a.applied.Store(nodeState.GetApplied().GetIndex())
 	select {
 	case a.responded <- struct{}{}:
 	default:
@@ -231,20 +251,23 @@ func (a *Applier) acceptState(found *pb.NodeState) error {
 	return nil
 }
 
-// saveHistoryID stores the history id of the log, once the node has one.
-func (a *Applier) saveHistoryID(found *pb.NodeState) error {
-	if len(found.GetHistoryId()) == 0 {
+// saveHistoryID stores the node's history id and cluster id in state.json when the node first reports them. The
+// history id, or epoch, identifies the data that this log belongs to, so a later change of it is an error.
+func (a *Applier) saveHistoryID(nodeState *pb.NodeState) error {
+	if len(nodeState.GetHistoryId()) == 0 {
+		// A new store has no history id yet.
 		return nil
 	}
-	known, history := a.stateFile.Get(), hex.EncodeToString(found.GetHistoryId())
-	if known.HistoryID == history {
+	savedID := a.stateFile.Get().HistoryID
+	reportedID := hex.EncodeToString(nodeState.GetHistoryId())
+	if savedID == reportedID {
 		return nil
 	}
-	if known.HistoryID != "" {
-		return mismatch("the store's epoch changed from %s to %s", known.HistoryID, history)
+	if savedID != "" {
+		return mismatch("the store's epoch changed from %s to %s", savedID, reportedID)
 	}
-	err := a.stateFile.Update(func(r *state.Data) {
-		r.HistoryID, r.ClusterID = history, found.GetClusterId()
+	err := a.stateFile.Update(func(data *state.Data) {
+		data.HistoryID, data.ClusterID = reportedID, nodeState.GetClusterId()
 	})
 	if err != nil {
 		a.faults.Fatal(report.ExitDisk, fmt.Sprintf("state.json could not be written: %v", err))
@@ -291,11 +314,11 @@ func (a *Applier) Install(install func() (*pb.NodeState, error)) (*pb.NodeState,
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.stateChecked = false
-	found, err := install()
+	nodeState, err := install()
 	if err != nil {
 		return nil, err
 	}
-	return found, a.acceptState(found)
+	return nodeState, a.acceptState(nodeState)
 }
 
 // MakeDurable waits until the node's store would survive a power loss, up to a committed index.
@@ -303,7 +326,7 @@ func (a *Applier) MakeDurable(ctx context.Context, index uint64) error {
 	if err := a.ApplyUpTo(ctx, index); err != nil {
 		return err
 	}
-	response, err := a.machine.MakeDurable(ctx, &pb.MakeDurableRequest{Index: index})
+	response, err := a.node.MakeDurable(ctx, &pb.MakeDurableRequest{Index: index})
 	if err != nil {
 		return fmt.Errorf("the node failed to sync its store to disk: %w", err)
 	}

@@ -58,13 +58,13 @@ func (m *Machine) Restore(stream io.ReadCloser) error { return stream.Close() }
 // durableSnapshot is the node's assurance that its store is durable up to the applied index.
 type durableSnapshot struct{ machine *Machine }
 
-// Persist makes the store durable, then moves the base.
-func (p *durableSnapshot) Persist(written raft.SnapshotSink) error {
-	base := written.(*sink)
-	if err := p.machine.applier.MakeDurable(p.machine.ctx, base.base.Index); err != nil {
+// Persist makes the node's store durable up to the snapshot's index, and then records that index as the log's base.
+func (p *durableSnapshot) Persist(raftSink raft.SnapshotSink) error {
+	snapshot := raftSink.(*sink)
+	if err := p.machine.applier.MakeDurable(p.machine.ctx, snapshot.base.Index); err != nil {
 		return err
 	}
-	return base.advanceBase()
+	return snapshot.advanceBase()
 }
 
 // Release does nothing.

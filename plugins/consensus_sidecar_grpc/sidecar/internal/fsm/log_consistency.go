@@ -12,52 +12,66 @@ import (
 	"raftkv/sidecar/internal/state"
 )
 
-// ErrMismatch: the store and the log do not belong together, and a retry does not help.
+// ErrMismatch means that the store and the log do not belong together, so a retry does not help.
 var ErrMismatch = errors.New("the store does not match the Raft log")
 
 func mismatch(format string, arguments ...any) error {
 	return fmt.Errorf("%w: %s", ErrMismatch, fmt.Sprintf(format, arguments...))
 }
 
-// CheckConsistency checks whether a store with this state belongs to the log, by the table in docs-boundary.md.
-func CheckConsistency(found *pb.NodeState, saved state.Data, log raft.LogStore) error {
-	applied := found.GetApplied()
-	history := hex.EncodeToString(found.GetHistoryId())
-	if saved.HistoryID != "" && history != "" && history != saved.HistoryID {
+// CheckConsistency returns ErrMismatch if the node's store does not belong to this Raft log: both must have the same
+// history id (epoch), and the store's last applied entry must be one of the log's. saved.Base is the position of the
+// latest snapshot, after which the log begins. docs-boundary.md has a table of all cases.
+func CheckConsistency(store *pb.NodeState, saved state.Data, log raft.LogStore) error {
+	storeHistoryID := hex.EncodeToString(store.GetHistoryId())
+	areBothIDsKnown := saved.HistoryID != "" && storeHistoryID != ""
+	if areBothIDsKnown && storeHistoryID != saved.HistoryID {
 		return mismatch("store epoch %s differs from log epoch %s; use the store and log of one data directory, "+
-			"or replace the node", history, saved.HistoryID)
+			"or replace the node", storeHistoryID, saved.HistoryID)
 	}
-	last, err := log.LastIndex()
+	lastIndex, err := log.LastIndex()
 	if err != nil {
 		return err
 	}
-	base := saved.Base
-	end := max(last, base.Index)
+	logEnd := max(lastIndex, saved.Base.Index)
+	appliedIndex := store.GetApplied().GetIndex()
 	switch {
-	case applied.GetIndex() < base.Index:
+	case appliedIndex < saved.Base.Index:
 		return mismatch("the store is at index %d, but the log begins after %d: the store is an older copy; "+
-			"replace the node", applied.GetIndex(), base.Index)
-	case applied.GetIndex() > end && !saved.Installing && applied.GetIndex() > saved.Ahead:
+			"replace the node", appliedIndex, saved.Base.Index)
+	case appliedIndex > logEnd:
+		// Only a snapshot can put the store ahead of the log. saved.Ahead is the index that the last one reached.
+		if saved.Installing || appliedIndex <= saved.Ahead {
+			return nil
+		}
 		return mismatch("the store is at index %d, but the log ends at %d: entries that this member acknowledged are "+
-			"lost; %s", applied.GetIndex(), end, report.ReplaceAdvice)
-	case applied.GetIndex() == 0 || applied.GetIndex() > end:
+			"lost; %s", appliedIndex, logEnd, report.ReplaceAdvice)
+	case appliedIndex == 0:
+		// An empty store fits any complete log.
 		return nil
 	}
-	term := base.Term
+	return checkAppliedTerm(store.GetApplied(), saved.Base, log)
+}
+
+// checkAppliedTerm returns ErrMismatch if the store's last applied entry has another term in the log. base is the
+// position of the latest snapshot, whose own entry the log may no longer have.
+func checkAppliedTerm(applied *pb.Position, base state.Base, log raft.LogStore) error {
+	termInLog := base.Term
 	if applied.GetIndex() > base.Index {
 		var entry raft.Log
-		if err := log.GetLog(applied.GetIndex(), &entry); err != nil {
-			// the snapshot's data was newer than its label, and the log begins above it
-			if errors.Is(err, raft.ErrLogNotFound) {
-				return nil
-			}
+		err := log.GetLog(applied.GetIndex(), &entry)
+		if errors.Is(err, raft.ErrLogNotFound) {
+			// A snapshot's data may be newer than its index. If the log begins above it, there is nothing to compare.
+			return nil
+		}
+		if err != nil {
 			return err
 		}
-		term = entry.Term
+		termInLog = entry.Term
 	}
-	if term != applied.GetTerm() {
+	if termInLog != applied.GetTerm() {
 		return mismatch("entry %d has term %d in the store, but term %d in the log: they have diverged; replace the node",
-			applied.GetIndex(), applied.GetTerm(), term)
+			applied.GetIndex(), applied.GetTerm(), termInLog)
 	}
 	return nil
 }

@@ -10,7 +10,8 @@ import (
 	"raftkv/sidecar/internal/peers"
 )
 
-// EntryToProto converts an entry from Raft's format to that of the boundary.
+// EntryToProto converts a Raft log entry to the message that the node receives. Raft's internal entries become no-ops,
+// so that the node sees every index.
 func EntryToProto(entry *raft.Log) (*pb.Entry, error) {
 	translated := &pb.Entry{Index: entry.Index, Term: entry.Term}
 	switch entry.Type {

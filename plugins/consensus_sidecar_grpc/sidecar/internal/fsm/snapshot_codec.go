@@ -22,7 +22,7 @@ type chunkCodec struct {
 
 func newChunkCodec() *chunkCodec { return &chunkCodec{CodecV2: encoding.GetCodecV2(grpcproto.Name)} }
 
-// Unmarshal leaves all but a lone chunk to gRPC's codec.
+// Unmarshal decodes a message that holds only a chunk into the shared buffer, and passes any other to gRPC's codec.
 func (c *chunkCodec) Unmarshal(data mem.BufferSlice, message any) error {
 	c.buffer = slices.Grow(c.buffer[:0], data.Len())[:data.Len()]
 	data.CopyTo(c.buffer)

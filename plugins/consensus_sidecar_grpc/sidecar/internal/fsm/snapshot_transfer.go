@@ -19,8 +19,10 @@ import (
 )
 
 const (
-	currentID   = "store"     // created when a follower needs it
-	installedID = "installed" // already installed in the node
+	// currentID names the snapshot that is created from the node's store when a follower needs it.
+	currentID = "store"
+	// installedID names a snapshot from the leader that the node has installed already.
+	installedID = "installed"
 )
 
 const (
@@ -50,8 +52,8 @@ type Snapshots struct {
 	Sent, Installed atomic.Uint64
 }
 
-// NewSnapshots: `allowTrimAll` permits removing the whole log; `hasEntry` reports whether the log has an entry, or had
-// it before trimming.
+// NewSnapshots returns the snapshot store. allowTrimAll permits removing the whole log. hasEntry reports whether the
+// log has an entry, or had it before trimming.
 func NewSnapshots(ctx context.Context, machine pb.StateMachineClient, applier *Applier, stateFile *state.File,
 	faults report.Faults, allowTrimAll func(), hasEntry func(index, term uint64) bool,
 ) *Snapshots {
@@ -74,7 +76,7 @@ func (s *Snapshots) IdleFor() time.Duration {
 // SetIncomingSize sets the length of the next incoming snapshot, which Raft does not pass on.
 func (s *Snapshots) SetIncomingSize(bytes int64) { s.size.Store(bytes) }
 
-// List returns the base, if there is one.
+// List returns the only snapshot, which stands for the log's base, or nothing if the log is still complete.
 func (s *Snapshots) List() ([]*raft.SnapshotMeta, error) {
 	base := s.stateFile.Get().Base
 	if base.Index == 0 {
@@ -95,15 +97,18 @@ func meta(id string, base state.Base, size int64) *raft.SnapshotMeta {
 	}
 }
 
-// Open streams the node's store, with its length.
+// Open returns a snapshot for Raft to send to a follower. There are no snapshot files: the node streams its current
+// store, as a header with index and length and then chunks. Closing the reader ends the transfer.
 func (s *Snapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+	// The base is the index up to which the log may be compacted, so the snapshot must reach at least that far.
 	base := s.stateFile.Get().Base
 	if id == installedID {
+		// Raft also opens a snapshot that it has just received, to restore it. The node has done that already.
 		return meta(id, base, 0), io.NopCloser(eof{}), nil
 	}
 	s.sending.Add(1)
 	ctx, cancel := context.WithCancel(s.ctx)
-	end := func() {
+	endTransfer := func() {
 		cancel()
 		now := time.Now()
 		s.lastSentAt.Store(&now)
@@ -111,22 +116,22 @@ func (s *Snapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	}
 	stream, err := s.machine.Snapshot(ctx, &pb.SnapshotRequest{}, grpc.ForceCodecV2(newChunkCodec()))
 	if err != nil {
-		end()
+		endTransfer()
 		return nil, nil, fmt.Errorf("the node failed to create a snapshot: %w", err)
 	}
 	first, err := stream.Recv()
 	if err != nil {
-		end()
+		endTransfer()
 		return nil, nil, fmt.Errorf("the node failed to create a snapshot: %w", err)
 	}
 	header := first.GetHeader()
 	if header == nil || header.GetLabel().GetIndex() < base.Index {
-		end()
+		endTransfer()
 		return nil, nil, fmt.Errorf("invalid snapshot header %v: expected an index of at least %d", first, base.Index)
 	}
 	s.Sent.Add(1)
-	left := int64(header.GetLengthBytes())
-	return meta(id, base, left), &chunkReader{stream: stream, left: left, release: sync.OnceFunc(end)}, nil
+	size := int64(header.GetLengthBytes())
+	return meta(id, base, size), &chunkReader{stream: stream, bytesDue: size, release: sync.OnceFunc(endTransfer)}, nil
 }
 
 type eof struct{}
@@ -138,27 +143,30 @@ type chunkReader struct {
 	stream interface {
 		Recv() (*pb.SnapshotResponse, error)
 	}
-	left    int64 // announced bytes that have not arrived
-	rest    []byte
-	release func()
+	bytesDue int64  // announced bytes that have not arrived
+	unread   []byte // the rest of the current chunk
+	release  func()
 }
 
+// Read returns the next bytes of the snapshot. It fails if the stream's length differs from what its header announced.
 func (c *chunkReader) Read(into []byte) (int, error) {
-	for len(c.rest) == 0 {
+	for len(c.unread) == 0 {
 		part, err := c.stream.Recv()
-		if err == io.EOF && c.left != 0 { // an error, or the follower would wait for the rest
-			return 0, fmt.Errorf("the snapshot is %d bytes shorter than its header says", c.left)
+		if err == io.EOF && c.bytesDue != 0 {
+			// After a plain EOF, the follower would keep waiting for the rest.
+			return 0, fmt.Errorf("the snapshot is %d bytes shorter than its header says", c.bytesDue)
 		}
 		if err != nil {
 			return 0, err
 		}
-		c.rest = part.GetChunk()
-		if c.left -= int64(len(c.rest)); c.left < 0 {
+		c.unread = part.GetChunk()
+		c.bytesDue -= int64(len(c.unread))
+		if c.bytesDue < 0 {
 			return 0, errors.New("the snapshot is longer than its header says")
 		}
 	}
-	n := copy(into, c.rest)
-	c.rest = c.rest[n:]
+	n := copy(into, c.unread)
+	c.unread = c.unread[n:]
 	return n, nil
 }
 
@@ -167,8 +175,8 @@ func (c *chunkReader) Close() error {
 	return nil
 }
 
-// Create is called both when the base moves with the node's promise and when a snapshot from the leader is installed.
-// The first write shows which it is.
+// Create returns the sink for a new snapshot. Raft calls it both to compact its own log and to install a snapshot from
+// the leader. Only the latter writes to the sink.
 func (s *Snapshots) Create(_ raft.SnapshotVersion, index, term uint64, configuration raft.Configuration,
 	configurationIndex uint64, _ raft.Transport,
 ) (raft.SnapshotSink, error) {
@@ -187,11 +195,12 @@ func (s *Snapshots) dropReplaced(index, term uint64) error {
 	log := s.applier.log
 	var entry raft.Log
 	err := log.GetLog(index, &entry)
-	if errors.Is(err, raft.ErrLogNotFound) || err == nil && entry.Term == term {
+	matchesSnapshot := err == nil && entry.Term == term
+	if matchesSnapshot || errors.Is(err, raft.ErrLogNotFound) {
 		return nil
 	}
-	last, unknown := log.LastIndex()
-	if err := errors.Join(err, unknown); err != nil {
+	last, lastIndexErr := log.LastIndex()
+	if err := errors.Join(err, lastIndexErr); err != nil {
 		return err
 	}
 	if err := log.DeleteRange(index, last); err != nil {
@@ -202,6 +211,8 @@ func (s *Snapshots) dropReplaced(index, term uint64) error {
 	return nil
 }
 
+// sink implements raft.SnapshotSink. Its stream is nil until the first write, and stays nil if Raft only compacts its
+// own log. Otherwise the stream carries the leader's snapshot to the node.
 type sink struct {
 	store  *Snapshots
 	base   state.Base
@@ -238,7 +249,8 @@ func (s *Snapshots) updateState(change func(*state.Data)) error {
 	return err
 }
 
-// Write passes a chunk of a snapshot to the node.
+// Write passes bytes of the leader's snapshot to the node; the first call opens the stream. The bytes are buffered
+// until a chunk is full, or for chunkWait, so that the node sees progress on a slow link too.
 func (k *sink) Write(data []byte) (int, error) {
 	if k.stream == nil {
 		if err := k.startRestore(); err != nil {
@@ -246,7 +258,8 @@ func (k *sink) Write(data []byte) (int, error) {
 		}
 	}
 	for written := 0; written < len(data); {
-		n := min(len(data)-written, chunkBytes-len(k.chunk))
+		freeInChunk := chunkBytes - len(k.chunk)
+		n := min(len(data)-written, freeInChunk)
 		k.chunk = append(k.chunk, data[written:written+n]...)
 		if len(k.chunk) == chunkBytes || time.Since(k.sentAt) >= chunkWait {
 			if err := k.flush(); err != nil {
@@ -270,6 +283,7 @@ func (k *sink) flush() error {
 	return nil
 }
 
+// startRestore opens the stream on which the node receives the snapshot, and sends its header.
 func (k *sink) startRestore() error {
 	s := k.store
 	// The entries were still being stored when the snapshot arrived. Installing it would remove them again, though
@@ -300,9 +314,11 @@ func (k *sink) streamError(err error) error {
 	return fmt.Errorf("the node failed to receive the snapshot: %w", err)
 }
 
-// Close finishes a complete snapshot, so that the node installs it. If only the base moved, there is nothing to do.
+// Close makes the node install the snapshot that was streamed to it, and records in state.json that the log now
+// begins after that snapshot.
 func (k *sink) Close() error {
 	if k.stream == nil {
+		// Nothing was written: Raft took this snapshot only to compact its own log.
 		return nil
 	}
 	defer k.cancel()
@@ -313,31 +329,38 @@ func (k *sink) Close() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	// Record this first: once the node installs the snapshot, its store may be ahead of this log.
-	if err := s.updateState(func(r *state.Data) { r.Installing = true }); err != nil {
+	if err := s.updateState(func(data *state.Data) { data.Installing = true }); err != nil {
 		return err
 	}
-	found, err := s.applier.Install(func() (*pb.NodeState, error) {
-		found, err := k.stream.CloseAndRecv()
-		if err != nil {
-			return nil, fmt.Errorf("the node failed to install the snapshot: %w", err)
-		}
-		if at := found.GetApplied().GetIndex(); at < k.base.Index {
-			return nil, fmt.Errorf("the node is at index %d after installing a snapshot up to %d", at, k.base.Index)
-		}
-		return found, nil
+	installed, err := s.applier.Install(k.finishRestore)
+	if err != nil {
+		return err
+	}
+	err = s.updateState(func(data *state.Data) {
+		data.Base = k.base
+		data.Installing = false
+		// The snapshot's data may be newer than its index, so a restart must accept a store that is this far ahead.
+		data.Ahead = installed.GetApplied().GetIndex()
 	})
 	if err != nil {
 		return err
 	}
-	err = s.updateState(func(r *state.Data) {
-		r.Base, r.Installing, r.Ahead = k.base, false, found.GetApplied().GetIndex()
-	})
-	if err != nil {
-		return err
-	}
-	s.allowTrimAll() // the log is older than the snapshot, and Raft removes it now
+	// The whole log is older than the snapshot, and Raft removes it next.
+	s.allowTrimAll()
 	s.Installed.Add(1)
 	return nil
+}
+
+// finishRestore closes the stream, which makes the node install the snapshot, and returns the node's new state.
+func (k *sink) finishRestore() (*pb.NodeState, error) {
+	installed, err := k.stream.CloseAndRecv()
+	if err != nil {
+		return nil, fmt.Errorf("the node failed to install the snapshot: %w", err)
+	}
+	if applied := installed.GetApplied().GetIndex(); applied < k.base.Index {
+		return nil, fmt.Errorf("the node is at index %d after installing a snapshot up to %d", applied, k.base.Index)
+	}
+	return installed, nil
 }
 
 // Cancel is called instead of Close, and leaves the node's store unchanged.
