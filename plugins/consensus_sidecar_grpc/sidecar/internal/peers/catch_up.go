@@ -9,12 +9,17 @@ import "github.com/hashicorp/raft"
 // leader's uplink, so it must take well under a lease at 1 Mbit/s.
 const catchUpBytes = 32 << 10
 
-// extendForCatchUp adds committed entries to a request that continues a member's log. Raft continues after the last
-// entry in the request.
+// extendForCatchUp appends further committed entries to a request for a lagging member, so that it needs fewer round
+// trips. Raft notices the added entries, and continues after the last one.
 func (t *Transport) extendForCatchUp(id raft.ServerID, request *raft.AppendEntriesRequest) {
 	next := request.PrevLogEntry + uint64(len(request.Entries)) + 1
-	last := min(request.LeaderCommitIndex, request.PrevLogEntry+uint64(t.CatchUpEntries))
-	if next > last || !t.HasAcknowledged(id, request.PrevLogEntry) || !t.shouldReplicate(id, request.Term) {
+	lastWithinCountLimit := request.PrevLogEntry + uint64(t.CatchUpEntries)
+	last := min(request.LeaderCommitIndex, lastWithinCountLimit)
+	if next > last {
+		return
+	}
+	// Until the member has acknowledged the preceding entry, Raft is only probing for the point where the logs match.
+	if !t.HasAcknowledged(id, request.PrevLogEntry) || !t.shouldReplicate(id, request.Term) {
 		return
 	}
 	size := 0
@@ -23,10 +28,12 @@ func (t *Transport) extendForCatchUp(id raft.ServerID, request *raft.AppendEntri
 	}
 	for ; next <= last && size < catchUpBytes; next++ {
 		entry := &raft.Log{}
-		if t.GetLog(next, entry) != nil { // it was trimmed, which Raft handles in its next message
+		if t.GetLog(next, entry) != nil {
+			// The entry was compacted away, which Raft handles in its next message.
 			return
 		}
-		if size += len(entry.Data); size <= catchUpBytes {
+		size += len(entry.Data)
+		if size <= catchUpBytes {
 			request.Entries = append(request.Entries, entry)
 		}
 	}

@@ -26,87 +26,114 @@ const (
 
 // Process is one run of a peer's sidecar.
 type Process struct {
-	NodeID   string
-	ID       string // "" before release 0.1.5
-	HostPort string // where it was reached, or ""; the address that a peer advertises proves nothing
+	NodeID string
+	// ID differs between any two processes. Releases before 0.1.5 send none, so it is "" for them.
+	ID string
+	// HostPort is the address at which the process was reached, or "". An address that it only advertises proves nothing.
+	HostPort string
 }
 
 // acceptedProcess is the process that is accepted as a member.
 type acceptedProcess struct {
 	Process
-	isUnlisted bool // it responded only at another address than the member's: it has moved, or is a clone
+	// isUnlisted means that the process responded only at another address than the member's: it has moved, or is a
+	// clone.
+	isUnlisted bool
 }
 
+// cloneRefusal records that a process was refused as a clone of a member.
 type cloneRefusal struct {
 	nodeID, hostPort string // of the member
 	at               time.Time
-	// repeated: the process was met again after the member was found. A single call may come from the member's previous
-	// process, just before it exited.
+	// repeated means that the process was met again after the member was found. A single call may come from the
+	// member's previous process, just before it exited.
 	repeated bool
 }
 
+// cloneDetector holds what the mux has learned about the identity of peers. A clone is a second process that runs on a
+// copy of a member's data directory.
 type cloneDetector struct {
 	mu       sync.Mutex
 	accepted map[string]acceptedProcess // by node id
 	refusals map[string]cloneRefusal    // by process
-	// processes that contradicted this log, and have not responded at a member's address
+	// suspects has the ids of processes that contradicted this log, and have not responded at a member's address.
 	suspects     map[string]bool
 	unknownPeers map[string]Process   // by node id; see unknown_peers.go
 	deniedVoteAt map[string]time.Time // when an unknown peer was last refused a vote, by node id
 	refusedBy    map[string]time.Time // when a peer last refused this node's data directory, by node id
 }
 
-// checkClone connects back to a peer, and returns its process or the reason to refuse it. began is the start of the
-// peer's handshake.
-func (m *Mux) checkClone(peer Address, process string, began time.Time) (Process, error) {
+// checkClone returns the process behind a peer's connection, or an error if it may be a clone: a second process on a
+// copy of a member's data directory. It dials the member back, and accepts only the process that responds there.
+// A suspect is a process that has contradicted this node's log.
+func (m *Mux) checkClone(peer Address, processID string, handshakeBegan time.Time) (Process, error) {
 	c := &m.clones
 	c.mu.Lock()
-	before, isSuspect := c.accepted[peer.NodeID], c.suspects[process]
+	accepted, isSuspect := c.accepted[peer.NodeID], c.suspects[processID]
 	c.mu.Unlock()
 	member, isMember := m.handshaker.rollback.AddressOf(peer.NodeID)
-	listed := m.listedAddress(member)
-	switch {
-	case !isMember && isSuspect:
-		return Process{}, m.suspectError(peer.NodeID)
-	case !isMember:
-		return Process{NodeID: peer.NodeID, ID: process}, m.checkUnknownPeer(peer, process)
-	case before.ID == process && !isSuspect && (!before.isUnlisted || peer.HostPort != listed):
-		return before.Process, nil
+	if !isMember {
+		if isSuspect {
+			return Process{}, m.suspectError(peer.NodeID)
+		}
+		return Process{NodeID: peer.NodeID, ID: processID}, m.checkUnknownPeer(peer, processID)
 	}
-	found, isFound := m.locate(peer, m.dialAddresses(peer), m.timeout)
-	if !isFound {
+
+	listed := m.listedAddress(member)
+	isAlreadyAccepted := accepted.ID == processID && !isSuspect
+	// A process that was reached only elsewhere is dialled again, in case it now responds at the listed address.
+	needsRecheck := accepted.isUnlisted && peer.HostPort == listed
+	if isAlreadyAccepted && !needsRecheck {
+		return accepted.Process, nil
+	}
+
+	responder, hasResponded := m.locate(peer, m.dialAddresses(peer), m.timeout)
+	if !hasResponded {
 		return Process{}, m.dialBackError(peer, listed)
 	}
-	m.recordMeeting(member, found.HostPort)
-	if before.HostPort != found.HostPort {
-		m.disconnectOthers(found)
+	m.recordLastAddress(member, responder.HostPort)
+	if hasMoved := accepted.HostPort != responder.HostPort; hasMoved {
+		m.disconnectOthers(responder)
 	}
+	return m.acceptResponder(responder, listed, processID, handshakeBegan)
+}
+
+// acceptResponder accepts the process that responded to a dial-back as the member, whose configured address is listed.
+// It returns an error if the peer being checked, processID, is another process, or is still suspected of being a clone.
+func (m *Mux) acceptResponder(responder Process, listed, processID string, handshakeBegan time.Time) (Process, error) {
+	c := &m.clones
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.accepted[peer.NodeID] = acceptedProcess{found, found.HostPort != listed}
-	if found.HostPort == listed {
-		delete(c.suspects, found.ID)
+	isAtListedAddress := responder.HostPort == listed
+	c.accepted[responder.NodeID] = acceptedProcess{Process: responder, isUnlisted: !isAtListedAddress}
+	if isAtListedAddress {
+		// Responding at the member's own address clears a process of suspicion.
+		delete(c.suspects, responder.ID)
 	}
-	var err error
-	switch {
-	case found.ID != process:
-		listed = found.HostPort
-		err = cloneError(found)
-	case c.suspects[process]:
-		err = m.suspectError(peer.NodeID)
-	default:
-		return found, nil
+	if responder.ID != processID {
+		c.recordRefusal(processID, responder.NodeID, responder.HostPort, handshakeBegan)
+		return Process{}, cloneError(responder)
 	}
-	earlier, wasRefused := c.refusals[process]
-	repeated := wasRefused && (earlier.repeated || earlier.at.Before(began))
-	c.refusals[process] = cloneRefusal{peer.NodeID, listed, time.Now(), repeated}
-	return Process{}, err
+	if c.suspects[processID] {
+		c.recordRefusal(processID, responder.NodeID, listed, handshakeBegan)
+		return Process{}, m.suspectError(responder.NodeID)
+	}
+	return responder, nil
+}
+
+// recordRefusal records that a process was refused as a clone of the member at hostPort. The caller holds c.mu.
+func (c *cloneDetector) recordRefusal(processID, nodeID, hostPort string, handshakeBegan time.Time) {
+	earlier, wasRefused := c.refusals[processID]
+	// Handshakes that overlap count as one refusal.
+	repeated := wasRefused && (earlier.repeated || earlier.at.Before(handshakeBegan))
+	c.refusals[processID] = cloneRefusal{nodeID: nodeID, hostPort: hostPort, at: time.Now(), repeated: repeated}
 }
 
 func cloneError(original Process) error {
 	return fmt.Errorf("%s runs at %s, and a second process with its id is a clone of it; stop the clone", original.NodeID, original.HostPort)
 }
 
+// dialBackError explains that a peer which has connected cannot be reached at its member's listed address.
 func (m *Mux) dialBackError(peer Address, listed string) error {
 	if peer.HostPort != listed && !isWildcard(peer.HostPort) {
 		return fmt.Errorf("%s connected, but is unreachable at %s, where %s lists it; stop it if it is a clone. If "+
@@ -156,41 +183,56 @@ func (m *Mux) suspectError(nodeID string) error {
 		"if it is a clone, else set its address in cluster.members of every node", nodeID, m.config.NodeID)
 }
 
-// locate dials all addresses at once, and returns the process at the first of them that has the peer's data
-// directory.
+// locate finds the process that runs on a peer's data directory. It dials all addresses at once, and returns the
+// process at the earliest address in the list that responds in time, or false if none does.
 func (m *Mux) locate(peer Address, addresses []string, timeout time.Duration) (Process, bool) {
 	ctx, cancel := context.WithTimeout(m.ctx, timeout)
 	defer cancel()
-	responses := make([]chan string, len(addresses))
+	// Each channel receives the id of the process at its address, or is closed empty.
+	processIDs := make([]chan string, len(addresses))
 	for i, hostPort := range addresses {
-		responses[i] = make(chan string, 1)
+		processIDs[i] = make(chan string, 1)
 		go func() {
-			defer close(responses[i])
-			connection, err := m.dialAt(ctx, Address{HostPort: hostPort, NodeID: peer.NodeID}, peerpb.Kind_KIND_ASK)
-			if err != nil {
-				return
-			}
-			_ = connection.Close()
-			if connection.welcome.GetDirectoryId() == peer.DirectoryID {
-				responses[i] <- connection.welcome.GetIntroduction().GetProcess()
+			defer close(processIDs[i])
+			if processID, isFound := m.queryProcessID(ctx, peer, hostPort); isFound {
+				processIDs[i] <- processID
+				// Now that there is a result, earlier addresses in the list get only a little more time.
 				time.AfterFunc(min(preferredAddressWait, m.timeout/4), cancel)
 			}
 		}()
 	}
-	for i, response := range responses {
-		process, responded := "", false
-		select {
-		case process, responded = <-response:
-		case <-ctx.Done():
-			if responded = len(response) > 0; responded {
-				process = <-response
-			}
-		}
-		if responded {
-			return Process{peer.NodeID, process, addresses[i]}, true
+	for i, result := range processIDs {
+		if processID, isFound := receiveProcessID(ctx, result); isFound {
+			return Process{NodeID: peer.NodeID, ID: processID, HostPort: addresses[i]}, true
 		}
 	}
 	return Process{}, false
+}
+
+// queryProcessID returns the id of the process at an address, or false unless it runs on the peer's data directory.
+func (m *Mux) queryProcessID(ctx context.Context, peer Address, hostPort string) (string, bool) {
+	connection, err := m.dialAt(ctx, Address{HostPort: hostPort, NodeID: peer.NodeID}, peerpb.Kind_KIND_ASK)
+	if err != nil {
+		return "", false
+	}
+	_ = connection.Close()
+	if connection.welcome.GetDirectoryId() != peer.DirectoryID {
+		return "", false
+	}
+	return connection.welcome.GetIntroduction().GetProcess(), true
+}
+
+// receiveProcessID waits for a value until the context is done. A value that has arrived counts even after that.
+func receiveProcessID(ctx context.Context, result <-chan string) (processID string, isFound bool) {
+	select {
+	case processID, isFound = <-result:
+		return processID, isFound
+	case <-ctx.Done():
+		if len(result) > 0 {
+			return <-result, true
+		}
+		return "", false
+	}
 }
 
 // Findings reports clones, and nodes that are not where they should be.
@@ -198,7 +240,8 @@ func (m *Mux) Findings() []*pb.Finding {
 	return slices.Concat(m.cloneFindings(), m.addressFindings(), m.unknownPeerFindings(), m.reuseFindings())
 }
 
-// recentNodes returns the sorted ids in unproven or refusedBy that are still findings, and forgets the others.
+// recentNodes returns the sorted node ids in deniedVoteAt or refusedBy that are recent enough to report, and forgets
+// the others.
 func (c *cloneDetector) recentNodes(refusedAt map[string]time.Time) []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -206,24 +249,30 @@ func (c *cloneDetector) recentNodes(refusedAt map[string]time.Time) []string {
 	return slices.Sorted(maps.Keys(refusedAt))
 }
 
-func (m *Mux) cloneFindings() (found []*pb.Finding) {
+// cloneFindings returns a warning for the operator about each member of which a clone was recently refused. It also
+// forgets refusals that have expired.
+func (m *Mux) cloneFindings() (findings []*pb.Finding) {
 	c := &m.clones
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	cloned := map[string]string{}
-	for process, refusal := range c.refusals {
+	memberAddresses := map[string]string{}
+	for processID, refusal := range c.refusals {
 		if time.Since(refusal.at) > findingTTL {
-			delete(c.refusals, process)
-		} else if refusal.repeated {
-			cloned[refusal.nodeID] = refusal.hostPort
+			delete(c.refusals, processID)
+			continue
+		}
+		// A single refusal is no proof: it may have hit the member's previous process, just before that exited.
+		if refusal.repeated {
+			memberAddresses[refusal.nodeID] = refusal.hostPort
 		}
 	}
-	for _, nodeID := range slices.Sorted(maps.Keys(cloned)) {
-		found = append(found, &pb.Finding{
+	for _, nodeID := range slices.Sorted(maps.Keys(memberAddresses)) {
+		findings = append(findings, &pb.Finding{
 			Check:   "cloned_member",
 			Summary: "refuses a second process that runs as " + nodeID + ", on a copy of its data directory",
-			Remedy:  "Stop the copy. The member is the process at " + cloned[nodeID] + "; if it has moved, correct cluster.members",
+			Remedy: "Stop the copy. The member is the process at " + memberAddresses[nodeID] +
+				"; if it has moved, correct cluster.members",
 		})
 	}
-	return found
+	return findings
 }

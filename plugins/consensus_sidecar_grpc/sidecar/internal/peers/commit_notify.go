@@ -6,14 +6,19 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// progress is the newest message from the leader that a member has accepted.
+// progress is what the leader knows about the replication to one member.
 type progress struct {
-	target      raft.ServerAddress
-	acked       raft.AppendEntriesRequest // without entries: how far its log matches the leader's, and the commit index within that
+	target raft.ServerAddress
+	// acked is the newest message that the member has accepted, without its entries. Its PrevLogEntry is the index up
+	// to which the member's log matches the leader's, and its LeaderCommitIndex is the commit index within that.
+	acked raft.AppendEntriesRequest
+	// ackedAt and heartbeatAt are the times of the last accepted message and heartbeat. A failure sets them to zero.
 	ackedAt     time.Time
-	heartbeatAt time.Time // when the member last accepted a heartbeat
-	notifying   bool
-	isUnlisted  bool // the process that accepted it may be a clone, whose log says nothing about the member's
+	heartbeatAt time.Time
+	// notifying is set while a message of notifyCommit is in flight.
+	notifying bool
+	// isUnlisted means that the process that accepted acked may be a clone, whose log says nothing about the member's.
+	isUnlisted bool
 
 	rtt      time.Duration // round-trip time of the quickest recent heartbeat
 	pipeline *pipeline     // nil if the member has no pipeline
@@ -87,7 +92,7 @@ type LeaderContact struct {
 	At     time.Time
 }
 
-// LastContact also knows the heartbeats that Raft's thread was too busy for.
+// LastContact returns the leader's last message, even if that is a heartbeat for which Raft's thread was too busy.
 func (t *Transport) LastContact() LeaderContact {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -106,30 +111,34 @@ func (t *Transport) recordLeader(request *raft.AppendEntriesRequest) {
 	}
 }
 
-// Synced returns the newest committed index that this member's leader, or each of its followers, is known to have
-// synced. An acknowledgement counts only for entries that were committed in its term: after that, another leader may
-// have replaced them.
+// Synced returns, for this member's leader or for each of its followers, the newest committed index that it is known
+// to have synced to disk.
 func (t *Transport) Synced() map[Address]uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	found := map[Address]uint64{}
-	add := func(member raft.ServerAddress, index uint64) {
+	synced := map[Address]uint64{}
+	record := func(member raft.ServerAddress, index uint64) {
 		if address, err := Decode(member); err == nil {
-			found[address] = max(found[address], index)
+			synced[address] = max(synced[address], index)
 		}
 	}
-	add(t.leader, t.leaderCommitted)
-	for _, member := range t.progress {
-		if member.isUnlisted {
+	// A leader commits only what it has synced.
+	record(t.leader, t.leaderCommitted)
+	for _, follower := range t.progress {
+		if follower.isUnlisted {
+			// A process at an unlisted address may be a clone, whose log says nothing about the member's.
 			continue
 		}
-		committed := member.acked.LeaderCommitIndex
-		if t.leads(member.acked.Term) {
-			committed = max(committed, t.committed)
+		// An acknowledgement counts only for entries that were committed in its term. After that term, another leader
+		// may have replaced them.
+		committedInTerm := follower.acked.LeaderCommitIndex
+		if t.leads(follower.acked.Term) {
+			committedInTerm = max(committedInTerm, t.committed)
 		}
-		add(member.target, min(committed, member.acked.PrevLogEntry))
+		matchIndex := follower.acked.PrevLogEntry
+		record(follower.target, min(committedInTerm, matchIndex))
 	}
-	return found
+	return synced
 }
 
 // SetCommitIndex tells members that have all entries about a new commit index at once, as their clients wait for it.
@@ -143,41 +152,60 @@ func (t *Transport) SetCommitIndex(index uint64) {
 	}
 }
 
-// notifyCommit sends a member the commit index, unless it knows it or a message is on its way; in that case it checks
-// again afterwards. The check for leadership comes last: otherwise the commit index could be the next leader's, for
-// other entries than those sent before.
+// notifyCommit sends a follower a new commit index at once, in an AppendEntries message without entries.
+// member.acked is the last message that the follower has accepted. The caller holds t.mu.
 func (t *Transport) notifyCommit(id raft.ServerID, member *progress) {
 	if member.pipeline != nil {
+		// The pipeline sends the commit index itself, behind the entries that are in flight.
 		notify(member.pipeline.committed)
 		return
 	}
-	committed := min(t.committed, member.acked.PrevLogEntry)
-	if member.notifying || committed <= member.acked.LeaderCommitIndex || !t.leads(member.acked.Term) ||
-		t.raftState.Load().LastIndex() > member.acked.PrevLogEntry {
+	if member.notifying {
+		// The notice that is in flight calls this function again when it is accepted.
 		return
 	}
-	member.acked.LeaderCommitIndex, member.notifying = committed, true
-	target, request := member.target, member.acked
-	request.Leader = []byte(commitNotice)
-	go func() {
-		var response raft.AppendEntriesResponse
-		err := t.NetworkTransport.AppendEntries(id, target, &request, &response)
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		member.notifying = false
-		if err != nil || !response.Success {
-			member.ackedAt = time.Time{} // so that Raft sends it again
-			return
-		}
-		t.notifyCommit(id, member)
-	}()
+	matchIndex := member.acked.PrevLogEntry
+	committed := min(t.committed, matchIndex)
+	if isKnownToMember := committed <= member.acked.LeaderCommitIndex; isKnownToMember {
+		return
+	}
+	// Leadership is checked after the commit index was read, which could otherwise be that of the next leader.
+	if !t.leads(member.acked.Term) {
+		return
+	}
+	if t.raftState.Load().LastIndex() > matchIndex {
+		// Raft has further entries for the follower, and their message carries the commit index.
+		return
+	}
+	member.acked.LeaderCommitIndex = committed
+	member.notifying = true
+	notice := member.acked
+	notice.Leader = []byte(commitNotice)
+	go t.sendCommitNotice(id, member, member.target, &notice)
+}
+
+// sendCommitNotice sends the message of notifyCommit, and then checks whether the next one is due.
+func (t *Transport) sendCommitNotice(id raft.ServerID, member *progress, target raft.ServerAddress,
+	notice *raft.AppendEntriesRequest,
+) {
+	var response raft.AppendEntriesResponse
+	err := t.NetworkTransport.AppendEntries(id, target, notice, &response)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	member.notifying = false
+	if err != nil || !response.Success {
+		// Without a recent acknowledgement, isRedundant lets Raft's own next message deliver the commit index.
+		member.ackedAt = time.Time{}
+		return
+	}
+	t.notifyCommit(id, member)
 }
 
 // commitNotice marks the message of notifyCommit, in the same field as confirmTag. No entries wait for its response.
 const commitNotice = "notice"
 
-// delayResponse holds back the response to a notice while the node takes no entries. So a follower that gathers them
-// gets one notice for each batch, and the next one as soon as a client waits.
+// delayResponse returns a channel that passes Raft's response to a commit notice on only once the node accepts entries.
+// So a follower that batches entries gets one notice for each batch, and the next one as soon as a client waits.
 func (t *Transport) delayResponse(index uint64, responses chan<- raft.RPCResponse) chan<- raft.RPCResponse {
 	held := make(chan raft.RPCResponse, 1)
 	go func() {
@@ -191,17 +219,27 @@ func (t *Transport) delayResponse(index uint64, responses chan<- raft.RPCRespons
 	return held
 }
 
-// isRedundant reports whether a message contains nothing new and the last one is recent. Raft sends one after each
-// commit_timeout_ms, even if nothing was committed. While heartbeats keep the leader's lease, it is seldom needed.
+// isRedundant reports whether a message can be skipped, because it tells a follower nothing new and the last one is
+// recent. Raft sends one after each commit_timeout_ms, even if nothing was committed.
 func (t *Transport) isRedundant(id raft.ServerID, request *raft.AppendEntriesRequest) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	member := t.progress[id]
-	return member != nil && len(request.Entries) == 0 && request.Term == member.acked.Term &&
-		request.PrevLogEntry == member.acked.PrevLogEntry &&
-		min(request.LeaderCommitIndex, request.PrevLogEntry) <= member.acked.LeaderCommitIndex &&
-		(time.Since(member.ackedAt) < t.HandlerTimeout ||
-			!member.notifying && time.Since(member.ackedAt) < repeatFactor*t.HandlerTimeout && time.Since(member.heartbeatAt) < 2*t.HandlerTimeout)
+	if member == nil || len(request.Entries) > 0 {
+		return false
+	}
+	isSamePosition := request.Term == member.acked.Term && request.PrevLogEntry == member.acked.PrevLogEntry
+	hasNewCommits := min(request.LeaderCommitIndex, request.PrevLogEntry) > member.acked.LeaderCommitIndex
+	if !isSamePosition || hasNewCommits {
+		return false
+	}
+	sinceAck := time.Since(member.ackedAt)
+	if sinceAck < t.HandlerTimeout {
+		return true
+	}
+	// While heartbeats keep the leader's lease, only a follower that restarted unnoticed needs a repetition.
+	acceptsHeartbeats := time.Since(member.heartbeatAt) < 2*t.HandlerTimeout
+	return acceptsHeartbeats && !member.notifying && sinceAck < repeatFactor*t.HandlerTimeout
 }
 
 // repeatFactor limits how long a member that restarted unnoticed lacks the commit index.

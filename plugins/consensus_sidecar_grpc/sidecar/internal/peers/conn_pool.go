@@ -10,9 +10,10 @@ import (
 	"raftkv/sidecar/internal/peerpb"
 )
 
-// poolSize is all that a new leader uses at once: the pool, and a pipeline.
+// poolSize is the number of connections to a member that a new leader uses at once: Raft's own pool, and a pipeline.
 const poolSize = pooledMax + 1
 
+// connPool holds the spare Raft connections to each member, and counts those that are being opened.
 type connPool struct {
 	mu      sync.Mutex
 	ready   map[Address][]*outboundConn
@@ -21,17 +22,19 @@ type connPool struct {
 
 // Preconnect opens the spare connections to a member that are missing. It does not wait for them.
 func (m *Mux) Preconnect(address Address) {
-	s := &m.pool
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for len(s.ready[address])+s.opening[address] < poolSize {
-		s.opening[address]++
+	pool := &m.pool
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
+	for len(pool.ready[address])+pool.opening[address] < poolSize {
+		pool.opening[address]++
 		go func() {
 			connection, err := m.dialAny(m.ctx, address, peerpb.Kind_KIND_RAFT)
-			s.mu.Lock()
-			defer s.mu.Unlock()
-			if s.opening[address]--; err == nil { // otherwise the next call tries again
-				s.ready[address] = append(s.ready[address], connection)
+			pool.mu.Lock()
+			defer pool.mu.Unlock()
+			pool.opening[address]--
+			// After a failure, the next call of Preconnect tries again.
+			if err == nil {
+				pool.ready[address] = append(pool.ready[address], connection)
 			}
 		}()
 	}
@@ -39,11 +42,11 @@ func (m *Mux) Preconnect(address Address) {
 
 // PrunePool closes the spare connections that have ended, and those to all other nodes.
 func (m *Mux) PrunePool(wanted map[Address]bool) {
-	s := &m.pool
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for address, ready := range s.ready {
-		s.ready[address] = slices.DeleteFunc(ready, func(each *outboundConn) bool {
+	pool := &m.pool
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
+	for address, ready := range pool.ready {
+		pool.ready[address] = slices.DeleteFunc(ready, func(each *outboundConn) bool {
 			isUseless := !wanted[address] || !each.tracked.isOpen()
 			if isUseless {
 				_ = each.tracked.Close()
@@ -53,16 +56,16 @@ func (m *Mux) PrunePool(wanted map[Address]bool) {
 	}
 }
 
-// take returns nil if there is none.
-func (s *connPool) take(address Address) *outboundConn {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	ready := s.ready[address]
+// take removes an open spare connection from the pool and returns it, or nil if there is none.
+func (pool *connPool) take(address Address) *outboundConn {
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
+	ready := pool.ready[address]
 	at := slices.IndexFunc(ready, func(each *outboundConn) bool { return each.tracked.isOpen() })
 	if at < 0 {
 		return nil
 	}
 	taken := ready[at]
-	s.ready[address] = slices.Delete(ready, at, at+1)
+	pool.ready[address] = slices.Delete(ready, at, at+1)
 	return taken
 }

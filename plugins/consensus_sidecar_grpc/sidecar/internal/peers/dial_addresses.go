@@ -23,35 +23,44 @@ const selfDialInterval = time.Second
 
 var errWrongAddress = errors.New("not connecting to peers: the member list has another address for this node")
 
-// listedAddress returns a member's listed address.
+// listedAddress returns a member's address in the setting cluster.members, or else the one that Raft has stored.
 func (m *Mux) listedAddress(stored Address) string {
 	return cmp.Or(m.config.Members[stored.NodeID], stored.HostPort)
 }
 
-// dialAddresses returns the addresses at which to dial a node: its listed address, then the one where it was last
-// reached. An overridden address is never among them: if this node is a clone, the original runs there.
-func (m *Mux) dialAddresses(named Address) []string {
-	stored := named
-	if m.handshaker.rollback != nil {
-		if member, isMember := m.handshaker.rollback.AddressOf(named.NodeID); isMember {
+// dialAddresses returns the addresses at which to dial a node, the preferred one first. That is its listed address:
+// the one in the setting cluster.members, or else the one stored in Raft's membership.
+func (m *Mux) dialAddresses(node Address) []string {
+	stored := node
+	// A process without a log, as in a dry run, has no membership to look in.
+	if membership := m.handshaker.rollback; membership != nil {
+		if member, isMember := membership.AddressOf(node.NodeID); isMember {
 			stored = member
 		}
 	}
 	listed := m.listedAddress(stored)
-	var unlisted []string
-	switch meeting := m.Meetings()[named.NodeID]; {
-	case meeting == nil:
-		unlisted = []string{named.HostPort, m.unknownPeer(named.NodeID).HostPort}
-	case meeting.GetListed() == listed:
-		unlisted = []string{meeting.GetAddress()}
-	}
-	found := []string{listed}
-	for _, hostPort := range unlisted {
-		if hostPort != "" && hostPort != stored.HostPort && !slices.Contains(found, hostPort) {
-			found = append(found, hostPort)
+	addresses := []string{listed}
+	for _, hostPort := range m.fallbackAddresses(node, listed) {
+		// If the setting overrides the stored address, this node may be a clone whose original runs there.
+		isStored := hostPort == stored.HostPort
+		if hostPort != "" && !isStored && !slices.Contains(addresses, hostPort) {
+			addresses = append(addresses, hostPort)
 		}
 	}
-	return found
+	return addresses
+}
+
+// fallbackAddresses returns where a node may run if it is not at its listed address. Elements may be "".
+func (m *Mux) fallbackAddresses(node Address, listed string) []string {
+	lastReached := m.Meetings()[node.NodeID]
+	if lastReached == nil {
+		// A clone would advertise another address, so advertised ones count only until the member has been reached.
+		return []string{node.HostPort, m.unknownPeer(node.NodeID).HostPort}
+	}
+	if wasListChanged := lastReached.GetListed() != listed; wasListChanged {
+		return nil
+	}
+	return []string{lastReached.GetAddress()}
 }
 
 // Meetings returns where each member was last reached, by node id.
@@ -61,7 +70,8 @@ func (m *Mux) Meetings() map[string]*peerpb.Meeting {
 	return maps.Clone(m.meetings)
 }
 
-func (m *Mux) recordMeeting(member Address, hostPort string) {
+// recordLastAddress records where a member has responded. That counts only while its listed address stays the same.
+func (m *Mux) recordLastAddress(member Address, hostPort string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.meetings[member.NodeID] = &peerpb.Meeting{Listed: m.listedAddress(member), Address: hostPort}
@@ -77,10 +87,10 @@ func (m *Mux) RestoreMeetings(meetings map[string]*peerpb.Meeting) {
 // CheckOwnAddress stops this node from dialling peers if it advertises a new address that is not its listed one.
 // Peers of release 0.1.6, and those that have never reached the member, would trust that address.
 func (m *Mux) CheckOwnAddress(stored Address) {
-	listed, named := m.listedAddress(stored), m.config.Advertise
+	listed, advertised := m.listedAddress(stored), m.config.Advertise
 	meeting := m.Meetings()[stored.NodeID]
-	isAsBefore := meeting.GetListed() == listed && meeting.GetAddress() == named
-	if named != listed && !isAsBefore && !isWildcard(named) {
+	isAsBefore := meeting.GetListed() == listed && meeting.GetAddress() == advertised
+	if advertised != listed && !isAsBefore && !isWildcard(advertised) {
 		m.unverifiedAddress.Store(&listed)
 	}
 }
@@ -90,20 +100,22 @@ func isWildcard(hostPort string) bool {
 	return err == nil && parsed.Addr().IsUnspecified()
 }
 
-// VerifyOwnAddress returns once this node's listed address is verified. That may be another name for the same port.
+// VerifyOwnAddress dials this node's address in the member list until this very process responds there, or the context
+// is done. That is needed if the node advertises another address, which may just be another name for the same port.
 func (m *Mux) VerifyOwnAddress(ctx context.Context) {
 	for attempt := 0; ctx.Err() == nil; attempt++ {
 		listed := m.unverifiedAddress.Load()
 		if listed == nil {
+			// There was never a doubt, or a peer's incoming connection has removed it.
 			return
 		}
-		found, isFound := m.locate(m.Raft().self, []string{*listed}, m.timeout)
-		if isFound && found.ID == m.handshaker.process {
+		responder, hasResponded := m.locate(m.Raft().self, []string{*listed}, m.timeout)
+		if hasResponded && responder.ID == m.handshaker.process {
 			m.confirmOwnAddress()
 			return
 		}
 		if attempt == 0 {
-			finding := m.wrongAddress(*listed)
+			finding := m.wrongAddressFinding(*listed)
 			m.logger.Warn(finding.GetSummary(), "remedy", finding.GetRemedy())
 		}
 		select {
@@ -113,15 +125,15 @@ func (m *Mux) VerifyOwnAddress(ctx context.Context) {
 	}
 }
 
-// confirmOwnAddress records that a call for this member has arrived here.
+// confirmOwnAddress records that a connection meant for this member has arrived here, so that it may dial peers.
 func (m *Mux) confirmOwnAddress() {
 	m.unverifiedAddress.Store(nil)
 	if stored, isMember := m.handshaker.rollback.AddressOf(m.config.NodeID); isMember {
-		m.recordMeeting(stored, m.config.Advertise)
+		m.recordLastAddress(stored, m.config.Advertise)
 	}
 }
 
-func (m *Mux) wrongAddress(listed string) *pb.Finding {
+func (m *Mux) wrongAddressFinding(listed string) *pb.Finding {
 	return &pb.Finding{
 		Check: "wrong_address", Critical: true,
 		Summary: fmt.Sprintf("this node runs at %s on the data of the member at %s, so it does not connect to peers",
@@ -132,9 +144,10 @@ func (m *Mux) wrongAddress(listed string) *pb.Finding {
 	}
 }
 
+// addressFindings returns warnings about this node and other members that do not run at their listed addresses.
 func (m *Mux) addressFindings() (found []*pb.Finding) {
 	if listed := m.unverifiedAddress.Load(); listed != nil {
-		found = append(found, m.wrongAddress(*listed))
+		found = append(found, m.wrongAddressFinding(*listed))
 	}
 	meetings := m.Meetings()
 	delete(meetings, m.config.NodeID)

@@ -39,7 +39,8 @@ func newResolver(lookUp func(context.Context, string) ([]string, error)) *resolv
 	}
 }
 
-// dial tries the addresses of a host in turn. Each gets an equal share of the time until the context's deadline.
+// dial tries the IP addresses of a host in turn, each with an equal share of the time until the context's deadline. The
+// address that works is tried first the next time. If none works, dial returns the first error.
 func (r *resolver) dial(ctx context.Context, hostPort string) (net.Conn, error) {
 	host, port, err := net.SplitHostPort(hostPort)
 	if err != nil {
@@ -53,7 +54,8 @@ func (r *resolver) dial(ctx context.Context, hostPort string) (net.Conn, error) 
 	for tried, address := range addresses {
 		dialer := net.Dialer{KeepAliveConfig: keepAlive}
 		if deadline, ok := ctx.Deadline(); ok {
-			dialer.Timeout = time.Until(deadline) / time.Duration(len(addresses)-tried)
+			addressesLeft := len(addresses) - tried
+			dialer.Timeout = time.Until(deadline) / time.Duration(addressesLeft)
 		}
 		connection, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(address, port))
 		if err == nil {
@@ -67,27 +69,30 @@ func (r *resolver) dial(ctx context.Context, hostPort string) (net.Conn, error) 
 	return nil, firstErr
 }
 
-// resolve returns at least one address, or an error.
+// resolve returns at least one IP address of a host, or an error. It always looks the name up, but falls back to the
+// cached addresses if DNS is slow or fails.
 func (r *resolver) resolve(ctx context.Context, host string) ([]string, error) {
 	if host == "" || net.ParseIP(host) != nil {
 		return []string{host}, nil
 	}
-	current := r.refresh(host)
-	var overdue <-chan time.Time
+	pending := r.refresh(host)
+	// Without cached addresses this channel stays nil, so the wait lasts as long as the lookup or the context.
+	var useCache <-chan time.Time
 	if len(r.cached(host)) > 0 {
-		overdue = time.After(refreshWait - time.Since(current.began))
+		useCache = time.After(refreshWait - time.Since(pending.began))
 	}
-	err := fmt.Errorf("DNS did not resolve %s in time", host)
+	var lookupErr error
 	select {
-	case <-current.done:
-		err = cmp.Or(current.err, err)
-	case <-overdue:
+	case <-pending.done:
+		lookupErr = pending.err
+	case <-useCache:
 	case <-ctx.Done():
 	}
+	// A successful lookup has stored its result in the cache.
 	if addresses := r.cached(host); len(addresses) > 0 {
 		return addresses, nil
 	}
-	return nil, err
+	return nil, cmp.Or(lookupErr, fmt.Errorf("DNS did not resolve %s in time", host))
 }
 
 // cached returns the last addresses of a host, the preferred one first.

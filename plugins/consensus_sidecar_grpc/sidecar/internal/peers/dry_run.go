@@ -4,6 +4,7 @@ package peers
 // files, and whether the members would accept its connections.
 
 import (
+	"bytes"
 	"context"
 	"crypto/x509"
 	"encoding/pem"
@@ -21,8 +22,8 @@ import (
 // dryRunTimeout limits a dry run regardless of the sidecar's timeouts, because an operator waits for it.
 const dryRunTimeout = 30 * time.Second
 
-// CheckFiles returns why a sidecar could not work with these files. OpenSSL knows more kinds of keys than Go, so the
-// node cannot tell.
+// CheckFiles returns an error if a sidecar could not use these TLS files; nil files mean no TLS. OpenSSL knows more
+// kinds of keys than Go, so the node cannot check this itself.
 func CheckFiles(files *config.TLS) error {
 	loaded, err := loadCertificates(files, slog.New(slog.DiscardHandler))
 	if loaded == nil {
@@ -37,22 +38,32 @@ func CheckFiles(files *config.TLS) error {
 		}
 		issuers = append(issuers, intermediate.RawIssuer)
 	}
-	// Go skips a CA that it cannot use, which matters only if this member's chain needs it.
-	var skipped error
-	for block, rest := pem.Decode([]byte(loaded.pems[2])); block != nil; block, rest = pem.Decode(rest) {
+	return checkAuthorities(files.Authority, []byte(loaded.pems[authorityPEM]), issuers)
+}
+
+// checkAuthorities checks the PEM bundle of CA certificates that was read from path. Go skips a certificate that it
+// cannot use. That is an error only if no usable one is among the issuers of this member's own chain.
+func checkAuthorities(path string, bundle []byte, issuers [][]byte) error {
+	var unusableErr error
+	for block, rest := pem.Decode(bundle); block != nil; block, rest = pem.Decode(rest) {
 		authority, err := parseUsable(block.Bytes)
-		if err != nil && block.Type == "CERTIFICATE" {
-			skipped = fmt.Errorf("%s contains a CA certificate that Go cannot use: %w", files.Authority, err)
+		if err != nil {
+			// Blocks of other types, such as keys, are not expected to parse.
+			if block.Type == "CERTIFICATE" {
+				unusableErr = fmt.Errorf("%s contains a CA certificate that Go cannot use: %w", path, err)
+			}
+			continue
 		}
 		for _, issuer := range issuers {
-			if err == nil && string(authority.RawSubject) == string(issuer) {
+			if bytes.Equal(authority.RawSubject, issuer) {
 				return nil
 			}
 		}
 	}
-	return skipped
+	return unusableErr
 }
 
+// parseUsable parses a certificate, and returns an error if Go does not support its kind of key.
 func parseUsable(der []byte) (*x509.Certificate, error) {
 	certificate, err := x509.ParseCertificate(der)
 	if err == nil && certificate.PublicKeyAlgorithm == x509.UnknownPublicKeyAlgorithm {

@@ -25,7 +25,8 @@ type flapDetector struct {
 type inboundConn struct {
 	process, address string
 	opened           time.Time
-	followsFailure   bool // the same process had to replace its previous connection within seconds
+	// followsFailure means that the same process had to replace its previous connection within seconds.
+	followsFailure bool
 }
 
 func (c *flapDetector) record(nodeID, process, address string, now time.Time) {

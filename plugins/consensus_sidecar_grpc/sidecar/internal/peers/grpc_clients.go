@@ -121,7 +121,8 @@ func (m *Mux) client(address Address, kind peerpb.Kind) (*grpc.ClientConn, error
 
 func clientOptions() []grpc.DialOption {
 	return []grpc.DialOption{
-		grpc.WithTransportCredentials(insecure.NewCredentials()), // the mux has its own security
+		// The mux does the authentication and TLS, below gRPC.
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithNoProxy(),
 		grpc.WithAuthority("raftkv"),
 		grpc.WithIdleTimeout(0),

@@ -44,7 +44,8 @@ type LocalState interface {
 type Handshaker struct {
 	*introducer
 	config *config.Config
-	secret []byte // empty: anyone can make a valid proof, which is meant for loopback
+	// secret may be empty, which is meant for loopback: anyone can then make a valid proof.
+	secret []byte
 	local  LocalState
 	// previous greets with the secret that is being replaced; nil if there is none.
 	previous *Handshaker
@@ -64,14 +65,14 @@ func NewHandshaker(c *config.Config, local LocalState) (*Handshaker, error) {
 	return h, errors.Join(err, previousErr)
 }
 
-// ErrRefused: the peer has refused the handshake.
+// ErrRefused means that the handshake was refused.
 var ErrRefused = errors.New("refused")
 
 // errOtherSecret is the ErrRefused of a peer that does not know the secret that this node proved.
 var errOtherSecret = fmt.Errorf("%w", ErrRefused)
 
-// ErrOtherDirectory: a node has a member's id but another data directory. Its disk was lost, and with it the votes
-// and acknowledgements that the member had given.
+// ErrOtherDirectory means that a node has a member's id but another data directory. Its disk was lost, and with it the
+// votes and acknowledgements that the member had given.
 var ErrOtherDirectory = errors.New("a member with another data directory")
 
 // LostDiskError returns the error for such a node, with the remedy.
@@ -82,10 +83,12 @@ func LostDiskError(nodeID string) error {
 		"start all members", nodeID, ErrOtherDirectory, nodeID)
 }
 
-func (h *Handshaker) seal(what string, body []byte, nonces ...[]byte) []byte {
+// sign returns the HMAC that proves that the sender of a message knows the secret.
+func (h *Handshaker) sign(messageType string, body []byte, nonces ...[]byte) []byte {
 	mac := hmac.New(sha256.New, h.secret)
-	for _, part := range append([][]byte{[]byte("raftkv-sidecar"), []byte(what), body}, nonces...) {
-		var length [4]byte // lengths keep adjacent parts from being shifted into each other
+	for _, part := range append([][]byte{[]byte("raftkv-sidecar"), []byte(messageType), body}, nonces...) {
+		// Each part is prefixed with its length, so that bytes cannot be shifted from one part into the next.
+		var length [4]byte
 		binary.BigEndian.PutUint32(length[:], uint32(len(part)))
 		mac.Write(length[:])
 		mac.Write(part)
@@ -93,32 +96,35 @@ func (h *Handshaker) seal(what string, body []byte, nonces ...[]byte) []byte {
 	return mac.Sum(nil)
 }
 
-func (h *Handshaker) send(connection net.Conn, what string, message proto.Message, nonces ...[]byte) error {
+func (h *Handshaker) send(connection net.Conn, messageType string, message proto.Message, nonces ...[]byte) error {
 	body, err := proto.Marshal(message)
 	if err != nil {
 		return err
 	}
-	return write(connection, &peerpb.Sealed{Body: body, Proof: h.seal(what, body, nonces...)})
+	return write(connection, &peerpb.Sealed{Body: body, Proof: h.sign(messageType, body, nonces...)})
 }
 
-// receive reads a sealed message, and returns the handshaker with the secret that it proves. An invalid proof gives nil
-// and is no error, so that the caller can send a reason.
-func (h *Handshaker) receive(connection net.Conn, what string, message proto.Message, nonces ...[]byte) (*Handshaker, error) {
+// receive reads a signed message into message, and returns the handshaker whose secret has signed it: h, or
+// h.previous while the secret is being rotated. For any other signature it returns nil, nil, so that the caller can
+// send a reason for its refusal.
+func (h *Handshaker) receive(connection net.Conn, messageType string, message proto.Message, nonces ...[]byte,
+) (*Handshaker, error) {
 	var sealed peerpb.Sealed
 	if err := read(connection, &sealed); err != nil {
 		return nil, err
 	}
 	if err := proto.Unmarshal(sealed.GetBody(), message); err != nil {
-		return nil, fmt.Errorf("received an invalid %s: %w", what, err)
+		return nil, fmt.Errorf("received an invalid %s: %w", messageType, err)
 	}
-	for each := h; each != nil; each = each.previous {
-		if hmac.Equal(sealed.GetProof(), each.seal(what, sealed.GetBody(), nonces...)) {
-			return each, nil
+	for signer := h; signer != nil; signer = signer.previous {
+		if hmac.Equal(sealed.GetProof(), signer.sign(messageType, sealed.GetBody(), nonces...)) {
+			return signer, nil
 		}
 	}
 	return nil, nil
 }
 
+// write sends one handshake message, preceded by its length in two bytes.
 func write(connection net.Conn, message proto.Message) error {
 	data, err := proto.Marshal(message)
 	if err != nil {
@@ -128,6 +134,8 @@ func write(connection net.Conn, message proto.Message) error {
 	return err
 }
 
+// read receives one handshake message, which is preceded by its length in two bytes. It returns errSpeaksTLS if those
+// bytes are the beginning of a TLS handshake instead.
 func read(connection net.Conn, message proto.Message) error {
 	var length [2]byte
 	if _, err := io.ReadFull(connection, length[:]); err != nil {
@@ -149,27 +157,49 @@ func read(connection net.Conn, message proto.Message) error {
 
 func nonce() []byte {
 	data := make([]byte, nonceBytes)
-	_, _ = rand.Read(data) // never fails
+	// rand.Read never fails.
+	_, _ = rand.Read(data)
 	return data
 }
 
-// Initiate runs the handshake as the connecting side. The deadline applies only to the handshake.
-func (h *Handshaker) Initiate(connection net.Conn, at Address, kind peerpb.Kind, deadline time.Time) (*peerpb.Welcome, error) {
-	to := at.NodeID
+// Initiate runs the handshake as the connecting side: it reads the peer's challenge, sends a signed greeting, and
+// returns the peer's signed welcome. The deadline applies only to the handshake.
+func (h *Handshaker) Initiate(connection net.Conn, peer Address, kind peerpb.Kind, deadline time.Time,
+) (*peerpb.Welcome, error) {
 	if err := connection.SetDeadline(deadline); err != nil {
 		return nil, err
 	}
 	var challenge peerpb.Challenge
 	if err := read(connection, &challenge); err != nil {
-		return nil, fmt.Errorf("%s sent no handshake challenge: %w", to, err)
+		return nil, fmt.Errorf("%s sent no handshake challenge: %w", peer.NodeID, err)
 	}
+	greeting, err := h.newGreeting(peer.NodeID, kind)
+	if err != nil {
+		return nil, err
+	}
+	if err := h.send(connection, "greeting", greeting, challenge.GetNonce()); err != nil {
+		return nil, err
+	}
+	var welcome peerpb.Welcome
+	signer, err := h.receive(connection, "welcome", &welcome, challenge.GetNonce(), greeting.GetNonce())
+	if err != nil {
+		return nil, fmt.Errorf("%s did not complete the handshake: %w", peer.NodeID, err)
+	}
+	isAuthentic := signer != nil
+	if err := h.checkWelcome(peer, greeting, &welcome, isAuthentic); err != nil {
+		return nil, err
+	}
+	return &welcome, connection.SetDeadline(time.Time{})
+}
+
+// newGreeting returns the message with which this node identifies itself to the node that it has dialled.
+func (h *Handshaker) newGreeting(to string, kind peerpb.Kind) (*peerpb.Greeting, error) {
 	introduction, err := h.introduce(h.config.Advertise, h.marks()[to])
 	if err != nil {
 		return nil, err
 	}
 	history, clusterID := h.local.History()
-	mine := nonce()
-	greeting := &peerpb.Greeting{
+	return &peerpb.Greeting{
 		Protocol:    config.Protocol,
 		ClusterName: h.config.ClusterName,
 		ClusterId:   clusterID,
@@ -178,117 +208,177 @@ func (h *Handshaker) Initiate(connection net.Conn, at Address, kind peerpb.Kind,
 		Kind:        kind,
 		DirectoryId: h.config.DirectoryID,
 		HistoryId:   history,
-		Nonce:       mine,
+		Nonce:       nonce(),
 
 		ToDirectoryId: h.local.DirectoryOf(to),
 		Introduction:  introduction,
-	}
-	if err := h.send(connection, "greeting", greeting, challenge.GetNonce()); err != nil {
-		return nil, err
-	}
-	var welcome peerpb.Welcome
-	proved, err := h.receive(connection, "welcome", &welcome, challenge.GetNonce(), mine)
-	if theirs := welcome.GetIntroduction(); proved != nil && h.shouldCheck(kind, theirs) {
-		if err := cmp.Or(h.rollback.CheckOwn(Process{to, theirs.GetProcess(), at.HostPort}, theirs.GetMark()),
-			h.rollback.CheckPeer(to, welcome.GetDirectoryId(), theirs.GetLastIndex(), introduction.GetMark())); err != nil {
-			return nil, fmt.Errorf("the connection to %s is %w: %w", to, ErrRefused, err)
-		}
-	}
-	switch {
-	case err != nil:
-		return nil, fmt.Errorf("%s did not complete the handshake: %w", to, err)
-	case strings.HasPrefix(welcome.GetRefused(), secretsDiffer):
-		return nil, fmt.Errorf("%s %w: %s", to, errOtherSecret, welcome.GetRefused())
-	case welcome.GetRefused() != "":
-		return nil, fmt.Errorf("%s %w: %s", to, ErrRefused, welcome.GetRefused())
-	case proved == nil:
-		return nil, fmt.Errorf("%s does not know the cluster's secret", to)
-	case kind != peerpb.Kind_KIND_ASK && h.hasOtherDirectory(to, welcome.GetDirectoryId()):
-		return nil, LostDiskError(to)
-	}
-	return &welcome, connection.SetDeadline(time.Time{})
+	}, nil
 }
 
-// Accept runs the handshake as the listening side, and returns the peer's greeting.
+// checkWelcome returns an error if a peer's response to this node's greeting is a refusal, or shows that the peer
+// must be refused. isAuthentic says whether the response was signed with the cluster's secret.
+func (h *Handshaker) checkWelcome(peer Address, greeting *peerpb.Greeting, welcome *peerpb.Welcome, isAuthentic bool,
+) error {
+	// This check comes first, because a refusal may carry the evidence that this node's own log was rolled back.
+	if isAuthentic && h.shouldCheck(greeting.GetKind(), welcome.GetIntroduction()) {
+		if err := h.checkRollbacks(peer, greeting, welcome); err != nil {
+			return fmt.Errorf("the connection to %s is %w: %w", peer.NodeID, ErrRefused, err)
+		}
+	}
+	refusal := welcome.GetRefused()
+	// A query only reads a node's status, so it may reach a node that has lost its data directory.
+	isQuery := greeting.GetKind() == peerpb.Kind_KIND_ASK
+	switch {
+	case strings.HasPrefix(refusal, secretsDiffer):
+		return fmt.Errorf("%s %w: %s", peer.NodeID, errOtherSecret, refusal)
+	case refusal != "":
+		return fmt.Errorf("%s %w: %s", peer.NodeID, ErrRefused, refusal)
+	case !isAuthentic:
+		return fmt.Errorf("%s does not know the cluster's secret", peer.NodeID)
+	case !isQuery && h.hasOtherDirectory(peer.NodeID, welcome.GetDirectoryId()):
+		return LostDiskError(peer.NodeID)
+	}
+	return nil
+}
+
+// checkRollbacks returns an error if this node's log or the dialled peer's lacks its mark: the newest entry that the
+// other side knows it to have synced. Both checks always run.
+func (h *Handshaker) checkRollbacks(peer Address, greeting *peerpb.Greeting, welcome *peerpb.Welcome) error {
+	theirs := welcome.GetIntroduction()
+	ownMark, peerMark := theirs.GetMark(), greeting.GetIntroduction().GetMark()
+	ownErr := h.rollback.CheckOwn(Process{NodeID: peer.NodeID, ID: theirs.GetProcess(), HostPort: peer.HostPort}, ownMark)
+	peerErr := h.rollback.CheckPeer(peer.NodeID, welcome.GetDirectoryId(), theirs.GetLastIndex(), peerMark)
+	return cmp.Or(ownErr, peerErr)
+}
+
+// Accept runs the handshake as the listening side: it sends a challenge, reads the peer's signed greeting, and responds
+// with a welcome, which may be a refusal. It returns the greeting of an admitted peer.
 func (h *Handshaker) Accept(connection net.Conn, deadline time.Time) (*peerpb.Greeting, error) {
 	if err := connection.SetDeadline(deadline); err != nil {
 		return nil, err
 	}
-	challenge, marks, began := nonce(), h.marks(), time.Now()
+	challenge := nonce()
+	// A mark is the newest entry that a member is known to have synced. The marks are read before the peer reads its
+	// last index, or a peer whose log grows meanwhile would seem to have lost entries.
+	marks := h.marks()
+	began := time.Now()
 	if err := write(connection, &peerpb.Challenge{Nonce: challenge}); err != nil {
 		return nil, err
 	}
 	var greeting peerpb.Greeting
-	proved, err := h.receive(connection, "greeting", &greeting, challenge)
+	signer, err := h.receive(connection, "greeting", &greeting, challenge)
 	if err != nil {
 		return nil, err
 	}
-	welcome := &peerpb.Welcome{Refused: h.refusalReason(&greeting, proved != nil)}
-	var caller Process
-	if welcome.GetRefused() == "" {
-		if caller, err = h.admit(&greeting, welcome, marks[greeting.GetNodeId()], began); err != nil {
-			welcome.Refused = err.Error()
-		}
-	}
-	err = cmp.Or(proved, h).send(connection, "welcome", welcome, challenge, greeting.GetNonce())
-	if err != nil && welcome.GetRefused() == "" { // prefer the refusal: calling back may have used up the timeout
+
+	isAuthentic := signer != nil
+	welcome, caller := h.newWelcome(&greeting, isAuthentic, marks[greeting.GetNodeId()], began)
+	refusal := welcome.GetRefused()
+	// While the secret is being rotated, the welcome is signed with the one that the peer has used.
+	err = cmp.Or(signer, h).send(connection, "welcome", welcome, challenge, greeting.GetNonce())
+	// A refusal is the more useful error: dialling the peer back may have used up the time for sending.
+	if err != nil && refusal == "" {
 		return nil, err
 	}
-	if welcome.GetIntroduction() != nil && h.shouldCheck(greeting.GetKind(), greeting.GetIntroduction()) {
-		// After the welcome, from which the caller learns why this member exits.
-		if err := h.rollback.CheckOwn(caller, greeting.GetIntroduction().GetMark()); err != nil {
-			return nil, err
-		}
+	// This check may stop the sidecar, so it comes after the welcome, from which the peer learns the reason.
+	if err := h.checkOwnRollback(caller, &greeting, welcome); err != nil {
+		return nil, err
 	}
-	if refused := welcome.GetRefused(); refused != "" {
-		return nil, fmt.Errorf("%q was refused: %s", greeting.GetNodeId(), refused)
+	if refusal != "" {
+		return nil, fmt.Errorf("%q was refused: %s", greeting.GetNodeId(), refusal)
 	}
 	return &greeting, connection.SetDeadline(time.Time{})
 }
 
-// admit fills in the welcome for a caller of this cluster, and returns the reason to refuse it. A clone is not shown
-// the member's mark: it would advise replacing the member.
+// newWelcome returns the response to a greeting, which may be a refusal, and the caller's process if it was verified.
+func (h *Handshaker) newWelcome(greeting *peerpb.Greeting, isAuthentic bool, mark *peerpb.Mark, began time.Time,
+) (*peerpb.Welcome, Process) {
+	welcome := &peerpb.Welcome{Refused: h.refusalReason(greeting, isAuthentic)}
+	if welcome.GetRefused() != "" {
+		return welcome, Process{}
+	}
+	caller, err := h.admit(greeting, welcome, mark, began)
+	if err != nil {
+		welcome.Refused = err.Error()
+	}
+	return welcome, caller
+}
+
+// checkOwnRollback returns an error if a caller's greeting shows that this node's log lacks entries that it had synced.
+func (h *Handshaker) checkOwnRollback(caller Process, greeting *peerpb.Greeting, welcome *peerpb.Welcome) error {
+	// Only a caller that is of this cluster, and no clone, gets an introduction. Others are not believed.
+	isTrusted := welcome.GetIntroduction() != nil
+	if !isTrusted || !h.shouldCheck(greeting.GetKind(), greeting.GetIntroduction()) {
+		return nil
+	}
+	return h.rollback.CheckOwn(caller, greeting.GetIntroduction().GetMark())
+}
+
+// admit fills in the welcome for a caller of this cluster. It returns an error if the caller is a clone of a member, or
+// if its log ends before mark, the newest entry that it is known to have synced. began is the handshake's start.
 func (h *Handshaker) admit(greeting *peerpb.Greeting, welcome *peerpb.Welcome, mark *peerpb.Mark, began time.Time,
 ) (caller Process, err error) {
 	theirs := greeting.GetIntroduction()
 	peer := Address{HostPort: theirs.GetAddress(), DirectoryID: greeting.GetDirectoryId(), NodeID: greeting.GetNodeId()}
-	isChecked := h.shouldCheck(greeting.GetKind(), theirs)
-	if isChecked {
+	// Status queries, and callers of releases that send no introduction, are exempt from both checks.
+	needsChecks := h.shouldCheck(greeting.GetKind(), theirs)
+	if needsChecks {
 		if caller, err = h.checkClone(peer, theirs.GetProcess(), began); err != nil {
+			// A clone must not see the mark: it would find its log too short, and advise replacing the healthy member.
 			return caller, err
 		}
 	}
 	welcome.DirectoryId = h.config.DirectoryID
-	if welcome.Introduction, err = h.introduce(h.config.Advertise, mark); err != nil || !isChecked {
+	if welcome.Introduction, err = h.introduce(h.config.Advertise, mark); err != nil {
 		return caller, err
+	}
+	if !needsChecks {
+		return caller, nil
 	}
 	return caller, h.rollback.CheckPeer(peer.NodeID, peer.DirectoryID, theirs.GetLastIndex(), mark)
 }
 
-func (h *Handshaker) refusalReason(greeting *peerpb.Greeting, proved bool) string {
+// refusalReason returns why a peer's greeting is refused, or "" to accept it. isAuthentic says whether the greeting
+// was signed with the cluster's secret.
+func (h *Handshaker) refusalReason(greeting *peerpb.Greeting, isAuthentic bool) string {
 	_, clusterID := h.local.History()
+	areBothClusterIDsKnown := greeting.GetClusterId() != "" && clusterID != ""
 	switch {
-	case !proved:
+	case !isAuthentic:
 		return secretsDiffer + ": use the same secret_file on every node"
 	case greeting.GetProtocol() != config.Protocol:
 		return fmt.Sprintf("expected peer protocol %d, got %d: run one release on every node",
 			config.Protocol, greeting.GetProtocol())
 	case greeting.GetClusterName() != h.config.ClusterName:
 		return fmt.Sprintf("cluster mismatch: this is cluster %q", h.config.ClusterName)
-	case greeting.GetClusterId() != "" && clusterID != "" && greeting.GetClusterId() != clusterID:
+	case areBothClusterIDsKnown && greeting.GetClusterId() != clusterID:
 		return "cluster mismatch: this is cluster " + clusterID
 	case greeting.GetTo() != h.config.NodeID:
-		return "this is node " + h.config.NodeID // released peers match this text
+		// Released peers match this text, so it must not change.
+		return "this is node " + h.config.NodeID
 	case greeting.GetKind() == peerpb.Kind_KIND_ASK:
+		// A status query changes nothing, so it is served whatever data the two nodes have.
 		return ""
-	case h.local.ClosedReason() != "":
-		if len(greeting.GetHistoryId()) > 0 {
+	}
+	return h.memberRefusalReason(greeting)
+}
+
+// memberRefusalReason returns why a peer of this cluster may not connect as a member, or "" if it may: this node
+// accepts no members at present, one side has lost its data directory, or their data is of different epochs.
+func (h *Handshaker) memberRefusalReason(greeting *peerpb.Greeting) string {
+	if h.local.ClosedReason() != "" {
+		if peerHasData := len(greeting.GetHistoryId()) > 0; peerHasData {
+			// An existing cluster considers this node a member, which the bootstrap needs to know.
 			caller := greeting.GetNodeId()
 			h.contactedBy.Store(&caller)
 		}
 		return h.local.ClosedReason()
-	case greeting.GetToDirectoryId() != "" && h.config.DirectoryID != "" &&
-		greeting.GetToDirectoryId() != h.config.DirectoryID: // reported on the node itself, where its operator reads it
+	}
+	expectedDirectory, ownDirectory := greeting.GetToDirectoryId(), h.config.DirectoryID
+	hasLostOwnDirectory := expectedDirectory != "" && ownDirectory != "" && expectedDirectory != ownDirectory
+	switch {
+	case hasLostOwnDirectory:
+		// The peer would notice this too, but a refusal here is logged where this node's operator reads it.
 		return LostDiskError(h.config.NodeID).Error()
 	case h.hasOtherEpoch(greeting.GetHistoryId()):
 		return fmt.Sprintf("this cluster's epoch is not %s: a cluster that was restored or recovered refuses nodes "+

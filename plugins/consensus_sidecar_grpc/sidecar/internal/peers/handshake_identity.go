@@ -11,7 +11,7 @@ import (
 
 // RollbackDetector knows which committed entries the members have synced; see engine/rollback_detection.go.
 type RollbackDetector interface {
-	// Marks returns the current marks by node id.
+	// Marks returns the marks by node id. A mark is the newest committed entry that a member is known to have synced.
 	Marks() map[string]*peerpb.Mark
 	// LastIndex returns the last index of this member's log.
 	LastIndex() (uint64, error)
@@ -24,9 +24,11 @@ type RollbackDetector interface {
 	AddressOf(nodeID string) (Address, bool)
 }
 
-// introducer is shared by the handshakers of both secrets.
+// introducer makes and checks introductions: the part of a handshake with a process's id, its last log index and the
+// receiver's mark. The handshakers of both secrets share it.
 type introducer struct {
-	rollback   RollbackDetector // nil in a process without a log, which neither sends nor checks introductions
+	// rollback is nil in a process without a log, which neither sends nor checks introductions.
+	rollback   RollbackDetector
 	process    string
 	checkClone func(peer Address, process string, began time.Time) (Process, error)
 }

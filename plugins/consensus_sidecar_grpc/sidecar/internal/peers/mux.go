@@ -91,7 +91,7 @@ func Listen(c *config.Config, handshaker *Handshaker, logger *slog.Logger) (*Mux
 	for _, kind := range []peerpb.Kind{peerpb.Kind_KIND_RAFT, peerpb.Kind_KIND_CALLS, peerpb.Kind_KIND_ASK} {
 		m.listeners[kind] = &kindListener{mux: m, accepted: make(chan net.Conn), closed: make(chan struct{})}
 	}
-	go m.accept()
+	go m.acceptLoop()
 	return m, nil
 }
 
@@ -147,62 +147,79 @@ func (m *Mux) CertificateLeft() (time.Duration, bool) {
 	return time.Until(expires), true
 }
 
-func (m *Mux) accept() {
+// acceptLoop accepts connections until the listener is closed, and runs each handshake in its own goroutine.
+func (m *Mux) acceptLoop() {
 	for {
 		connection, err := m.listener.Accept()
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
-		if err != nil { // for example too many open files, which may be temporary
+		if err != nil {
+			// The cause may be temporary, such as too many open files.
 			m.logger.Error("a peer's connection could not be accepted", "reason", err.Error(), "check", "open_files")
 			time.Sleep(100 * time.Millisecond)
 			continue
 		}
 		select {
 		case m.handshakeSlots <- struct{}{}:
-			go m.receive(connection)
+			// handleInbound releases the slot.
+			go m.handleInbound(connection)
 		default:
+			// Too many handshakes are running.
 			_ = connection.Close()
 		}
 	}
 }
 
-func (m *Mux) receive(connection net.Conn) {
-	setUserTimeout(connection)
-	tracked, ok := m.track(connection)
-	if !ok {
+// handleInbound runs the handshake of an accepted connection, and passes the connection to the listener of its kind.
+// It releases the handshake slot that the caller has taken.
+func (m *Mux) handleInbound(socket net.Conn) {
+	setUserTimeout(socket)
+	tracked, isMuxOpen := m.track(socket)
+	if !isMuxOpen {
 		<-m.handshakeSlots
 		return
 	}
-	accepted, greeting, err := m.acceptHandshake(tracked)
+	connection, greeting, err := m.acceptHandshake(tracked)
 	<-m.handshakeSlots
 	if err != nil {
 		_ = tracked.Close()
-		m.logRefusal(connection.RemoteAddr(), m.withTLSHint(err))
+		m.logRefusal(socket.RemoteAddr(), m.withTLSHint(err))
 		return
 	}
-	isQuery := greeting.GetKind() == peerpb.Kind_KIND_ASK
-	if m.handshaker.rollback != nil && !isQuery {
-		m.confirmOwnAddress()
+	m.recordInbound(tracked, greeting)
+	if greeting.GetKind() == peerpb.Kind_KIND_RAFT {
+		// The wrapper times out a sender that stalls in the middle of a message, which would block Raft.
+		connection = &raftConnection{Conn: connection, readTimeout: m.timeout, bulkBytes: &m.BulkBytes}
 	}
-	isRaft := greeting.GetKind() == peerpb.Kind_KIND_RAFT
-	m.recordPeerInfo(tracked, peerInfo{greeting.GetNodeId(), greeting.GetIntroduction().GetProcess(), isRaft, isQuery})
-	if isRaft {
-		accepted = &raftConnection{Conn: accepted, readTimeout: m.timeout, bulkBytes: &m.BulkBytes}
-	}
-	if greeting.GetKind() == peerpb.Kind_KIND_CALLS {
-		process := greeting.GetIntroduction().GetProcess()
-		m.flaps.record(greeting.GetNodeId(), process, connection.RemoteAddr().String(), time.Now())
-	}
-	waiting := m.listeners[greeting.GetKind()]
-	if waiting == nil {
+
+	listener, isKnownKind := m.listeners[greeting.GetKind()]
+	if !isKnownKind {
 		_ = tracked.Close()
 		return
 	}
 	select {
-	case waiting.accepted <- accepted:
-	case <-waiting.closed:
+	case listener.accepted <- connection:
+	case <-listener.closed:
 		_ = tracked.Close()
+	}
+}
+
+// recordInbound records what the greeting of an admitted connection has shown.
+func (m *Mux) recordInbound(tracked *trackedConnection, greeting *peerpb.Greeting) {
+	peer := peerInfo{
+		nodeID:    greeting.GetNodeId(),
+		process:   greeting.GetIntroduction().GetProcess(),
+		sendsRaft: greeting.GetKind() == peerpb.Kind_KIND_RAFT,
+		isQuery:   greeting.GetKind() == peerpb.Kind_KIND_ASK,
+	}
+	if m.handshaker.rollback != nil && !peer.isQuery {
+		// A peer has dialled this member and reached this process, so the process runs at the member's address.
+		m.confirmOwnAddress()
+	}
+	m.recordPeerInfo(tracked, peer)
+	if greeting.GetKind() == peerpb.Kind_KIND_CALLS {
+		m.flaps.record(peer.nodeID, peer.process, tracked.socket.RemoteAddr().String(), time.Now())
 	}
 }
 
@@ -231,12 +248,15 @@ func (m *Mux) withTLSHint(err error) error {
 	return err
 }
 
+// logRefusal logs a refused connection, but each reason only once in refusalLogInterval, as a refused node keeps
+// trying.
 func (m *Mux) logRefusal(from net.Addr, err error) {
 	m.mu.Lock()
-	now, reason := time.Now(), err.Error()
-	for each, at := range m.loggedAt {
+	now := time.Now()
+	reason := err.Error()
+	for loggedReason, at := range m.loggedAt {
 		if now.Sub(at) >= refusalLogInterval {
-			delete(m.loggedAt, each)
+			delete(m.loggedAt, loggedReason)
 		}
 	}
 	_, wasLogged := m.loggedAt[reason]
@@ -267,43 +287,49 @@ func (m *Mux) Dial(ctx context.Context, address Address, kind peerpb.Kind) (net.
 	return connection.Conn, nil
 }
 
-func (m *Mux) dialAny(ctx context.Context, address Address, kind peerpb.Kind) (*outboundConn, error) {
+// dialAny dials all known addresses of a member at once, and returns the first connection that succeeds, or all errors.
+func (m *Mux) dialAny(ctx context.Context, member Address, kind peerpb.Kind) (*outboundConn, error) {
 	if m.unverifiedAddress.Load() != nil {
+		// Until this node is known to run at its own member address, it may be a clone and must not contact peers.
 		return nil, errWrongAddress
-	}
-	type response struct {
-		connection *outboundConn
-		err        error
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	addresses := m.dialAddresses(address)
-	responses := make(chan response, len(addresses))
+	addresses := m.dialAddresses(member)
+	results := make(chan dialResult, len(addresses))
 	for _, hostPort := range addresses {
-		at := address
-		at.HostPort = hostPort
+		candidate := member
+		candidate.HostPort = hostPort
 		go func() {
-			connection, err := m.dialMember(ctx, at, kind)
-			responses <- response{connection, err}
+			connection, err := m.dialMember(ctx, candidate, kind)
+			results <- dialResult{connection, err}
 		}()
 	}
-	var failed []error
-	for left := len(addresses) - 1; left >= 0; left-- {
-		first := <-responses
-		if first.err != nil {
-			failed = append(failed, first.err)
-			continue
+	var failures []error
+	for pending := len(addresses); pending > 0; pending-- {
+		result := <-results
+		if result.err == nil {
+			go closeLateConnections(results, pending-1)
+			return result.connection, nil
 		}
-		go func() {
-			for range left {
-				if late := <-responses; late.err == nil {
-					_ = late.connection.Close()
-				}
-			}
-		}()
-		return first.connection, nil
+		failures = append(failures, result.err)
 	}
-	return nil, errors.Join(failed...)
+	return nil, errors.Join(failures...)
+}
+
+// dialResult is the outcome of dialling one address.
+type dialResult struct {
+	connection *outboundConn
+	err        error
+}
+
+// closeLateConnections waits for count further results, and closes the connections among them.
+func closeLateConnections(results <-chan dialResult, count int) {
+	for range count {
+		if late := <-results; late.err == nil {
+			_ = late.connection.Close()
+		}
+	}
 }
 
 // outboundConn is a connection that this mux has opened.
@@ -329,24 +355,33 @@ func (m *Mux) dialMember(ctx context.Context, address Address, kind peerpb.Kind)
 	return connection, nil
 }
 
-// dialAt connects to one address and runs the handshake.
+// dialAt connects to one address and runs the handshake. While the cluster migrates to TLS, it falls back to clear
+// text if the attempt with TLS fails.
 func (m *Mux) dialAt(ctx context.Context, address Address, kind peerpb.Kind) (*outboundConn, error) {
 	ctx, cancel := context.WithTimeout(ctx, m.timeout)
 	defer cancel()
+	// Closing the mux cancels the attempt too.
 	defer context.AfterFunc(m.ctx, cancel)()
-	connection, err := m.dialWithEitherSecret(ctx, address, kind, m.tls != nil)
-	if err == nil || m.tls == nil || m.config.RequiresTLS() || ctx.Err() != nil ||
-		errors.Is(err, ErrRefused) || errors.Is(err, ErrOtherDirectory) {
-		return connection, err
+	hasTLS := m.tls != nil
+	connection, err := m.dialWithEitherSecret(ctx, address, kind, hasTLS)
+	if err == nil {
+		return connection, nil
 	}
-	connection, clearErr := m.dialWithEitherSecret(ctx, address, kind, false)
-	if clearErr != nil {
-		return nil, errors.Join(err, clearErr)
+	isTLSOptional := hasTLS && !m.config.RequiresTLS()
+	// A refusal shows that TLS itself has worked.
+	wasRefused := errors.Is(err, ErrRefused) || errors.Is(err, ErrOtherDirectory)
+	if !isTLSOptional || ctx.Err() != nil || wasRefused {
+		return nil, err
+	}
+	connection, clearTextErr := m.dialWithEitherSecret(ctx, address, kind, false)
+	if clearTextErr != nil {
+		return nil, errors.Join(err, clearTextErr)
 	}
 	m.logger.Warn("a connection to a peer is in clear text", "peer", address.NodeID, "reason", err.Error())
 	return connection, nil
 }
 
+// dialWithEitherSecret dials with the current secret, and again with the previous one if the peer does not know it.
 func (m *Mux) dialWithEitherSecret(ctx context.Context, address Address, kind peerpb.Kind, encrypt bool) (*outboundConn, error) {
 	connection, err := m.dial(ctx, address, kind, encrypt, m.handshaker)
 	if errors.Is(err, errOtherSecret) && m.handshaker.previous != nil {
@@ -355,27 +390,27 @@ func (m *Mux) dialWithEitherSecret(ctx context.Context, address Address, kind pe
 	return connection, err
 }
 
-func (m *Mux) dial(ctx context.Context, address Address, kind peerpb.Kind, encrypt bool, handshaker *Handshaker) (*outboundConn, error) {
-	connection, err := m.resolver.dial(ctx, address.HostPort)
+// dial makes one attempt to connect to an address, with TLS if encrypt is set, and runs the handshake.
+func (m *Mux) dial(ctx context.Context, address Address, kind peerpb.Kind, encrypt bool, handshaker *Handshaker,
+) (*outboundConn, error) {
+	socket, err := m.resolver.dial(ctx, address.HostPort)
 	if err != nil {
 		return nil, err
 	}
-	setUserTimeout(connection)
-	tracked, ok := m.track(connection)
-	if !ok {
+	setUserTimeout(socket)
+	tracked, isMuxOpen := m.track(socket)
+	if !isMuxOpen {
 		return nil, net.ErrClosed
 	}
-	connection = tracked
+	var connection net.Conn = tracked
 	if encrypt {
-		host, _, _ := net.SplitHostPort(address.HostPort)
-		shared, _ := m.tls.current()
-		secured := shared.Clone()
-		secured.ServerName = host
-		connection = tls.Client(&challengeSkippingConn{Conn: connection}, secured)
+		connection = m.tlsClient(tracked, address.HostPort)
 	}
 	deadline, _ := ctx.Deadline()
 	welcome, err := handshaker.Initiate(connection, address, kind, deadline)
-	if kind != peerpb.Kind_KIND_ASK {
+	isQuery := kind == peerpb.Kind_KIND_ASK
+	if !isQuery {
+		// Operators are warned of peers that refuse this node's data directory, which a status query does not check.
 		m.recordHandshakeResult(address.NodeID, err)
 	}
 	if err != nil {
@@ -383,9 +418,18 @@ func (m *Mux) dial(ctx context.Context, address Address, kind peerpb.Kind, encry
 		return nil, m.withTLSHint(err)
 	}
 	m.recordPeerInfo(tracked, peerInfo{
-		nodeID: address.NodeID, process: welcome.GetIntroduction().GetProcess(), isQuery: kind == peerpb.Kind_KIND_ASK,
+		nodeID: address.NodeID, process: welcome.GetIntroduction().GetProcess(), isQuery: isQuery,
 	})
 	return &outboundConn{connection, welcome, tracked}, nil
+}
+
+// tlsClient wraps a connection in TLS, and expects a certificate for the host in hostPort.
+func (m *Mux) tlsClient(connection net.Conn, hostPort string) net.Conn {
+	host, _, _ := net.SplitHostPort(hostPort)
+	shared, _ := m.tls.current()
+	tlsConfig := shared.Clone()
+	tlsConfig.ServerName = host
+	return tls.Client(&challengeSkippingConn{Conn: connection}, tlsConfig)
 }
 
 // setUserTimeout makes unacknowledged data close a connection sooner; by default that takes a quarter of an hour.
@@ -398,7 +442,8 @@ func setUserTimeout(connection net.Conn) {
 	if err != nil {
 		return
 	}
-	_ = raw.Control(func(fd uintptr) { // if this fails, a dead connection is only found later
+	// If this fails, a dead connection is only noticed later.
+	_ = raw.Control(func(fd uintptr) {
 		_ = syscall.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, unacknowledgedMS)
 	})
 }
@@ -426,6 +471,7 @@ func (m *Mux) Close() {
 	}
 }
 
+// trackedConnection is a connection that is registered in Mux.open until it is closed, and whose traffic is counted.
 type trackedConnection struct {
 	net.Conn
 	socket net.Conn
@@ -454,6 +500,7 @@ func (c *trackedConnection) Close() error {
 	return c.Conn.Close()
 }
 
+// track registers a new connection. If the mux is closed, it closes the connection and returns false.
 func (m *Mux) track(connection net.Conn) (*trackedConnection, bool) {
 	tracked := &trackedConnection{sockets.Wrap(connection), connection, m}
 	m.mu.Lock()
@@ -466,6 +513,8 @@ func (m *Mux) track(connection net.Conn) (*trackedConnection, bool) {
 	return tracked, true
 }
 
+// recordPeerInfo records who is at the other end of a connection. That node has just responded, so its connections that
+// are stuck in TCP backoff are closed.
 func (m *Mux) recordPeerInfo(tracked *trackedConnection, other peerInfo) {
 	m.dropStuck(other.nodeID)
 	m.mu.Lock()
@@ -515,7 +564,8 @@ func (c *raftConnection) Read(into []byte) (int, error) {
 }
 
 func (c *raftConnection) Write(data []byte) (int, error) {
-	c.inMessage = false // writing a response marks the end of the incoming message
+	// Writing a response marks the end of the incoming message.
+	c.inMessage = false
 	return c.Conn.Write(data)
 }
 

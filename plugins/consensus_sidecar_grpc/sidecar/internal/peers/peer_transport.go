@@ -29,10 +29,10 @@ var ErrMustNotLead = errors.New("its data is faulty, so it must not lead")
 type Transport struct {
 	*raft.NetworkTransport
 	Guards
-	mux     *Mux
-	ctx     context.Context // cancelled before Raft shuts down
-	checked chan raft.RPC
-	closed  chan struct{}
+	mux    *Mux
+	ctx    context.Context // cancelled before Raft shuts down
+	toRaft chan raft.RPC   // incoming messages that have passed the checks
+	closed chan struct{}
 
 	mu              sync.Mutex
 	unreachable     map[raft.ServerID]chan struct{} // members that missed a heartbeat; closed when they respond
@@ -100,11 +100,12 @@ type RaftState struct {
 // IsVoter reports whether a node is a voter.
 func (s *RaftState) IsVoter(id raft.ServerID) bool { return slices.Contains(s.Voters(), id) }
 
-// RaftStateOf returns the access to a member's state.
+// RaftStateOf returns the functions with which the transport reads the state of a Raft instance.
 func RaftStateOf(member *raft.Raft) RaftState {
 	return RaftState{
 		Term: member.CurrentTerm,
-		Leads: func(term uint64) bool { // the role first, then the term: terms only grow
+		// The role is read before the term. Terms only grow, so the role cannot belong to a later term.
+		Leads: func(term uint64) bool {
 			return member.State() == raft.Leader && member.CurrentTerm() == term
 		},
 		LastIndex:   member.LastIndex,
@@ -141,7 +142,7 @@ func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, 
 			Timeout:         timeout,
 			Logger:          logger,
 		}),
-		checked:     make(chan raft.RPC),
+		toRaft:      make(chan raft.RPC),
 		closed:      make(chan struct{}),
 		unreachable: map[raft.ServerID]chan struct{}{},
 		progress:    map[raft.ServerID]*progress{},
@@ -156,7 +157,7 @@ func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, 
 }
 
 // Consumer returns the messages that passed the checks.
-func (t *Transport) Consumer() <-chan raft.RPC { return t.checked }
+func (t *Transport) Consumer() <-chan raft.RPC { return t.toRaft }
 
 // SetHeartbeatHandler ignores Raft's handler: that changes term and role outside Raft's thread, so a candidate with
 // late votes could lead in the term of a leader that it has just heard.
@@ -187,107 +188,132 @@ func (t *Transport) Confirm(id raft.ServerID, target raft.ServerAddress, term ui
 	return t.NetworkTransport.AppendEntries(id, target, request, &response) == nil && response.Success && response.Term <= term
 }
 
-// handleHeartbeat passes a heartbeat to Raft's thread, like all other messages. That thread blocks while a snapshot
-// arrives or the disk is busy. Then the transport itself tells the leader that this member is alive, and Raft does not
-// see the heartbeat.
+// handleHeartbeat passes an incoming heartbeat to Raft's main thread, like all other messages, or responds to it
+// directly if that thread is not needed or is busy.
 func (t *Transport) handleHeartbeat(message raft.RPC) {
 	request := message.Command.(*raft.AppendEntriesRequest)
-	if raftState := t.raftState.Load(); raftState != nil && string(request.Leader) == confirmTag {
+	// A leader that serves a read sends a tagged heartbeat, only to confirm that this member knows no newer term.
+	isTermConfirmation := string(request.Leader) == confirmTag
+	if raftState := t.raftState.Load(); raftState != nil && isTermConfirmation {
 		term := raftState.Term()
 		message.Respond(&raft.AppendEntriesResponse{Term: term, Success: term <= request.Term}, nil)
 		return
 	}
 	t.recordLeader(request)
 	select {
-	case t.checked <- message:
+	case t.toRaft <- message:
 	case <-time.After(t.HandlerTimeout):
+		// Raft's thread is blocked by a snapshot or the disk. An empty response shows the leader that this member is alive.
 		message.Respond(&raft.AppendEntriesResponse{}, nil)
 	case <-t.ctx.Done():
 		message.Respond(&raft.AppendEntriesResponse{}, raft.ErrTransportShutdown)
 	}
 }
 
-// AppendEntries sends entries to a member. Raft retries an unreachable member less and less often, in the end every
-// ten seconds, so a member that returned would wait. Heartbeats continue all the time, so entries wait for one to be
-// answered.
-//
-// Raft reads the log for each member outside its main thread. Once this member is deposed, it may find entries of the
-// next leader there, which must not be sent in the old term. A member that still leads has read all its entries
-// before.
+// AppendEntries sends a heartbeat or entries to a member, as long as this member leads in the request's term.
 func (t *Transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest,
 	response *raft.AppendEntriesResponse,
 ) error {
 	if !t.leads(request.Term) {
+		// Raft reads the log outside its main thread. Once deposed, it may have read entries of the next leader, which
+		// must not be sent in the old term.
 		return raft.ErrNotLeader
 	}
 	if isHeartbeat(request) {
-		began := time.Now()
-		err := retryStaleConns(func() error { return t.NetworkTransport.AppendEntries(id, target, request, response) })
-		t.recordHeartbeat(id, err == nil, err == nil && response.Success, time.Since(began))
-		return err
+		return t.sendHeartbeat(id, target, request, response)
 	}
 	if t.isRedundant(id, request) {
+		// The member has recently accepted the same information, so success is reported without contacting it.
 		*response = raft.AppendEntriesResponse{RPCHeader: request.RPCHeader, Term: request.Term, Success: true}
 		return nil
 	}
+	// After failures Raft backs off for up to ten seconds, which would delay a member that returns. So entries wait
+	// here instead, until the member responds to a heartbeat.
 	for t.isUnreachable(id) && t.shouldReplicate(id, request.Term) && t.ctx.Err() == nil {
 		t.waitReachable(id)
 	}
 	if err := t.ctx.Err(); err != nil {
 		return err
 	}
+	return t.sendEntries(id, target, request, response)
+}
+
+// sendHeartbeat sends a heartbeat, and records its outcome and round-trip time.
+func (t *Transport) sendHeartbeat(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest,
+	response *raft.AppendEntriesResponse,
+) error {
+	began := time.Now()
+	err := retryStaleConns(func() error { return t.NetworkTransport.AppendEntries(id, target, request, response) })
+	responded := err == nil
+	t.recordHeartbeat(id, responded, responded && response.Success, time.Since(began))
+	return err
+}
+
+// sendEntries sends entries to a member, and records its acknowledgement. It may add entries to the request or remove
+// some; Raft continues after the last one that the request has on return.
+func (t *Transport) sendEntries(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest,
+	response *raft.AppendEntriesResponse,
+) error {
 	t.extendForCatchUp(id, request)
 	if err := t.waitRemovalsCommitted(id, request); err != nil {
 		return err
 	}
 	began := time.Now()
-	err := t.appendInParts(id, target, request, response)
-	if err == nil && response.Success {
+	if err := t.appendInParts(id, target, request, response); err != nil {
+		return err
+	}
+	if response.Success {
 		t.recordAck(id, target, request, began)
 	}
-	if count := len(request.Entries); err == nil && count > 0 {
+	if count := len(request.Entries); count > 0 {
+		// Raft counts the leader towards the majority, so it must not see the response before the leader has synced.
 		t.WaitSynced(request.Entries[count-1].Index)
 	}
-	return err
+	return nil
 }
 
 // messageBytes limits the entries in one message, except for a single larger one. The receiver holds a whole message
 // in memory, and stores none of it if the connection breaks.
 const messageBytes = 4 << 20
 
-// appendInParts splits a request that is too long for one message, as long as its entries are committed and only this
-// member lacks them. So Raft reads the log only once for all of them. Raft continues after the last entry left in the
-// request.
+// appendInParts sends a request's entries in messages of limited size. If it stops after some were accepted, it cuts
+// request.Entries down to those and reports success, so that Raft continues after them.
 func (t *Transport) appendInParts(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest,
 	response *raft.AppendEntriesResponse,
 ) error {
 	part := *request
-	for done := 0; ; {
-		part.Entries = limitSize(request.Entries[done:])
+	acceptedCount := 0
+	for {
+		part.Entries = limitSize(request.Entries[acceptedCount:])
 		part.LeaderCommitIndex = request.LeaderCommitIndex
 		clampCommitIndex(&part)
 		*response = raft.AppendEntriesResponse{}
 		err := t.NetworkTransport.AppendEntries(id, target, &part, response)
-		failed := err != nil || !response.Success
-		if failed && (done == 0 || response.Term > request.Term) {
-			return err
+		if err != nil || !response.Success {
+			// Raft must see the failure if there is no progress to report, or if a newer term deposes this leader.
+			if acceptedCount == 0 || response.Term > request.Term {
+				return err
+			}
+			break
 		}
-		if !failed {
-			done += len(part.Entries)
-		}
-		if done == len(request.Entries) {
+		acceptedCount += len(part.Entries)
+		if acceptedCount == len(request.Entries) {
 			return nil
 		}
-		last := request.Entries[done-1]
-		if failed || last.Index > request.LeaderCommitIndex || !t.shouldReplicate(id, request.Term) {
-			request.Entries = request.Entries[:done]
-			*response = raft.AppendEntriesResponse{Term: request.Term, Success: true}
-			return nil
+		lastAccepted := request.Entries[acceptedCount-1]
+		// Raft may need this acknowledgement to commit, so it must not wait for the remaining parts.
+		isUncommitted := lastAccepted.Index > request.LeaderCommitIndex
+		if isUncommitted || !t.shouldReplicate(id, request.Term) {
+			break
 		}
-		part.PrevLogEntry, part.PrevLogTerm = last.Index, last.Term
+		part.PrevLogEntry, part.PrevLogTerm = lastAccepted.Index, lastAccepted.Term
 	}
+	request.Entries = request.Entries[:acceptedCount]
+	*response = raft.AppendEntriesResponse{Term: request.Term, Success: true}
+	return nil
 }
 
+// limitSize returns the first entries that fit into messageBytes, but at least one if there is any.
 func limitSize(entries []*raft.Log) []*raft.Log {
 	size := 0
 	for i, entry := range entries {
@@ -317,7 +343,7 @@ func (t *Transport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, 
 	return retryStaleConns(func() error { return t.NetworkTransport.RequestPreVote(id, target, request, response) })
 }
 
-// RequestVote asks a member for its vote, with the same exception.
+// RequestVote asks a member for its vote. If this member must not lead, the request counts as refused.
 func (t *Transport) RequestVote(id raft.ServerID, target raft.ServerAddress, request *raft.RequestVoteRequest,
 	response *raft.RequestVoteResponse,
 ) error {
@@ -376,7 +402,7 @@ func (t *Transport) WaitHandled() {
 func (t *Transport) sendToRaft(request any) {
 	responded := make(chan raft.RPCResponse, 1)
 	select {
-	case t.checked <- raft.RPC{Command: request, RespChan: responded}:
+	case t.toRaft <- raft.RPC{Command: request, RespChan: responded}:
 		<-responded
 	case <-time.After(t.HandlerTimeout):
 	}
@@ -385,6 +411,7 @@ func (t *Transport) sendToRaft(request any) {
 // SetRaftState sets the access to Raft's state. Raft is created after its transport, so this is a separate call.
 func (t *Transport) SetRaftState(raftState RaftState) { t.raftState.Store(&raftState) }
 
+// leads reports whether this member may act as the leader of a term: it leads in that term, and does not abstain.
 func (t *Transport) leads(term uint64) bool {
 	raftState := t.raftState.Load()
 	return raftState != nil && raftState.Leads(term) && !t.Abstains()
@@ -409,24 +436,38 @@ func isHeartbeat(request *raft.AppendEntriesRequest) bool {
 	return request.PrevLogEntry == 0 && len(request.Entries) == 0 && request.LeaderCommitIndex == 0
 }
 
+// recordHeartbeat updates a member's round-trip time and reachability after a heartbeat. A member whose Raft thread
+// is busy has responded, but not accepted.
 func (t *Transport) recordHeartbeat(id raft.ServerID, responded, accepted bool, took time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if member := t.progress[id]; member != nil && accepted {
-		member.heartbeatAt = time.Now()
-		member.rtt = min(took, member.rtt+member.rtt/8+pipelineRTT/16) // slow responses count only if all are slow
-	} else if member != nil {
-		member.ackedAt, member.heartbeatAt = time.Time{}, time.Time{}
+	if member := t.progress[id]; member != nil {
+		member.recordHeartbeat(accepted, took)
 	}
-	back := t.unreachable[id]
+	// Senders of entries wait on this channel while the member is unreachable.
+	reachableAgain, wasUnreachable := t.unreachable[id]
 	switch {
-	case responded && back != nil:
+	case responded && wasUnreachable:
+		// Other connections to the member may still be in TCP's retransmission backoff from the outage.
 		t.mux.dropStuck(string(id))
-		close(back)
+		close(reachableAgain)
 		delete(t.unreachable, id)
-	case !responded && back == nil:
+	case !responded && !wasUnreachable:
 		t.unreachable[id] = make(chan struct{})
 	}
+}
+
+// recordHeartbeat updates the member's timestamps and the estimate of its round-trip time.
+func (p *progress) recordHeartbeat(accepted bool, took time.Duration) {
+	if !accepted {
+		// The member may have restarted, so isRedundant must no longer rely on its last acknowledgement.
+		p.ackedAt, p.heartbeatAt = time.Time{}, time.Time{}
+		return
+	}
+	p.heartbeatAt = time.Now()
+	// The estimate falls at once but rises in small steps, so slow responses count only if all are slow.
+	riseMax := p.rtt/8 + pipelineRTT/16
+	p.rtt = min(took, p.rtt+riseMax)
 }
 
 func (t *Transport) isUnreachable(id raft.ServerID) bool {
@@ -438,12 +479,14 @@ func (t *Transport) isUnreachable(id raft.ServerID) bool {
 // reachablePollInterval is the interval for checking whether to continue waiting.
 const reachablePollInterval = 100 * time.Millisecond
 
+// waitReachable waits until an unreachable member responds to a heartbeat, but at most for reachablePollInterval.
 func (t *Transport) waitReachable(id raft.ServerID) {
 	t.mu.Lock()
-	back := t.unreachable[id]
+	// If the member has responded meanwhile, the channel is nil and the whole interval passes.
+	reachableAgain := t.unreachable[id]
 	t.mu.Unlock()
 	select {
-	case <-back: // nil if the member is back already; then reachablePollInterval passes
+	case <-reachableAgain:
 	case <-t.ctx.Done():
 	case <-time.After(reachablePollInterval):
 	}
@@ -455,29 +498,20 @@ func (t *Transport) Close() error {
 	return t.NetworkTransport.Close()
 }
 
+// filterLoop passes incoming messages that pass the checks on to Raft, until the transport is closed.
 func (t *Transport) filterLoop() {
 	for {
 		select {
 		case <-t.closed:
 			return
-		case message := <-t.NetworkTransport.Consumer():
-			stream, ok := message.Command.(*raft.InstallSnapshotRequest)
-			if ok && t.HasEntry(stream.LastLogIndex, stream.LastLogTerm) {
-				go skipSnapshot(message, stream)
+		case incoming := <-t.NetworkTransport.Consumer():
+			message, isForRaft := t.filter(incoming)
+			if !isForRaft {
+				// filter has taken care of the response.
 				continue
-			}
-			if ok {
-				message.Reader = wrapSnapshotReader(message.Reader)
-			}
-			if err := t.checkRequest(message.Command); err != nil {
-				message.Respond(emptyResponse(message.Command), err)
-				continue
-			}
-			if request, ok := message.Command.(*raft.AppendEntriesRequest); ok && string(request.Leader) == commitNotice {
-				message.RespChan = t.delayResponse(request.LeaderCommitIndex, message.RespChan)
 			}
 			select {
-			case t.checked <- message:
+			case t.toRaft <- message:
 			case <-t.closed:
 				return
 			}
@@ -485,37 +519,44 @@ func (t *Transport) filterLoop() {
 	}
 }
 
-// skipSnapshot skips a snapshot that was sent only because a response was lost. Raft would drop the log for it, with
-// entries that were acknowledged.
-func skipSnapshot(message raft.RPC, stream *raft.InstallSnapshotRequest) {
-	_, err := io.Copy(io.Discard, message.Reader)
-	message.Respond(&raft.InstallSnapshotResponse{Term: stream.Term, Success: err == nil}, err)
+// filter checks an incoming message, and returns it adapted for Raft. It returns false if Raft must not see the
+// message, and then responds to the sender itself.
+func (t *Transport) filter(message raft.RPC) (raft.RPC, bool) {
+	if snapshot, isSnapshot := message.Command.(*raft.InstallSnapshotRequest); isSnapshot {
+		if t.HasEntry(snapshot.LastLogIndex, snapshot.LastLogTerm) {
+			// The log covers the snapshot already. Installing it would make Raft drop acknowledged entries.
+			go skipSnapshot(message, snapshot)
+			return raft.RPC{}, false
+		}
+		// With this wrapper, a snapshot that Raft rejects is not read to its end.
+		message.Reader = wrapSnapshotReader(message.Reader)
+	}
+	if err := t.checkRequest(message.Command); err != nil {
+		message.Respond(emptyResponse(message.Command), err)
+		return raft.RPC{}, false
+	}
+	if request, ok := message.Command.(*raft.AppendEntriesRequest); ok && string(request.Leader) == commitNotice {
+		// The message only announces a commit index. A late response paces such notices to the node's speed.
+		message.RespChan = t.delayResponse(request.LeaderCommitIndex, message.RespChan)
+	}
+	return message, true
 }
 
+// skipSnapshot skips a snapshot that was sent only because a response was lost. Raft would drop the log for it, with
+// entries that were acknowledged.
+func skipSnapshot(message raft.RPC, snapshot *raft.InstallSnapshotRequest) {
+	_, err := io.Copy(io.Discard, message.Reader)
+	message.Respond(&raft.InstallSnapshotResponse{Term: snapshot.Term, Success: err == nil}, err)
+}
+
+// checkRequest returns an error if an incoming Raft request must be refused. It may also rewrite the request, to work
+// around limits of the Raft library.
 func (t *Transport) checkRequest(command any) error {
 	switch request := command.(type) {
 	case *raft.AppendEntriesRequest:
-		if err := t.CheckLeader(request.ID, request.Term, request.PrevLogEntry, request.PrevLogTerm); err != nil {
-			return err
-		}
-		t.recordLeader(request)
-		for _, entry := range request.Entries {
-			if err := t.CheckLeader(request.ID, request.Term, entry.Index, entry.Term); err != nil {
-				return err
-			}
-			if entry.Type == raft.LogCommand {
-				if err := entries.Check(entry.Data); err != nil {
-					return err
-				}
-			}
-		}
-		clampCommitIndex(request) // leaders of earlier releases do not do this
-		t.Rebase(request)
+		return t.checkAppend(request)
 	case *raft.InstallSnapshotRequest:
-		if err := t.CheckLeader(request.ID, request.Term, request.LastLogIndex, request.LastLogTerm); err != nil {
-			return err
-		}
-		t.OnInstall(request.Size)
+		return t.checkSnapshot(request)
 	case *raft.RequestPreVoteRequest:
 		t.adaptPreVote(request)
 		return t.CheckVote()
@@ -524,15 +565,54 @@ func (t *Transport) checkRequest(command any) error {
 		t.adaptVote(request)
 		return t.CheckVote()
 	case *raft.TimeoutNowRequest:
-		if err := t.CheckVote(); err != nil {
+		return t.checkLeadershipTransfer()
+	}
+	return nil
+}
+
+// checkAppend returns an error if a leader's entries are corrupt, or contradict committed ones (CheckLeader).
+// Otherwise it prepares the request for Raft.
+func (t *Transport) checkAppend(request *raft.AppendEntriesRequest) error {
+	if err := t.CheckLeader(request.ID, request.Term, request.PrevLogEntry, request.PrevLogTerm); err != nil {
+		return err
+	}
+	t.recordLeader(request)
+	for _, entry := range request.Entries {
+		if err := t.CheckLeader(request.ID, request.Term, entry.Index, entry.Term); err != nil {
 			return err
 		}
-		if !t.MayLead() {
-			return ErrMustNotLead
+		if entry.Type == raft.LogCommand {
+			if err := entries.Check(entry.Data); err != nil {
+				return err
+			}
 		}
-		if t.Abstains() {
-			return errors.New("the member has just stepped down, and declines leadership")
-		}
+	}
+	// Leaders of earlier releases may send a commit index beyond the entries that the message covers.
+	clampCommitIndex(request)
+	// The request may refer to entries that this member has already compacted away.
+	t.Rebase(request)
+	return nil
+}
+
+// checkSnapshot returns an error if a leader's snapshot contradicts a committed entry, and else announces its size.
+func (t *Transport) checkSnapshot(request *raft.InstallSnapshotRequest) error {
+	if err := t.CheckLeader(request.ID, request.Term, request.LastLogIndex, request.LastLogTerm); err != nil {
+		return err
+	}
+	t.OnInstall(request.Size)
+	return nil
+}
+
+// checkLeadershipTransfer returns an error if this member must not take over leadership now.
+func (t *Transport) checkLeadershipTransfer() error {
+	if err := t.CheckVote(); err != nil {
+		return err
+	}
+	if !t.MayLead() {
+		return ErrMustNotLead
+	}
+	if t.Abstains() {
+		return errors.New("the member has just stepped down, and declines leadership")
 	}
 	return nil
 }

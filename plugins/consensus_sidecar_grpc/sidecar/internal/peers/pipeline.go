@@ -36,10 +36,10 @@ type pipeline struct {
 	inner        raft.AppendPipeline
 	ctx          context.Context
 	cancel       context.CancelFunc
-	closed       chan struct{} // Raft takes no more responses
+	closed       chan struct{} // closed when Raft takes no more responses
 	responses    chan raft.AppendFuture
-	committed    chan struct{} // the commit index may have grown
-	responded    chan struct{} // inFlight has fallen
+	committed    chan struct{} // signalled when the commit index may have grown
+	responded    chan struct{} // signalled when inFlight has fallen
 	inFlight     atomic.Int32
 	storeLatency atomic.Int64 // nanoseconds that the member usually needs to store a message
 
@@ -47,7 +47,8 @@ type pipeline struct {
 	sent    raft.AppendEntriesRequest // the newest message, as in progress.acked
 }
 
-// AppendEntriesPipeline is called by Raft after each message that a member accepts.
+// AppendEntriesPipeline opens a pipeline to a distant member, and declines for a near one or soon after the last
+// pipeline. Raft calls it after each message that a member accepts.
 func (t *Transport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAddress) (raft.AppendPipeline, error) {
 	t.mu.Lock()
 	member := t.progress[id]
@@ -90,39 +91,62 @@ func (p *pipeline) Close() error {
 	return p.inner.Close()
 }
 
-// AppendEntries sends a message, and returns when the next one is due. Raft reads only Consumer, so there is no
-// result.
+// AppendEntries sends a message, and returns when the next one is due. sendAlone waits for the member's response, and
+// sendPipelined does not. Raft reads all responses from Consumer, so there is no result.
 func (p *pipeline) AppendEntries(request *raft.AppendEntriesRequest, _ *raft.AppendEntriesResponse,
 ) (raft.AppendFuture, error) {
-	count := len(request.Entries)
-	// In a pipeline, Raft would not send the rest of a backlog at once. The slice's capacity is Raft's batch limit.
-	isBehind := count > 0 && count == cap(request.Entries) || len(limitSize(request.Entries)) < count
 	switch {
-	case isBehind || p.transport.rtt(p.id) < pipelineRTT/2:
+	case hasBacklog(request) || p.isMemberNear():
+		// Large batches serve such a member better, so the pipeline ends and Raft sends one message at a time.
 		p.sendAlone(request)
 		p.cancel()
 	case mustSendAlone(request):
 		p.sendAlone(request)
-	case count > 0:
+	case len(request.Entries) > 0:
 		p.waitInFlightBelow(inFlightMax, nil)
-		p.sending.Lock()
-		p.send(request)
-		p.sending.Unlock()
-		// The member syncs each message. Entries gather here meanwhile, instead of queueing up there.
-		p.waitInFlightBelow(1, time.After(time.Duration(p.storeLatency.Load())*3/2))
-		if !p.transport.raftState.Load().IsVoter(p.id) {
-			p.waitInFlightBelow(0, time.After(min(observerBatchDelay, p.transport.rtt(p.id)/5)))
-		}
-	case p.inFlight.Load() > 0: // a repeated message; during a leadership transfer, Raft resends without backoff
+		p.sendPipelined(request)
+		p.waitForNextBatch()
+	case p.inFlight.Load() > 0:
+		// An empty message adds nothing to those in flight, and is dropped. The short wait prevents a busy loop during
+		// a leadership transfer, when Raft resends without backoff.
 		p.waitInFlightBelow(1, time.After(time.Millisecond))
-	case p.transport.isRedundant(p.id, request): // the transport responds without contacting the member
+	case p.transport.isRedundant(p.id, request):
+		// On this path the transport responds at once, without contacting the member.
 		p.sendAlone(request)
-	default: // new entries must not wait for its response
-		p.sending.Lock()
-		p.send(request)
-		p.sending.Unlock()
+	default:
+		// This empty message is needed, but new entries must not wait for its response.
+		p.sendPipelined(request)
 	}
 	return nil, nil
+}
+
+// hasBacklog reports whether more entries are waiting than one message holds. In a pipeline, Raft would not send the
+// rest at once.
+func hasBacklog(request *raft.AppendEntriesRequest) bool {
+	count := len(request.Entries)
+	// The slice's capacity is Raft's limit for one batch.
+	isFullBatch := count > 0 && count == cap(request.Entries)
+	return isFullBatch || len(limitSize(request.Entries)) < count
+}
+
+// isMemberNear reports whether the member's round-trip time has fallen well below that at which a pipeline is opened.
+func (p *pipeline) isMemberNear() bool { return p.transport.rtt(p.id) < pipelineRTT/2 }
+
+// sendPipelined sends a message without waiting for its response.
+func (p *pipeline) sendPipelined(request *raft.AppendEntriesRequest) {
+	p.sending.Lock()
+	p.send(request)
+	p.sending.Unlock()
+}
+
+// waitForNextBatch pauses after a message, so that new entries gather into one batch on the leader.
+func (p *pipeline) waitForNextBatch() {
+	// The member syncs each message, so messages that follow faster than its disk would only queue up there.
+	p.waitInFlightBelow(1, time.After(time.Duration(p.storeLatency.Load())*3/2))
+	if !p.transport.raftState.Load().IsVoter(p.id) {
+		// No commit waits for this member. The count is never below 0, so responses do not shorten this pause.
+		p.waitInFlightBelow(0, time.After(min(observerBatchDelay, p.transport.rtt(p.id)/5)))
+	}
 }
 
 // mustSendAlone reports whether a message is long or changes the members.
@@ -136,7 +160,8 @@ func mustSendAlone(request *raft.AppendEntriesRequest) bool {
 	return false
 }
 
-// waitInFlightBelow waits until fewer messages are in flight, the time is up, or the pipeline ends.
+// waitInFlightBelow waits until fewer than count messages await their response, the timeout fires, or the pipeline
+// ends. A nil timeout never fires.
 func (p *pipeline) waitInFlightBelow(count int32, timeout <-chan time.Time) {
 	for p.inFlight.Load() >= count {
 		select {
@@ -149,7 +174,8 @@ func (p *pipeline) waitInFlightBelow(count int32, timeout <-chan time.Time) {
 	}
 }
 
-// send checks for leadership after the message was made, for the reason that Transport.AppendEntries gives.
+// send writes a message to the pipeline, or ends the pipeline if it cannot. It checks for leadership after the message
+// was made, for the reason that Transport.AppendEntries gives. The caller holds p.sending.
 func (p *pipeline) send(request *raft.AppendEntriesRequest) {
 	if p.ctx.Err() != nil || !p.transport.leads(request.Term) {
 		p.cancel()
@@ -177,7 +203,8 @@ func (p *pipeline) sendAlone(request *raft.AppendEntriesRequest) {
 	p.deliver(done, p.ctx.Done())
 }
 
-// notifyCommits sends each new commit index behind the entries that are on their way.
+// notifyCommits tells the member about each new commit index until the pipeline ends. For that it repeats p.sent, the
+// position of the newest message, with the higher commit index and without entries.
 func (p *pipeline) notifyCommits() {
 	for {
 		select {
@@ -186,42 +213,60 @@ func (p *pipeline) notifyCommits() {
 		case <-p.committed:
 		}
 		p.sending.Lock()
-		request := p.sent
-		request.LeaderCommitIndex = min(p.transport.commitIndex(), request.PrevLogEntry)
-		if request.LeaderCommitIndex > p.sent.LeaderCommitIndex && p.inFlight.Load() < inFlightMax {
-			p.send(&request)
+		notice := p.sent
+		// The member may commit only entries that it was sent.
+		lastSentIndex := p.sent.PrevLogEntry
+		notice.LeaderCommitIndex = min(p.transport.commitIndex(), lastSentIndex)
+		hasNewCommits := notice.LeaderCommitIndex > p.sent.LeaderCommitIndex
+		// A full pipeline is skipped: its next acknowledgement signals p.committed again.
+		if hasNewCommits && p.inFlight.Load() < inFlightMax {
+			p.send(&notice)
 		}
 		p.sending.Unlock()
 	}
 }
 
-// receive passes the member's responses to Raft, each once this log has synced its entries too.
+// receive passes the member's responses to Raft, until a message fails or the pipeline ends.
 func (p *pipeline) receive() {
-	defer p.deliver(&completedAppend{request: &raft.AppendEntriesRequest{}, began: time.Now()}, p.closed)
-	for t, previous := p.transport, time.Now(); ; {
-		var done raft.AppendFuture
+	// A final response without success makes Raft close the pipeline.
+	refusal := &completedAppend{request: &raft.AppendEntriesRequest{}, began: time.Now()}
+	defer p.deliver(refusal, p.closed)
+	t := p.transport
+	lastStoredAt := time.Now()
+	for {
+		var completed raft.AppendFuture
 		select {
 		case <-p.ctx.Done():
 			return
-		case done = <-p.inner.Consumer():
+		case completed = <-p.inner.Consumer():
 		}
-		if done.Error() != nil {
+		if completed.Error() != nil {
 			return
 		}
-		request := done.Request()
+		request := completed.Request()
 		if count := len(request.Entries); count > 0 {
-			work := max(0, min(time.Since(previous), time.Since(done.Start())-t.rtt(p.id)))
-			p.storeLatency.Store((3*p.storeLatency.Load() + int64(work)) / 4)
-			previous = time.Now()
+			p.updateStoreLatency(completed.Start(), lastStoredAt)
+			lastStoredAt = time.Now()
+			// Raft counts the leader towards the majority, so it must not see the response before the leader has synced.
 			t.WaitSynced(request.Entries[count-1].Index)
 		}
-		if done.Response().Success {
-			t.recordAck(p.id, p.target, request, done.Start())
+		if completed.Response().Success {
+			t.recordAck(p.id, p.target, request, completed.Start())
 		}
-		p.deliver(done, p.ctx.Done())
+		p.deliver(completed, p.ctx.Done())
 		p.inFlight.Add(-1)
 		notify(p.responded)
 	}
+}
+
+// updateStoreLatency adds a sample to the moving average of the time that the member needs to store a message. The
+// message was sent at sentAt and has just been answered; the one before it was answered at previousAt.
+func (p *pipeline) updateStoreLatency(sentAt, previousAt time.Time) {
+	// A message that was queued behind the previous one has taken only the time between the two responses.
+	sincePrevious := time.Since(previousAt)
+	withoutNetwork := time.Since(sentAt) - p.transport.rtt(p.id)
+	sample := max(0, min(sincePrevious, withoutNetwork))
+	p.storeLatency.Store((3*p.storeLatency.Load() + int64(sample)) / 4)
 }
 
 // deliver gives Raft a response. After a refusal or a higher term, Raft takes no further one.
@@ -247,6 +292,7 @@ func (e *completedAppend) Start() time.Time                      { return e.bega
 func (e *completedAppend) Request() *raft.AppendEntriesRequest   { return e.request }
 func (e *completedAppend) Response() *raft.AppendEntriesResponse { return &e.response }
 
+// notify signals a channel without blocking. A signal that is still pending covers this one.
 func notify(channel chan struct{}) {
 	select {
 	case channel <- struct{}{}:

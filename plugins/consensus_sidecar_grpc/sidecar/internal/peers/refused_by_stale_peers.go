@@ -23,9 +23,11 @@ func (m *Mux) recordHandshakeResult(nodeID string, err error) {
 	}
 }
 
+// reuseFindings returns a warning for each peer that has recently refused this node for its data directory.
 func (m *Mux) reuseFindings() (found []*pb.Finding) {
 	me := m.config.NodeID
-	if m.handshaker.local.DirectoryOf(me) != m.config.DirectoryID { // this node lost its disk, and was not re-added
+	if m.handshaker.local.DirectoryOf(me) != m.config.DirectoryID {
+		// This node has lost its disk and was not added again, so the peers are right to refuse it.
 		return nil
 	}
 	for _, nodeID := range m.clones.recentNodes(m.clones.refusedBy) {

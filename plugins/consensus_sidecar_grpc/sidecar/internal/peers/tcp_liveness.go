@@ -16,7 +16,8 @@ import (
 	"raftkv/sidecar/internal/peerpb"
 )
 
-// stuckRetransmits without a response take over a second. TCP then doubles its backoff, up to minutes.
+// stuckRetransmits is the number of retransmissions without a response from which a connection counts as stuck. They
+// take over a second, and TCP then doubles its backoff, up to minutes.
 const stuckRetransmits = 3
 
 // peerInfo is what the handshake of a connection has shown.
@@ -26,23 +27,32 @@ type peerInfo struct {
 	isQuery         bool // the connection is of KIND_ASK
 }
 
-// state returns zeros for a connection that this process has closed.
-func (c *trackedConnection) state() (found unix.TCPInfo) {
-	if tcp, ok := c.socket.(*net.TCPConn); ok {
-		if raw, err := tcp.SyscallConn(); err == nil {
-			_ = raw.Control(func(descriptor uintptr) {
-				info, err := unix.GetsockoptTCPInfo(int(descriptor), unix.IPPROTO_TCP, unix.TCP_INFO)
-				if found.State = unix.BPF_TCP_ESTABLISHED; err == nil { // without this information, assume that it is open
-					found = *info
-				}
-			})
-		}
+// state returns the kernel's TCP_INFO for the connection, or zeros if this process has closed it.
+func (c *trackedConnection) state() (state unix.TCPInfo) {
+	tcp, isTCP := c.socket.(*net.TCPConn)
+	if !isTCP {
+		return state
 	}
-	return found
+	raw, err := tcp.SyscallConn()
+	if err != nil {
+		return state
+	}
+	// Control does not call the function for a closed socket.
+	_ = raw.Control(func(descriptor uintptr) {
+		info, err := unix.GetsockoptTCPInfo(int(descriptor), unix.IPPROTO_TCP, unix.TCP_INFO)
+		if err != nil {
+			// Without information from the kernel, the connection is assumed to be open.
+			state.State = unix.BPF_TCP_ESTABLISHED
+			return
+		}
+		state = *info
+	})
+	return state
 }
 
 func (c *trackedConnection) isOpen() bool { return c.state().State == unix.BPF_TCP_ESTABLISHED }
 
+// connections returns the registered connections whose peer matches a filter.
 func (m *Mux) connections(wanted func(peerInfo) bool) (found []*trackedConnection) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -21,7 +21,14 @@ const (
 	problemLogInterval = time.Hour
 )
 
-// ErrTLS: the configured files cannot be used.
+// These are the positions of the files in certificates.pems.
+const (
+	certificatePEM = iota
+	keyPEM
+	authorityPEM
+)
+
+// ErrTLS means that the configured TLS files cannot be used.
 var ErrTLS = errors.New("tls")
 
 // certificates follows the files for mutual TLS, so that a renewal needs no restart. TLS checks a certificate only
@@ -31,13 +38,13 @@ type certificates struct {
 	files  *config.TLS
 	logger *slog.Logger
 
-	mu       sync.Mutex
-	pems     [3]string // certificate, key and CA, as last read
-	loadErr  error     // why pems are not in use
-	config   *tls.Config
-	expires  time.Time
-	notice   time.Duration
-	loggedAt map[string]time.Time // by log message
+	mu         sync.Mutex
+	pems       [3]string // certificate, key and CA, as last read
+	loadErr    error     // why pems are not in use
+	config     *tls.Config
+	expires    time.Time
+	warnBefore time.Duration
+	loggedAt   map[string]time.Time // by log message
 }
 
 // loadCertificates reads the files; nil without TLS.
@@ -52,26 +59,27 @@ func loadCertificates(files *config.TLS, logger *slog.Logger) (*certificates, er
 	return c, nil
 }
 
-// current returns the TLS configuration for a new connection, and when its certificate expires. While the files are
-// unusable, for example half replaced, it returns the last usable ones.
+// current rereads the TLS files, and returns the configuration for a new connection and the time at which its
+// certificate expires, which it logs if that is near. While the files are unusable, for example half replaced, it
+// returns the last usable configuration.
 func (c *certificates) current() (*tls.Config, time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	before := c.config
+	previous := c.config
 	if err := c.reload(); err != nil {
 		c.logThrottled(c.logger.Warn, "the TLS files are unusable, so the previous ones stay in use", "reason", err.Error())
 	}
-	about := []any{"file", c.files.Certificate, "expires", c.expires.UTC().Format(time.RFC3339)}
-	if c.config != before {
-		c.logger.Info("new TLS files are in use", about...)
+	logFields := []any{"file", c.files.Certificate, "expires", c.expires.UTC().Format(time.RFC3339)}
+	if c.config != previous {
+		c.logger.Info("new TLS files are in use", logFields...)
 	}
 	switch left := time.Until(c.expires); {
 	case left <= 0:
 		c.logThrottled(c.logger.Error, "this member's certificate or its CA has expired, so new connections between "+
-			"members fail; replace the files, no restart is needed", about...)
-	case left < c.notice:
+			"members fail; replace the files, no restart is needed", logFields...)
+	case left < c.warnBefore:
 		c.logThrottled(c.logger.Warn, "this member's certificate or its CA expires soon; replace the files, no "+
-			"restart is needed", about...)
+			"restart is needed", logFields...)
 	}
 	return c.config, c.expires
 }
@@ -95,11 +103,12 @@ func (c *certificates) reload() error {
 	}
 	if pems != c.pems || c.config == nil {
 		c.pems, c.loggedAt = pems, map[string]time.Time{}
-		c.loadErr = c.use([]byte(pems[0]), []byte(pems[1]), []byte(pems[2]))
+		c.loadErr = c.use([]byte(pems[certificatePEM]), []byte(pems[keyPEM]), []byte(pems[authorityPEM]))
 	}
 	return c.loadErr
 }
 
+// use builds the TLS configuration from the content of the files. After an error, the previous one stays in use.
 func (c *certificates) use(chain, key, authority []byte) error {
 	own, err := tls.X509KeyPair(chain, key)
 	if err != nil {
@@ -119,7 +128,7 @@ func (c *certificates) use(chain, key, authority []byte) error {
 		VerifyConnection: refuseClients,
 	}
 	first := firstToExpire(own, pool)
-	c.expires, c.notice = first.NotAfter, min(expiryNotice, first.NotAfter.Sub(first.NotBefore)/3)
+	c.expires, c.warnBefore = first.NotAfter, min(expiryNotice, first.NotAfter.Sub(first.NotBefore)/3)
 	return nil
 }
 
@@ -133,9 +142,22 @@ func refuseClients(state tls.ConnectionState) error {
 }
 
 // firstToExpire returns the certificate whose expiry breaks the chain from this member to its CA. Of several chains,
-// as during a change of the CA, the longest-lived one counts.
+// as during a change of the CA, the longest-lived one counts. Without any chain, it returns the member's certificate.
 func firstToExpire(own tls.Certificate, authorities *x509.CertPool) *x509.Certificate {
+	chains, err := chainsToAuthority(own, authorities)
+	if err != nil {
+		return own.Leaf
+	}
 	byExpiry := func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
+	var earliestOfEachChain []*x509.Certificate
+	for _, chain := range chains {
+		earliestOfEachChain = append(earliestOfEachChain, slices.MinFunc(chain, byExpiry))
+	}
+	return slices.MaxFunc(earliestOfEachChain, byExpiry)
+}
+
+// chainsToAuthority returns the chains from this member's certificate to a CA, even if they have expired.
+func chainsToAuthority(own tls.Certificate, authorities *x509.CertPool) ([][]*x509.Certificate, error) {
 	options := x509.VerifyOptions{
 		Roots: authorities, Intermediates: x509.NewCertPool(), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	}
@@ -144,16 +166,10 @@ func firstToExpire(own tls.Certificate, authorities *x509.CertPool) *x509.Certif
 			options.Intermediates.AddCert(intermediate)
 		}
 	}
-	chains, err := own.Leaf.Verify(options)
-	if err != nil { // perhaps a part of the chain has expired; it was valid when the certificate was issued
-		options.CurrentTime = own.Leaf.NotBefore
-		if chains, err = own.Leaf.Verify(options); err != nil {
-			return own.Leaf
-		}
+	if chains, err := own.Leaf.Verify(options); err == nil {
+		return chains, nil
 	}
-	var firsts []*x509.Certificate
-	for _, chain := range chains {
-		firsts = append(firsts, slices.MinFunc(chain, byExpiry))
-	}
-	return slices.MaxFunc(firsts, byExpiry)
+	// A part of the chain may have expired, but it was valid when the certificate was issued.
+	options.CurrentTime = own.Leaf.NotBefore
+	return own.Leaf.Verify(options)
 }

@@ -15,7 +15,7 @@ import (
 // tlsPrefix is how a TLS handshake begins. As the length of a message, it is above messageBytesMax.
 var tlsPrefix = [2]byte{0x16, 0x03}
 
-// errSpeaksTLS: tlsPrefix was read in the place of a message's length.
+// errSpeaksTLS means that tlsPrefix was read in place of a message's length.
 var errSpeaksTLS = errors.New("the peer uses TLS, but this node has no tls_certificate_file")
 
 // clearTextHint explains a handshake in which both ends waited, or one hung up.
@@ -39,20 +39,32 @@ type challengeSkippingConn struct {
 	rest io.Reader // nil before the first read
 }
 
+// Read returns the bytes that follow the clear-text challenge, if the peer has sent one.
 func (c *challengeSkippingConn) Read(into []byte) (int, error) {
 	if c.rest == nil {
-		var first [2]byte
-		if _, err := io.ReadFull(c.Conn, first[:]); err != nil {
+		rest, err := skipChallenge(c.Conn)
+		if err != nil {
 			return 0, err
 		}
-		size := binary.BigEndian.Uint16(first[:])
-		if size > messageBytesMax {
-			c.rest = replay(c.Conn, first)
-		} else if _, err := io.CopyN(io.Discard, c.Conn, int64(size)); err != nil {
-			return 0, err
-		} else {
-			c.rest = c.Conn
-		}
+		c.rest = rest
 	}
 	return c.rest.Read(into)
+}
+
+// skipChallenge discards the challenge that a peer sends first if it also accepts clear text, and returns the TLS
+// stream behind it. A challenge begins with its length in two bytes.
+func skipChallenge(connection net.Conn) (io.Reader, error) {
+	var first [2]byte
+	if _, err := io.ReadFull(connection, first[:]); err != nil {
+		return nil, err
+	}
+	size := binary.BigEndian.Uint16(first[:])
+	if size > messageBytesMax {
+		// No challenge is this long, so the two bytes belong to TLS and are put back.
+		return replay(connection, first), nil
+	}
+	if _, err := io.CopyN(io.Discard, connection, int64(size)); err != nil {
+		return nil, err
+	}
+	return connection, nil
 }

@@ -23,8 +23,10 @@ func (m *Mux) checkUnknownPeer(peer Address, process string) error {
 	if m.unknownPeer(peer.NodeID).ID == process {
 		return nil
 	}
-	found, isFound := m.locate(peer, []string{m.listedAddress(peer)}, m.timeout/2) // the rest is for the handshake
+	// Half of the timeout is left for the rest of the peer's own handshake.
+	found, isFound := m.locate(peer, []string{m.listedAddress(peer)}, m.timeout/2)
 	if !isFound {
+		// An unreachable peer may still bring this node up to date; checkCandidate denies it a vote.
 		return nil
 	}
 	m.disconnectOthers(found)

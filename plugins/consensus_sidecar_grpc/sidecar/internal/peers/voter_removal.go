@@ -13,10 +13,16 @@ import (
 
 const commitPollInterval = 2 * time.Millisecond
 
-// waitRemovalsCommitted waits until the changes in a request that give its receiver no vote are committed.
+// waitRemovalsCommitted holds back a request until each membership change in it that leaves the receiver without a
+// vote is committed. The receiver stops campaigning once it has such an entry, so if the leader then failed, the
+// others might need its vote and not get it. The wait ends with ErrNotLeader if this member stops leading.
 func (t *Transport) waitRemovalsCommitted(receiver raft.ServerID, request *raft.AppendEntriesRequest) error {
 	for _, entry := range request.Entries {
-		if entry.Type != raft.LogConfiguration || t.mayNeedForCommit(receiver, entry, request.Term) || givesVote(entry, receiver) {
+		if entry.Type != raft.LogConfiguration {
+			continue
+		}
+		// If a later change has given the vote back, the commit may need the receiver, and waiting would deadlock.
+		if t.mayNeedForCommit(receiver, entry, request.Term) || givesVote(entry, receiver) {
 			continue
 		}
 		for t.raftState.Load().CommitIndex() < entry.Index {

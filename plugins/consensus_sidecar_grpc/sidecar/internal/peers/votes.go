@@ -10,20 +10,26 @@ import (
 	"github.com/hashicorp/raft"
 )
 
+// adaptPreVote lets a pre-vote request pass the library's check of the member list, if its candidate may be a new
+// voter.
 func (t *Transport) adaptPreVote(request *raft.RequestPreVoteRequest) {
 	voters, isOutsider := t.votersWithout(request.ID)
 	if isOutsider && t.mayBeNewVoter(request.ID, request.LastLogIndex, request.LastLogTerm) {
-		request.ID = []byte(voters[0]) // the library only looks it up; this member itself may have no vote in its list
+		// The library only looks the id up, so any voter's will do. This member itself may have no vote in its list.
+		request.ID = []byte(voters[0])
 	}
 }
 
+// adaptVote lets a vote request pass the library's check of the member list, if its candidate may be a new voter.
 func (t *Transport) adaptVote(request *raft.RequestVoteRequest) {
 	if _, isOutsider := t.votersWithout(request.ID); !isOutsider {
 		return
 	}
-	request.LeadershipTransfer = false // with this flag, a removed node would depose a healthy leader
+	// With this flag set, a removed node would depose a healthy leader.
+	request.LeadershipTransfer = false
 	if t.mayBeNewVoter(request.ID, request.LastLogIndex, request.LastLogTerm) {
-		request.ID = nil // the library stores a vote by the candidate's address
+		// Without an id, the library skips its check of the list. It stores the vote by the candidate's address.
+		request.ID = nil
 	}
 }
 
