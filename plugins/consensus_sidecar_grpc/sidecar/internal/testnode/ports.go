@@ -17,7 +17,7 @@ import (
 // use.
 const firstPort, endPort = 10_000, 32_000
 
-var drawn struct {
+var portPool struct {
 	sync.Mutex
 	ports        map[int]bool
 	reservations *os.File // never closed, as that would release all locks
@@ -27,21 +27,22 @@ var drawn struct {
 // coordinate this with raftkv_testing/ports.py.
 func FreeAddress(t testing.TB) string {
 	t.Helper()
-	drawn.Lock()
-	defer drawn.Unlock()
-	if drawn.reservations == nil {
+	portPool.Lock()
+	defer portPool.Unlock()
+	if portPool.reservations == nil {
 		name := filepath.Join(os.TempDir(), fmt.Sprint("raftkv-test-ports-", os.Getuid()))
 		file, err := os.OpenFile(name, os.O_RDWR|os.O_CREATE|unix.O_NOFOLLOW, 0o600)
 		if err != nil {
 			t.Fatal(err)
 		}
-		drawn.reservations, drawn.ports = file, map[int]bool{}
+		portPool.reservations, portPool.ports = file, map[int]bool{}
 	}
 	for _, offset := range rand.Perm(endPort - firstPort) {
 		port := firstPort + offset
 		address := fmt.Sprint("127.0.0.1:", port)
-		if !drawn.ports[port] && reserved(port) && free(address) {
-			drawn.ports[port] = true
+		// A file lock does not exclude the process that holds it, so this process also remembers its own ports.
+		if !portPool.ports[port] && tryReserve(port) && canListen(address) {
+			portPool.ports[port] = true
 			return address
 		}
 	}
@@ -49,13 +50,13 @@ func FreeAddress(t testing.TB) string {
 	return ""
 }
 
-// reserved tries to lock the byte that stands for the port. The system unlocks it when this process exits.
-func reserved(port int) bool {
+// tryReserve tries to lock the byte that stands for the port. The system unlocks it when this process exits.
+func tryReserve(port int) bool {
 	lock := unix.Flock_t{Type: unix.F_WRLCK, Whence: io.SeekStart, Start: int64(port), Len: 1}
-	return unix.FcntlFlock(drawn.reservations.Fd(), unix.F_SETLK, &lock) == nil
+	return unix.FcntlFlock(portPool.reservations.Fd(), unix.F_SETLK, &lock) == nil
 }
 
-func free(address string) bool {
+func canListen(address string) bool {
 	listener, err := net.Listen("tcp", address)
 	if err != nil {
 		return false

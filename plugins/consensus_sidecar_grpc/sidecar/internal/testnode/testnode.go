@@ -13,6 +13,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"sync"
 	"testing"
 
@@ -51,7 +52,7 @@ type Node struct {
 	history []byte
 	faults  []string
 	blocked chan struct{} // nil: calls are not blocked
-	away    bool
+	isDown  bool
 	durable func() uint64
 
 	// BeforeApply can fail a call, or replace its response; called without a lock.
@@ -68,14 +69,14 @@ type Node struct {
 
 // New returns a node that serves on a UNIX socket.
 func New(t testing.TB) *Node {
-	folder, err := os.MkdirTemp("", "n") // short, as the path of a socket is limited
+	directory, err := os.MkdirTemp("", "n") // short, as the path of a socket is limited
 	if err != nil {
 		t.Fatal(err)
 	}
-	n := &Node{t: t, Address: "unix:" + filepath.Join(folder, "node"), applied: &pb.Position{}}
+	n := &Node{t: t, Address: "unix:" + filepath.Join(directory, "node"), applied: &pb.Position{}}
 	t.Cleanup(func() {
 		n.Close()
-		_ = os.RemoveAll(folder)
+		_ = os.RemoveAll(directory)
 	})
 	n.Serve()
 	return n
@@ -83,7 +84,7 @@ func New(t testing.TB) *Node {
 
 // Serve starts the server, at first or again after Close.
 func (n *Node) Serve() {
-	n.setAway(false)
+	n.setDown(false)
 	path := n.Address[len("unix:"):]
 	_ = os.Remove(path)
 	listener, err := net.Listen("unix", path)
@@ -105,14 +106,14 @@ func (n *Node) Serve() {
 
 // Close stops the server and refuses entries; the node keeps its state.
 func (n *Node) Close() {
-	n.setAway(true)
+	n.setDown(true)
 	n.server.Stop()
 }
 
-func (n *Node) setAway(away bool) {
+func (n *Node) setDown(isDown bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.away = away
+	n.isDown = isDown
 }
 
 // Socket returns the standard input for a new sidecar; this node keeps the other end. It writes the line, if there is
@@ -134,7 +135,7 @@ func (n *Node) Socket(line []byte) *os.File {
 		n.t.Fatal(err)
 	}
 	served := frames.New(connection, bufio.NewReader(connection))
-	go func() { _ = served.Serve(n.answer) }()
+	go func() { _ = served.Serve(n.handleFrame) }()
 	n.connection, n.wire = connection, served
 	return os.NewFile(uintptr(ends[1]), "sidecar")
 }
@@ -157,7 +158,7 @@ func (n *Node) Wire() *frames.Socket {
 	return socket
 }
 
-// DisconnectAll closes the connection to the newest sidecar.
+// HangUp closes the connection to the newest sidecar.
 func (n *Node) HangUp() error { return n.connection.Close() }
 
 // Unread returns the number of bytes that the newest sidecar has not read from its socket.
@@ -187,7 +188,7 @@ func (n *Node) ReadIndex(ctx context.Context, request *pb.ReadIndexRequest) (*pb
 	return response, n.wire.Call(ctx, pb.Frame_FRAME_READ_INDEX, request, response)
 }
 
-func (n *Node) answer(kind pb.Frame, message []byte) (proto.Message, error) {
+func (n *Node) handleFrame(kind pb.Frame, message []byte) (proto.Message, error) {
 	if kind != pb.Frame_FRAME_APPLY_ENTRIES {
 		return nil, status.Errorf(codes.InvalidArgument, "the test node does not handle messages of type %v", kind)
 	}
@@ -297,7 +298,7 @@ func (n *Node) SetDurable(durable func() uint64) {
 }
 
 // Stall blocks every call until the returned function is called.
-func (n *Node) Stall() (goOn func()) {
+func (n *Node) Stall() (resume func()) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	blocked := make(chan struct{})
@@ -310,7 +311,7 @@ func (n *Node) Stall() (goOn func()) {
 	})
 }
 
-func (n *Node) wait(ctx context.Context) error {
+func (n *Node) waitWhileStalled(ctx context.Context) error {
 	n.mu.Lock()
 	blocked := n.blocked
 	n.mu.Unlock()
@@ -335,7 +336,7 @@ func (n *Node) Handshake(ctx context.Context, request *pb.HandshakeRequest) (*pb
 	if request.GetProtocol() != config.Protocol {
 		return nil, status.Error(codes.FailedPrecondition, "another protocol")
 	}
-	if err := n.wait(ctx); err != nil {
+	if err := n.waitWhileStalled(ctx); err != nil {
 		return nil, err
 	}
 	if n.OnHandshake != nil {
@@ -344,9 +345,10 @@ func (n *Node) Handshake(ctx context.Context, request *pb.HandshakeRequest) (*pb
 	return n.State(), nil
 }
 
-// applyEntries follows docs-boundary.md.
+// applyEntries handles a batch from the sidecar as docs-boundary.md specifies, between the test's hooks BeforeApply and
+// AfterApply. BeforeApply can replace the whole call, and AfterApply can lose the response.
 func (n *Node) applyEntries(request *pb.ApplyEntriesRequest) (*pb.NodeState, error) {
-	if err := n.wait(n.t.Context()); err != nil {
+	if err := n.waitWhileStalled(n.t.Context()); err != nil {
 		return nil, err
 	}
 	if n.BeforeApply != nil {
@@ -354,7 +356,7 @@ func (n *Node) applyEntries(request *pb.ApplyEntriesRequest) (*pb.NodeState, err
 			return response, err
 		}
 	}
-	if err := n.take(request); err != nil {
+	if err := n.appendEntries(request); err != nil {
 		return nil, err
 	}
 	if n.AfterApply != nil {
@@ -365,10 +367,12 @@ func (n *Node) applyEntries(request *pb.ApplyEntriesRequest) (*pb.NodeState, err
 	return n.State(), nil
 }
 
-func (n *Node) take(request *pb.ApplyEntriesRequest) error {
+// appendEntries records the entries that the node does not have yet, and refuses a batch that would leave a gap.
+// Indexes that are not consecutive are recorded as a fault of the sidecar.
+func (n *Node) appendEntries(request *pb.ApplyEntriesRequest) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.away {
+	if n.isDown {
 		return status.Error(codes.Unavailable, "the test node is unavailable")
 	}
 	if request.GetPrevIndex() > n.applied.GetIndex() {
@@ -389,7 +393,7 @@ func (n *Node) take(request *pb.ApplyEntriesRequest) error {
 
 // MakeDurable responds at once.
 func (n *Node) MakeDurable(ctx context.Context, request *pb.MakeDurableRequest) (*pb.NodeState, error) {
-	if err := n.wait(ctx); err != nil {
+	if err := n.waitWhileStalled(ctx); err != nil {
 		return nil, err
 	}
 	if request.GetIndex() > n.State().GetApplied().GetIndex() {
@@ -398,8 +402,10 @@ func (n *Node) MakeDurable(ctx context.Context, request *pb.MakeDurableRequest) 
 	return n.State(), nil
 }
 
-// Snapshot sends the state in small chunks.
+// Snapshot sends a header, and then the applied entries and the history id in small chunks. The hook OnStream can
+// falsify the length in the header, or break off the stream after it.
 func (n *Node) Snapshot(_ *pb.SnapshotRequest, stream pb.StateMachine_SnapshotServer) error {
+	const chunkBytes = 1000
 	n.mu.Lock()
 	data, err := proto.Marshal(&pb.ReadLogResponse{Entries: n.entries})
 	label := n.state().GetApplied()
@@ -407,53 +413,43 @@ func (n *Node) Snapshot(_ *pb.SnapshotRequest, stream pb.StateMachine_SnapshotSe
 	if err != nil {
 		return err
 	}
-	data = append(data, append(n.State().GetHistoryId(), make([]byte, historyBytes)...)[:historyBytes]...)
-	longer, broken := 0, error(nil)
+	// The history id has a fixed length, and is all zeros if there is none.
+	history := make([]byte, historyBytes)
+	copy(history, n.State().GetHistoryId())
+	data = append(data, history...)
+
+	var extraBytes int
+	var injectedErr error
 	if n.OnStream != nil {
-		longer, broken = n.OnStream()
+		extraBytes, injectedErr = n.OnStream()
 	}
-	header := &pb.StreamHeader{Label: label, LengthBytes: uint64(len(data) + longer)}
+	header := &pb.StreamHeader{Label: label, LengthBytes: uint64(len(data) + extraBytes)}
 	if err := stream.Send(&pb.SnapshotResponse{Part: &pb.SnapshotResponse_Header{Header: header}}); err != nil {
 		return err
 	}
-	if broken != nil {
-		return broken
+	if injectedErr != nil {
+		return injectedErr
 	}
-	for len(data) > 0 {
-		size := min(len(data), 1000)
-		if err := stream.Send(&pb.SnapshotResponse{Part: &pb.SnapshotResponse_Chunk{Chunk: data[:size]}}); err != nil {
+	for chunk := range slices.Chunk(data, chunkBytes) {
+		if err := stream.Send(&pb.SnapshotResponse{Part: &pb.SnapshotResponse_Chunk{Chunk: chunk}}); err != nil {
 			return err
 		}
-		data = data[size:]
 	}
 	return nil
 }
 
-// Restore installs a snapshot made by Snapshot.
+// Restore installs a snapshot made by Snapshot, unless the node is already as far. The snapshot is the encoded entries,
+// followed by the history id, which is all zeros if there is none.
 func (n *Node) Restore(stream pb.StateMachine_RestoreServer) error {
-	if err := n.wait(stream.Context()); err != nil {
+	if err := n.waitWhileStalled(stream.Context()); err != nil {
 		return err
 	}
-	var data bytes.Buffer
-	var header *pb.StreamHeader
-	for {
-		part, err := stream.Recv()
-		if err == io.EOF {
-			break
-		}
-		if err != nil {
-			return err
-		}
-		if part.GetHeader() != nil {
-			header = part.GetHeader()
-		}
-		data.Write(part.GetChunk())
+	data, err := receiveSnapshot(stream)
+	if err != nil {
+		return err
 	}
-	if header == nil || uint64(data.Len()) != header.GetLengthBytes() {
-		return status.Errorf(codes.FailedPrecondition, "a snapshot of %d bytes does not match its header %v", data.Len(), header)
-	}
-	at := data.Len() - historyBytes
-	content, history := data.Bytes()[:at], data.Bytes()[at:]
+	historyStart := len(data) - historyBytes
+	content, history := data[:historyStart], data[historyStart:]
 	if bytes.Equal(history, make([]byte, historyBytes)) {
 		history = nil
 	}
@@ -470,6 +466,30 @@ func (n *Node) Restore(stream pb.StateMachine_RestoreServer) error {
 		n.history = history
 	}
 	return stream.SendAndClose(n.state())
+}
+
+// receiveSnapshot joins the chunks of a stream, and checks their length against the stream's header.
+func receiveSnapshot(stream pb.StateMachine_RestoreServer) ([]byte, error) {
+	var data []byte
+	var header *pb.StreamHeader
+	for {
+		part, err := stream.Recv()
+		if err == io.EOF {
+			break
+		}
+		if err != nil {
+			return nil, err
+		}
+		if part.GetHeader() != nil {
+			header = part.GetHeader()
+		}
+		data = append(data, part.GetChunk()...)
+	}
+	if header == nil || uint64(len(data)) != header.GetLengthBytes() {
+		return nil, status.Errorf(codes.FailedPrecondition, "a snapshot of %d bytes does not match its header %v",
+			len(data), header)
+	}
+	return data, nil
 }
 
 // Entry encodes an entry as the proposer does, with a text in place of the commands.

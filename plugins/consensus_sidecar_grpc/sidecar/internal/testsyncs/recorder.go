@@ -31,7 +31,8 @@ func Expect(t *testing.T, directory string, work func() error, expected ...strin
 
 	listeners, result := make(chan int), make(chan error, 1)
 	go func() {
-		runtime.LockOSThread() // never unlocked, so the thread exits with its filter
+		// The thread is never unlocked, so it exits with the goroutine, and its seccomp filter goes with it.
+		runtime.LockOSThread()
 		listener, err := notifyAtSyncs()
 		listeners <- listener
 		if err == nil {
@@ -45,6 +46,7 @@ func Expect(t *testing.T, directory string, work func() error, expected ...strin
 	}
 	defer unix.Close(listener)
 
+	// Each sync of work stays paused until it is recorded here. The loop ends when work has returned.
 	for len(result) == 0 {
 		r.recordNextSync(listener)
 	}
@@ -74,6 +76,8 @@ func (r *recorder) must(err error) {
 	}
 }
 
+// recordChanges records an event for each file that was renamed or written since the last call. It compares the
+// directory with its earlier state, and recognizes files by their inodes.
 func (r *recorder) recordChanges() {
 	entries, err := os.ReadDir(r.directory)
 	r.must(err)
@@ -128,12 +132,14 @@ func (r *recorder) recordNextSync(listener int) {
 	}
 	var call notification
 	if polled[0].Revents&unix.POLLIN == 0 || !r.ioctl(listener, unix.SECCOMP_IOCTL_NOTIF_RECV, unsafe.Pointer(&call)) {
+		// No sync is waiting, or a signal has interrupted the call. The caller polls again.
 		return
 	}
 
 	r.recordChanges()
 	r.events = append(r.events, "sync "+r.nameOf(call.arguments[0]))
 	proceed := response{id: call.id, flags: unix.SECCOMP_USER_NOTIF_FLAG_CONTINUE}
+	// The response is repeated if a signal interrupts it, or the sync would stay paused forever.
 	for !r.ioctl(listener, unix.SECCOMP_IOCTL_NOTIF_SEND, unsafe.Pointer(&proceed)) {
 		continue
 	}
@@ -162,7 +168,8 @@ func (r *recorder) nameOf(descriptor uint64) string {
 // returns -1 with an error.
 func notifyAtSyncs() (int, error) {
 	var preemption unix.Sigset_t
-	preemption.Val[0] = 1 << (unix.SIGURG - 1) // Go's scheduler would interrupt the paused call with this signal
+	// Go's scheduler would interrupt the paused call with SIGURG, so that signal is blocked.
+	preemption.Val[0] = 1 << (unix.SIGURG - 1)
 	err := errors.Join(
 		unix.PthreadSigmask(unix.SIG_BLOCK, &preemption, nil),
 		unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0),
