@@ -366,13 +366,13 @@ func (h *Handshaker) refusalReason(greeting *peerpb.Greeting, isAuthentic bool) 
 // memberRefusalReason returns why a peer of this cluster may not connect as a member, or "" if it may: this node
 // accepts no members at present, one side has lost its data directory, or their data is of different epochs.
 func (h *Handshaker) memberRefusalReason(greeting *peerpb.Greeting) string {
-	if h.local.ClosedReason() != "" {
+	if closedReason := h.local.ClosedReason(); closedReason != "" {
 		if peerHasData := len(greeting.GetHistoryId()) > 0; peerHasData {
 			// An existing cluster considers this node a member, which the bootstrap needs to know.
 			caller := greeting.GetNodeId()
 			h.contactedBy.Store(&caller)
 		}
-		return h.local.ClosedReason()
+		return closedReason
 	}
 	expectedDirectory, ownDirectory := greeting.GetToDirectoryId(), h.config.DirectoryID
 	hasLostOwnDirectory := expectedDirectory != "" && ownDirectory != "" && expectedDirectory != ownDirectory

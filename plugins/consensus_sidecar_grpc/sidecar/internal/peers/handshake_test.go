@@ -2,6 +2,7 @@ package peers_test
 
 import (
 	"encoding/base64"
+	"errors"
 	"io"
 	"net"
 	"strings"
@@ -171,5 +172,42 @@ func TestOversizedHandshakeIsRefused(t *testing.T) {
 	_ = b.Close()
 	if err == nil || !strings.Contains(err.Error(), "the limit is") {
 		t.Fatal(err)
+	}
+}
+
+// starting is a node that is closed to members at the first query of its state, and open from then on.
+type starting struct {
+	known
+	hasStarted bool
+}
+
+func (s *starting) ClosedReason() string {
+	if s.hasStarted {
+		return ""
+	}
+	s.hasStarted = true
+	return "n2 is starting"
+}
+
+// A node that finishes starting during a handshake does not admit the caller unchecked.
+func TestNodeThatStartsDuringHandshakeRefusesAnotherEpoch(t *testing.T) {
+	caller, called := ends()
+	initiator, err := peers.NewHandshaker(&caller.config, known{history: "h1"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	acceptor, err := peers.NewHandshaker(&called.config, &starting{known: known{history: "h2"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	a, b := net.Pipe()
+	defer a.Close()
+	defer b.Close()
+	deadline := time.Now().Add(5 * time.Second)
+	go func() { _, _ = acceptor.Accept(b, deadline) }()
+
+	_, err = initiator.Initiate(a, peers.Address{NodeID: "n2"}, peerpb.Kind_KIND_RAFT, deadline)
+	if !errors.Is(err, peers.ErrRefused) {
+		t.Fatalf("expected a refusal, got %v", err)
 	}
 }
