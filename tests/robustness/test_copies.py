@@ -20,7 +20,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftkv_client.cli.cluster.join_progress import Newcomer
+from raftkv_client.cli.cluster.join_progress import JoinProgress
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.support.cluster import ClusterNode
 from tests.support.commands import said_here
@@ -215,14 +215,14 @@ def test_repeated_snapshot_failures_are_reported(start: Start) -> None:
         said.wait(PATIENCE_S / 4)
         newcomer.link.break_at_bytes = math.inf
 
-    said, say = threading.Event(), Newcomer.say
+    said, say = threading.Event(), JoinProgress.say
 
-    def note(command: Newcomer, step: str, text: str) -> None:
+    def note(command: JoinProgress, step: str, text: str) -> None:
         say(command, step, text)
         if step == "failure":
             said.set()
 
-    with ThreadPoolExecutor(1) as pool, patch.object(Newcomer, "say", note):
+    with ThreadPoolExecutor(1) as pool, patch.object(JoinProgress, "say", note):
         repairing = pool.submit(repair)
         url = f"http://127.0.0.1:{leader.management_port}"
         added = said_here("members", "add", "node2", newcomer.link.address, "--url", url)

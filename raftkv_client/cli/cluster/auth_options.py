@@ -88,15 +88,19 @@ def ask_node(connect: Connect, context: typer.Context, config: Path | None, requ
 
 
 def _send(connect: Connect, request: Request) -> Any:
-    """Send a request. A change is sent only once: a repeated `add` would create a token that is never displayed."""
+    """Send a request about users or roles to a node's management API, and return the parsed JSON response."""
     method = request.method
+    is_read = method == "GET"
     query = urlencode(request.query or {}, doseq=True, errors="surrogateescape")
     target = f"{request.path}?{query}" if query else request.path
     body = b"" if request.document is None else json.dumps(request.document).encode()
-    if_missing = IfMissing.READ_EMPTY if method == "GET" else IfMissing.CREATE_AND_WARN
-    with connect(timeout=_TIMEOUT_S, if_missing=if_missing, example=f"raftkv token list --url {MOVED_URL}") as db:
-        if method == "GET":
+
+    if_store_missing = IfMissing.READ_EMPTY if is_read else IfMissing.CREATE_AND_WARN
+    example_for_errors = f"raftkv token list --url {MOVED_URL}"
+    with connect(timeout=_TIMEOUT_S, if_missing=if_store_missing, example=example_for_errors) as db:
+        if is_read:
             return db.ask(method, target, read=document)
+        # A change is not retried: a repeated `token add` would create a token that is never displayed.
         return document(db.ask_once(method, target, body))
 
 

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftkv_client.cli.backup_reader_loading import find_backups
-from raftkv_client.cli.cluster.doctor_remedies import use_folder
+from raftkv_client.cli.cluster.doctor_remedies import adapt_remedies_to_deployment
 from raftkv_client.cli.cluster.member_statuses import ask_every_url, ask_locally
 from raftkv_client.cli.connection_options import Config, Connect, Json, client_command
 from raftkv_client.cli.missing_store import IfMissing
@@ -46,45 +46,52 @@ def doctor(
     """
     connect = partial(connect, if_missing=IfMissing.REFUSE)
 
-    def ask() -> tuple[Survey, list[Finding]]:
+    def survey_members() -> tuple[Survey, list[Finding]]:
+        """Return all members' statuses, and findings about the URLs. With --config, no URL is used."""
         return (ask_locally(context, config), []) if config else ask_every_url(connect)
 
     if scrub:
-        if config:
-            ask_locally(context, config, scrub=True)
-        else:
-            with connect() as db:
-                db.ask("POST", "/v1/scrub", read=lambda _answer: None)
-        _wait_for_scrubs(lambda: ask()[0])
+        _start_scrubs(connect, context, config)
+        _wait_for_scrubs(lambda: survey_members()[0])
 
-    survey, extra_findings = _poll_until_checked(ask)
-    key_file = os.environ.get("RAFTKV_BACKUP_KEY_FILE")
-    if key_file:
-        backups = find_backups()
-        if backups:
-            extra_findings += backups.findings(survey, Path(key_file))
-
-    found = report(survey, extra_findings, needs_all=True)
-    use_folder(found)
+    survey, url_findings = _poll_until_checked(survey_members)
+    health = report(survey, url_findings + _check_backups(survey), needs_all=True)
+    adapt_remedies_to_deployment(health)
     if as_json:
-        typer.echo(json.dumps(found, indent=2))
+        typer.echo(json.dumps(health, indent=2))
     else:
-        _print_findings(found["findings"])
-        typer.echo(printable(_verdict(found)))
+        _print_findings(health["findings"])
+        typer.echo(printable(_verdict(health)))
 
-    if found["state"] != "ok":
+    if health["state"] != "ok":
         raise typer.Exit(1)
 
 
-def _wait_for_scrubs(ask: Callable[[], Survey]) -> None:
-    """Poll until no member is running a scrub (an integrity check).
+def _start_scrubs(connect: Connect, context: typer.Context, config: Path | None) -> None:
+    """Have every member start an integrity check of its store."""
+    if config:
+        ask_locally(context, config, scrub=True)
+    else:
+        with connect() as db:
+            db.ask("POST", "/v1/scrub", read=lambda _answer: None)
 
-    There is no timeout, as large stores take long.
-    """
+
+def _check_backups(survey: Survey) -> list[Finding]:
+    """Return findings about the cluster's backups; none without their key file or the plugin that reads them."""
+    key_file = os.environ.get("RAFTKV_BACKUP_KEY_FILE")
+    if not key_file:
+        return []
+    backups = find_backups()
+    return list(backups.findings(survey, Path(key_file))) if backups else []
+
+
+def _wait_for_scrubs(survey_members: Callable[[], Survey]) -> None:
+    """Poll until no member is running a scrub (an integrity check). There is no timeout: large stores take long."""
     last_printed: list[str] = []
     while True:
-        states = {name: status.get("scrub", {}).get("state") for name, status in ask().statuses.items()}
-        running = sorted(name for name, state in states.items() if state == "running")
+        statuses = survey_members().statuses
+        scrub_states = {member: status.get("scrub", {}).get("state") for member, status in statuses.items()}
+        running = sorted(member for member, state in scrub_states.items() if state == "running")
         if not running:
             break
         if running != last_printed:
@@ -92,9 +99,9 @@ def _wait_for_scrubs(ask: Callable[[], Survey]) -> None:
             last_printed = running
         time.sleep(0.5)
 
-    too_old = sorted(name for name, state in states.items() if state is None)
-    if too_old:
-        typer.echo(printable(f"not scrubbed, as that needs release 0.1.5: {', '.join(too_old)}"), err=True)
+    too_old_to_scrub = sorted(member for member, state in scrub_states.items() if state is None)
+    if too_old_to_scrub:
+        typer.echo(printable(f"not scrubbed, as that needs release 0.1.5: {', '.join(too_old_to_scrub)}"), err=True)
 
 
 def _poll_until_checked(ask: Callable[[], tuple[Survey, list[Finding]]]) -> tuple[Survey, list[Finding]]:
@@ -109,13 +116,18 @@ def _poll_until_checked(ask: Callable[[], tuple[Survey, list[Finding]]]) -> tupl
 
 def _print_findings(findings: list[dict[str, Any]]) -> None:
     """Print the health findings with their severity. Consecutive findings with the same remedy show it once."""
+    indent = " " * _INDENT
     for (remedy, command), group in groupby(findings, lambda finding: (finding["remedy"], finding["command"])):
         for finding in group:
-            label = typer.style(finding["severity"].ljust(_INDENT), fg=_COLOURS[finding["severity"]], bold=True)
+            severity = finding["severity"]
+            label = typer.style(severity.ljust(_INDENT), fg=_COLOURS[severity], bold=True)
             typer.echo(f"{label}{printable(finding['summary'])}")
-        typer.echo(f"{' ' * _INDENT}{printable(remedy)}{':' if command else '.'}")
+
         if command:
-            typer.secho(f"{' ' * _INDENT}  {printable(command)}", bold=True)
+            typer.echo(f"{indent}{printable(remedy)}:")
+            typer.secho(f"{indent}  {printable(command)}", bold=True)
+        else:
+            typer.echo(f"{indent}{printable(remedy)}.")
         typer.echo()
 
 

@@ -21,17 +21,23 @@ def parse_limits(**given: str | None) -> dict[str, int | None]:
 
 
 def _parse(kind: str, text: str) -> int | None:
-    """Parse one limit: a count, a rate such as `200/s`, or a size per second. Returns None for `none`."""
+    """Parse a user's limit of a `kind` such as "writes": a count, a rate such as `200/s`, or a size per second.
+
+    Returns None for `none`, which removes the limit.
+    """
     if text == "none":
         return None
+
     is_rate = kind not in ("watches", "leases")
-    number = text.removesuffix("/s") if is_rate else text
-    if kind == "write_bytes" and "/" not in number:
-        return parse_size(number)
-    if not re.fullmatch(r"[0-9]{1,13}", number):
-        wanted = "a whole number per second, such as 200/s" if is_rate else "a whole number, such as 1000"
-        raise InvalidRequest(f"--{kind.replace('_', '-')} takes {wanted}, or none; got {text!r}")
-    return int(number)
+    amount = text.removesuffix("/s") if is_rate else text
+    has_other_time_unit = "/" in amount
+    if kind == "write_bytes" and not has_other_time_unit:
+        return parse_size(amount)
+
+    if not re.fullmatch(r"[0-9]{1,13}", amount):
+        expected = "a whole number per second, such as 200/s" if is_rate else "a whole number, such as 1000"
+        raise InvalidRequest(f"--{kind.replace('_', '-')} takes {expected}, or none; got {text!r}")
+    return int(amount)
 
 
 def describe_limits(limits: Mapping[str, int]) -> str:

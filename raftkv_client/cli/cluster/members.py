@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 import typer
 
-from raftkv_client.cli.cluster.join_progress import Newcomer
+from raftkv_client.cli.cluster.join_progress import JoinProgress
 from raftkv_client.cli.cluster.member_statuses import ask_locally, suggesting_config, without_unused_ports
 from raftkv_client.cli.connection_options import (
     MANAGEMENT_URL,
@@ -35,6 +35,7 @@ ADD_S: Final = 600.0
 """How long a new member may make no progress, by default; also the timeout of each request to add it."""
 CHANGE_S: Final = 30.0
 _RETRY_INTERVAL_S: Final = 2.0
+_TIMEOUT_MIN_S: Final = 0.001
 _GRACE_S: Final = 5.0
 """How much longer than the node itself the command waits for a change."""
 
@@ -109,6 +110,7 @@ app.command("list")(management_command(list_members))
 
 
 def _format_cell(value: Any) -> str:
+    """Format a field of a member for the table. None means that the value is unknown."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, int):
@@ -192,28 +194,41 @@ def replace_member(
 
 
 def _add_member(connect: Connect, timeout_s: float | None, **parameters: str) -> None:
-    """Add a member.
-
-    Retries until the timeout, as the new node may still be starting; the request is idempotent, and a snapshot
-    transfer continues between retries.
-    """
-    with connect():  # fails at once if the address is wrong
+    """Add a member, and show its progress in catching up. `parameters` are those of the request."""
+    # Connecting once makes a wrong address fail now, instead of being retried until the timeout.
+    with connect():
         pass
-    began = time.monotonic()
-    left_s = timeout_s or ADD_S
-    with progress_bar(f"adding {parameters['node_id']}") as show:
-        newcomer = Newcomer(parameters["node_id"], connect, show)
-        with newcomer.watched():
-            while True:
-                try:
-                    return _change(connect, "POST", "/v1/members", left_s, **parameters)
-                except (Unavailable, OutcomeUnknown) as error:
-                    deadline = newcomer.advanced_at + ADD_S if timeout_s is None else began + timeout_s
-                    if not error.retryable or time.monotonic() + _RETRY_INTERVAL_S >= deadline:
-                        raise
-                    newcomer.say(f"error {error}", f"{error}; retrying")
-                time.sleep(_RETRY_INTERVAL_S)
-                left_s = max(deadline - time.monotonic(), 0.001)
+    started_at = time.monotonic()
+    node_id = parameters["node_id"]
+    with progress_bar(f"adding {node_id}") as show:
+        join_progress = JoinProgress(node_id, connect, show)
+        with join_progress.watched():
+            _add_with_retries(connect, parameters, join_progress, started_at, timeout_s)
+
+
+def _add_with_retries(
+    connect: Connect,
+    parameters: dict[str, str],
+    join_progress: JoinProgress,
+    started_at: float,
+    timeout_s: float | None,
+) -> None:
+    """Repeat the idempotent request to add a member until it succeeds, as the new node may still be starting.
+
+    Gives up after `timeout_s`; if that is None, when the node has made no progress for `ADD_S` seconds.
+    """
+    request_timeout_s = timeout_s or ADD_S
+    while True:
+        try:
+            return _change(connect, "POST", "/v1/members", request_timeout_s, **parameters)
+        except (Unavailable, OutcomeUnknown) as error:
+            deadline = join_progress.last_progress_at + ADD_S if timeout_s is None else started_at + timeout_s
+            has_time_to_retry = time.monotonic() + _RETRY_INTERVAL_S < deadline
+            if not (error.retryable and has_time_to_retry):
+                raise
+            join_progress.say(step=f"error {error}", text=f"{error}; retrying")
+        time.sleep(_RETRY_INTERVAL_S)
+        request_timeout_s = max(deadline - time.monotonic(), _TIMEOUT_MIN_S)
 
 
 def _check_newcomer(old: str, new: str, address: str, found: Members) -> None:

@@ -61,41 +61,44 @@ def set_quota(
     A limit that you leave out stays as it is. Nothing is deleted if the keys
     are beyond the limit already; they just cannot grow.
     """
-    prefixes = _prefixes(prefix, team)
+    prefixes = _select_prefixes(prefix, team)
     if bytes_max is None and keys_max is None:
         raise InvalidRequest("no limit given; pass one, such as --bytes 1GiB or --keys 100000")
 
-    keys = _limit(keys_max, _parse_keys)
-    most_bytes = _limit(bytes_max, parse_size)
+    keys_limit = _parse_limit(keys_max, _parse_keys)
+    bytes_limit = _parse_limit(bytes_max, parse_size)
     if prefix and prefix.endswith("*"):
         warning = f"a prefix is not a pattern: only keys that begin with {prefix!r} count, with the star"
         typer.echo(f"warning: {printable(warning)}", err=True)
 
     with connect() as db:
         for each in prefixes:
-            db.set_quota(each, keys_max=keys, bytes_max=most_bytes)
+            db.set_quota(each, keys_max=keys_limit, bytes_max=bytes_limit)
         try:
             quotas = db.quotas()
-        except RequestError as error:  # its exit code would say that nothing was applied
+        except RequestError as error:
+            # The exit code of a RequestError would wrongly tell scripts that the quota was not set.
             raise ClientError(f"the quota was set, but its usage cannot be shown: {error}") from error
 
-    _show([each for each in quotas if octets(each.prefix) in prefixes], as_json=as_json)
+    _print_quotas_or_json([each for each in quotas if octets(each.prefix) in prefixes], as_json=as_json)
 
 
 @app.command("list")
 @client_command
 def list_quotas(connect: Connect, *, team: Team = None, as_json: Json = False) -> None:
     """Show quotas with their usage. A non-admin user sees only the quotas on its own keys."""
-    prefixes = (b"",) if team is None else tuple(_prefixes(None, team))
+    prefixes = (b"",) if team is None else tuple(_select_prefixes(None, team))
     with connect(if_missing=IfMissing.READ_EMPTY) as db:
-        _show([each for each in db.quotas() if octets(each.prefix).startswith(prefixes)], as_json=as_json)
+        _print_quotas_or_json(
+            [each for each in db.quotas() if octets(each.prefix).startswith(prefixes)], as_json=as_json
+        )
 
 
 @app.command()
 @client_command
 def remove(connect: Connect, prefix: Prefix = None, *, team: Team = None, as_json: Json = False) -> None:
     """Remove a quota. Its keys stay."""
-    prefixes = _prefixes(prefix, team)
+    prefixes = _select_prefixes(prefix, team)
     with connect() as db:
         removed = sum(map(db.remove_quota, prefixes))
     if not removed:
@@ -115,7 +118,7 @@ def print_quotas(quotas: Sequence[Quota]) -> None:
     print_table([*map(_cells, quotas)], ("quota", "keys", "size", "used"))
 
 
-def _show(quotas: Sequence[Quota], *, as_json: bool) -> None:
+def _print_quotas_or_json(quotas: Sequence[Quota], *, as_json: bool) -> None:
     if as_json:
         typer.echo(json.dumps([*map(as_row, quotas)], indent=2))
     elif quotas:
@@ -145,7 +148,7 @@ def _describe_share(quota: Quota) -> str:
     return f"{max(shares)} %" if shares else "no limit"
 
 
-def _prefixes(prefix: str | None, team: str | None) -> list[bytes]:
+def _select_prefixes(prefix: str | None, team: str | None) -> list[bytes]:
     """Return the prefixes that a command selects: the given prefix, or those of a team's keys and locks."""
     if team is None:
         if prefix is None:
@@ -156,7 +159,7 @@ def _prefixes(prefix: str | None, team: str | None) -> list[bytes]:
     return [rule.removesuffix("*").encode() for rule in team_rules([team])]
 
 
-def _limit(text: str | None, parse: Callable[[str], int]) -> Limit:
+def _parse_limit(text: str | None, parse: Callable[[str], int]) -> Limit:
     """Parse the option of a limit. `...` keeps the present limit, and None removes it."""
     if text is None:
         return ...

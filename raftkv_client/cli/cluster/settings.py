@@ -43,28 +43,34 @@ def settings(
     timeout: Timeout = TIMEOUT_S,
 ) -> None:
     """Show the replicated settings, or change them. Works with any node."""
-    wanted = _parse(changes or [])
-    if_missing = IfMissing.CREATE_AND_WARN if wanted else IfMissing.READ_EMPTY
-    with connect(timeout=timeout, if_missing=if_missing, example=f"raftkv settings --url {MOVED_URL}") as db:
-        if wanted:
-            content = {"content-type": "application/json"}
-            db.ask("PUT", _PATH, json.dumps(wanted).encode(), content, read=lambda _answer: None)
-        found: dict[str, int] = db.ask("GET", _PATH, read=document)["settings"]
+    new_values = _parse_assignments(changes or [])
+    if_store_missing = IfMissing.CREATE_AND_WARN if new_values else IfMissing.READ_EMPTY
+    with connect(timeout=timeout, if_missing=if_store_missing, example=f"raftkv settings --url {MOVED_URL}") as db:
+        if new_values:
+            headers = {"content-type": "application/json"}
+            db.ask("PUT", _PATH, json.dumps(new_values).encode(), headers, read=lambda _answer: None)
+        current_values: dict[str, int] = db.ask("GET", _PATH, read=document)["settings"]
 
     if as_json:
-        typer.echo(json.dumps(found, indent=2))
+        typer.echo(json.dumps(current_values, indent=2))
         return
 
-    found.pop("format", None)  # it has only one value
-    meanings = context.obj() if context.obj else {}  # only the server has them
+    # If the server package is installed, it passes a function that returns the description of each setting.
+    load_meanings = context.obj
+    _print_settings(current_values, load_meanings() if load_meanings else {})
+
+
+def _print_settings(values: dict[str, int], meanings: dict[str, str]) -> None:
+    """Print the settings as a table, except for `format`, which has only one possible value."""
     rows = [
         (name, "unlimited" if value == _UNLIMITED else str(value), meanings.get(name, ""))
-        for name, value in found.items()
+        for name, value in values.items()
+        if name != "format"
     ]
     print_table(rows, ("setting", "value", "meaning" if meanings else ""))
 
 
-def _parse(changes: Sequence[str]) -> dict[str, int]:
+def _parse_assignments(changes: Sequence[str]) -> dict[str, int]:
     """Parse NAME=VALUE. Raises InvalidRequest if a change has another form; the node checks names and ranges."""
     wanted = {}
     for change in changes:

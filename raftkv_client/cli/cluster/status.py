@@ -14,7 +14,7 @@ from raftkv_client.cli.connection_options import Config, Connect, client_command
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_table, printable
 from raftkv_client.cli.progress_bar import copy_text, duration
-from raftkv_client.health import report, size
+from raftkv_client.health import Survey, report, size
 
 __all__ = ["status"]
 
@@ -38,32 +38,42 @@ def status(
         with suggesting_config("status"), connect(if_missing=IfMissing.REFUSE) as db:
             survey = ask_node(db)
 
-    found = report(survey)
+    health = report(survey)
+    node_status = survey.own
     if as_json:
-        typer.echo(json.dumps({**survey.own, "cluster": found}, indent=2))
+        typer.echo(json.dumps({**node_status, "cluster": health}, indent=2))
         return
 
-    print_table([*_summary_rows(survey.own), *_backups(found["backups"])])
-    if found["members"]:
-        typer.echo()
-        rows = [_row(member, member["node_id"] in survey.unreachable) for member in found["members"]]
-        print_table(rows, ("member", "address", "role", "state", "lag", "release", "used", "free"))
+    print_table([*_summary_rows(node_status), *_backup_rows(health["backups"])])
+    if health["members"]:
+        _print_members(health["members"], survey)
+    if health["state"] != "ok":
+        _print_problems(health["findings"])
 
-    for member in found["members"]:
-        copy = member["copy"]
-        if copy:
-            typer.echo(printable(f"{member['node_id']}: {copy_text(copy)}"))
 
-    if found["state"] != "ok":
-        typer.echo()
-        print_table(
-            [(each["severity"].upper(), each["summary"]) for each in found["findings"] if each["severity"] != "note"]
-        )
-        typer.echo("`raftkv doctor` says what to do.")
+def _print_members(members: list[dict[str, Any]], survey: Survey) -> None:
+    """Print the table of members, and the progress of each snapshot that a member is receiving."""
+    typer.echo()
+    rows = [_member_row(member, is_unreachable=member["node_id"] in survey.unreachable) for member in members]
+    print_table(rows, ("member", "address", "role", "state", "lag", "release", "used", "free"))
+    for member in members:
+        snapshot_transfer = member["copy"]
+        if snapshot_transfer:
+            typer.echo(printable(f"{member['node_id']}: {copy_text(snapshot_transfer)}"))
+
+
+def _print_problems(findings: list[dict[str, Any]]) -> None:
+    """Print the findings that need action."""
+    typer.echo()
+    print_table([(each["severity"].upper(), each["summary"]) for each in findings if each["severity"] != "note"])
+    typer.echo("`raftkv doctor` says what to do.")
 
 
 def _summary_rows(own: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Return the label and value of each summary line for the queried node's status."""
+    """Return the label and value of each summary line for `own`, the status of the queried node.
+
+    The last lines are optional, as nodes of older releases do not report those fields.
+    """
     reasons = "; ".join(own.get("reasons", ()))
     state = "ready" if own.get("ready") else f"not ready: {reasons or 'no reason given'}"
     facts = [
@@ -88,8 +98,9 @@ def _summary_rows(own: Mapping[str, Any]) -> list[tuple[str, str]]:
         facts.append(("scrub", _describe_scrub(scrub)))
 
     python = own.get("python")
-    if python:  # missing from nodes of the first release
-        facts.append(("python", f"{python['version']}, {'' if python['optimised'] else 'un'}optimised build"))
+    if python:
+        build = "optimised" if python["optimised"] else "unoptimised"
+        facts.append(("python", f"{python['version']}, {build} build"))
     return facts
 
 
@@ -101,7 +112,7 @@ def _describe_scrub(scrub: Mapping[str, Any]) -> str:
     return f"{last}; one is running" if scrub["state"] == "running" else last
 
 
-def _backups(backups: Mapping[str, Any] | None) -> list[tuple[str, str]]:
+def _backup_rows(backups: Mapping[str, Any] | None) -> list[tuple[str, str]]:
     """Return the summary row about backups as a list, which is empty if the cluster reports none."""
     if backups is None:
         return []
@@ -121,17 +132,26 @@ def _format_history_age(own: Mapping[str, Any]) -> str:
     return f", {reach_s // unit_s} {unit} back"
 
 
-def _row(member: Mapping[str, Any], is_away: bool) -> list[str]:
-    """Return a member's cells for the table: name, address, role, state, lag, release, used and free space."""
-    if is_away:
-        state = "AWAY"
-    elif member["answered"]:
-        state = "ready" if member["ready"] else "not ready"
-        if member["impairment"]:
-            state += f", impaired ({member['impairment']['reason']})"
-    else:
-        state = "connected" if member["reachable"] else "-"
+def _member_row(member: Mapping[str, Any], *, is_unreachable: bool) -> list[str]:
+    """Return a member's cells for the table. A dash stands for an unknown value."""
+    role = member["role"] or "-"
+    state = "AWAY" if is_unreachable else _describe_state(member)
+    lag = "-" if member["lag"] is None or is_unreachable else f"{member['lag']:,}"
+    release = member["release"] or "-"
+    used = _format_space(member["used_bytes"])
+    free = _format_space(member["free_bytes"])
+    return [member["node_id"], member["address"], role, state, lag, release, used, free]
 
-    lag = "-" if member["lag"] is None or is_away else f"{member['lag']:,}"
-    space = ["-" if member[name] is None else size(member[name]) for name in ("used_bytes", "free_bytes")]
-    return [member["node_id"], member["address"], member["role"] or "-", state, lag, member["release"] or "-", *space]
+
+def _describe_state(member: Mapping[str, Any]) -> str:
+    """Describe a member's readiness; if it did not send its status, only whether it is connected."""
+    if not member["answered"]:
+        return "connected" if member["reachable"] else "-"
+    state = "ready" if member["ready"] else "not ready"
+    if member["impairment"]:
+        state += f", impaired ({member['impairment']['reason']})"
+    return state
+
+
+def _format_space(size_bytes: int | None) -> str:
+    return "-" if size_bytes is None else size(size_bytes)

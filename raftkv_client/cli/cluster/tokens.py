@@ -69,22 +69,23 @@ def add(
     The token is shown only this once. Standard output has nothing else, so it can
     go straight into a token file. The user's earlier tokens stay valid.
     """
-    given = collect_rules(team, read, write)
-    given |= {"admin": admin, "metrics": metrics, "subject": subject, "token": not no_token}
-    if backup:  # older nodes refuse the field
-        given["backup"] = True
+    fields = collect_rules(team, read, write)
+    fields |= {"admin": admin, "metrics": metrics, "subject": subject, "token": not no_token}
+    if backup:
+        # Older nodes refuse this field, so it is sent only when it is needed.
+        fields["backup"] = True
     if expires is not None:
-        given["ttl_s"] = parse_duration(expires)
+        fields["ttl_s"] = parse_duration(expires)
 
-    request = Request("POST", f"/v1/names/{quoted(name)}", document=given)
-    done = ask_node(connect, context, config, request, lambda users: users.add(name, **given))
+    request = Request("POST", f"/v1/names/{quoted(name)}", document=fields)
+    result = ask_node(connect, context, config, request, lambda users: users.add(name, **fields))
     warn_of_rules([*(read or []), *(write or [])])
     if not (no_token or as_json):
-        until = f", valid until {_format_time(done['expires'])}" if "expires" in done else ""
-        typer.echo(f"{name} has a new token with the id {done['id']}{until}; it is shown only once", err=True)
+        until = f", valid until {_format_time(result['expires'])}" if "expires" in result else ""
+        typer.echo(f"{name} has a new token with the id {result['id']}{until}; it is shown only once", err=True)
 
-    print_result(done, done["token"] or f"{name} is updated", as_json=as_json)
-    note_unconfirmed(done)
+    print_result(result, result["token"] or f"{name} is updated", as_json=as_json)
+    note_unconfirmed(result)
 
 
 @app.command("list")
@@ -150,22 +151,29 @@ def remove(
 
     Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
     """
-    if token_id == "":  # most likely an unset shell variable, which must not remove the whole user
+    if token_id == "":
+        # This is most likely an unset shell variable, which must not remove the whole user.
         raise InvalidRequest("--id is empty; give a token's id, or leave the option out to remove the whole user")
-    given = collect_rules(team, read, write)
-    given |= {"admin": admin, "metrics": metrics, "subject": subject}
-    if backup:  # older nodes refuse the field
-        given["backup"] = True
+    parts = collect_rules(team, read, write)
+    parts |= {"admin": admin, "metrics": metrics, "subject": subject}
+    if backup:
+        # Older nodes refuse this field, so it is sent only when it is needed.
+        parts["backup"] = True
 
-    selected = {key: part for key, part in {"id": token_id, **given}.items() if part}
-    parameters = {key: "true" if part is True else part for key, part in selected.items()}
-    request = Request("DELETE", f"/v1/names/{quoted(name)}", parameters)
-    done = ask_node(
-        connect, context, config, request, lambda users: users.remove(name, token_id=token_id or "", **given)
+    query = _to_query_parameters({"id": token_id, **parts})
+    request = Request("DELETE", f"/v1/names/{quoted(name)}", query)
+    result = ask_node(
+        connect, context, config, request, lambda users: users.remove(name, token_id=token_id or "", **parts)
     )
 
-    print_result(done, f"removed from {name}" if selected else f"{name} is removed", as_json=as_json)
-    require_confirmed(done)
+    removes_whole_user = not query
+    print_result(result, f"{name} is removed" if removes_whole_user else f"removed from {name}", as_json=as_json)
+    require_confirmed(result)
+
+
+def _to_query_parameters(options: dict[str, Any]) -> dict[str, Any]:
+    """Return only the options that are set, with flags spelled as "true"."""
+    return {name: "true" if value is True else value for name, value in options.items() if value}
 
 
 @app.command()
@@ -186,7 +194,8 @@ def revoke(
     Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
     """
     given = {part: text for part, text in (("issuer", issuer), ("person", person)) if text is not None}
-    if not given or not all(given.values()):  # an unset shell variable must not widen the choice
+    # An empty option, as from an unset shell variable, must not widen the selection.
+    if not given or not all(given.values()):
         raise InvalidRequest("--issuer or --person is required, and neither may be empty")
     request = Request("DELETE", "/v1/tokens", given)
     done = ask_node(connect, context, config, request, lambda users: users.revoke(**given))
@@ -247,11 +256,20 @@ def can(
     as_json: Json = False,
 ) -> None:
     """Check whether a user has a permission, and print the matching key pattern. Exit code 1 if it does not."""
-    asked = {"name": name, "right": right, **({"key": key} if key else {})}
-    request = Request("GET", "/v1/can", asked)
-    found = ask_node(connect, context, config, request, lambda users: users.can(name, right, os.fsencode(key)))
-    rule = f", by the permission {printable(shlex.quote(found['rule']))}" if found["rule"] else ""
-    role = f" of the role {printable(shlex.quote(found['role']))}" if "role" in found else ""
-    print_result(found, f"yes{rule}{role}" if found["allowed"] else "no", as_json=as_json)
-    if not found["allowed"]:
+    query = {"name": name, "right": right}
+    if key:
+        query["key"] = key
+    request = Request("GET", "/v1/can", query)
+    decision = ask_node(connect, context, config, request, lambda users: users.can(name, right, os.fsencode(key)))
+    print_result(decision, _describe_decision(decision), as_json=as_json)
+    if not decision["allowed"]:
         raise typer.Exit(1)
+
+
+def _describe_decision(decision: dict[str, Any]) -> str:
+    """Return "no", or "yes" with the key pattern and the role that grant the access, if any."""
+    if not decision["allowed"]:
+        return "no"
+    rule = f", by the permission {printable(shlex.quote(decision['rule']))}" if decision["rule"] else ""
+    role = f" of the role {printable(shlex.quote(decision['role']))}" if "role" in decision else ""
+    return f"yes{rule}{role}"

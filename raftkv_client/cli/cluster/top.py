@@ -47,7 +47,7 @@ def top(
         if as_json:
             typer.echo(json.dumps(found, indent=2))
         elif not is_live:
-            _show(found, sys.maxsize)
+            _print_usage(found, sys.maxsize)
         else:
             with suppress(KeyboardInterrupt), background_work():
                 _show_live(db, found)
@@ -62,7 +62,7 @@ def _show_live(db: CliClient, found: Any) -> None:
     failure = ""
     while True:
         typer.echo(_CLEAR, nl=False)
-        _show(found, shutil.get_terminal_size().lines - _FRAME_LINES - len(found["missing"]))
+        _print_usage(found, shutil.get_terminal_size().lines - _FRAME_LINES - len(found["missing"]))
         typer.echo(failure, nl=False)
         time.sleep(INTERVAL_S)
         try:
@@ -72,27 +72,33 @@ def _show_live(db: CliClient, found: Any) -> None:
             failure = printable(f"these metrics are stale: {error}")
 
 
-def _show(found: Mapping[str, Any], rows_max: int) -> None:
-    """Print the tables of callers and prefixes, with about `rows_max` rows in all."""
-    typer.echo(printable(f"the last {found['window_s']} s on {', '.join(found['members'])}"))
-    for each in found["missing"]:
-        typer.echo(printable(f"{each['node_id']} is missing: {each['reason']}"))
+def _print_usage(usage: Mapping[str, Any], rows_max: int) -> None:
+    """Print the tables of the busiest callers and key prefixes, with about `rows_max` rows in all."""
+    typer.echo(printable(f"the last {usage['window_s']} s on {', '.join(usage['members'])}"))
+    for member in usage["missing"]:
+        typer.echo(printable(f"{member['node_id']} is missing: {member['reason']}"))
 
-    prefixes = found["prefixes"][: max(1, rows_max // 3)]
-    callers = found["callers"][: max(1, rows_max - len(prefixes))]
+    # Prefixes get up to a third of the rows, and callers the rest. Even a tiny screen shows one row of each.
+    prefixes = usage["prefixes"][: max(1, rows_max // 3)]
+    callers = usage["callers"][: max(1, rows_max - len(prefixes))]
     typer.echo()
     if callers:
-        print_table([*map(_caller_row, callers)], ("caller", *_RATES, "watches", "leases", "refused/s"))
-        for each in callers:
-            debt_s = each.get("scan_debt_s", 0)
-            if debt_s >= 1:
-                typer.echo(printable(f"{each['name']} must wait {debt_s:,.0f} s for its next read of a range"))
+        _print_callers(callers)
     else:
         typer.echo("no requests")
 
     if prefixes:
         typer.echo()
         print_table([[each["prefix"] or "(others)", *_rates(each)] for each in prefixes], ("prefix", *_RATES))
+
+
+def _print_callers(callers: list[Mapping[str, Any]]) -> None:
+    """Print the table of callers, and a notice for each whose range reads are throttled."""
+    print_table([*map(_caller_row, callers)], ("caller", *_RATES, "watches", "leases", "refused/s"))
+    for caller in callers:
+        wait_s = caller.get("scan_debt_s", 0)
+        if wait_s >= 1:
+            typer.echo(printable(f"{caller['name']} must wait {wait_s:,.0f} s for its next read of a range"))
 
 
 def _caller_row(caller: Mapping[str, Any]) -> list[str]:

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from raftkv_backup import cli_operations
 
-from raftkv_client.cli.cluster.doctor_remedies import use_folder
+from raftkv_client.cli.cluster.doctor_remedies import adapt_remedies_to_deployment
 from raftkv_ops.deploy.config_diff import describe_changes
 from raftkv_ops.init.cluster_directory import Cluster
 from tests.ops.init.folders import contents, init
@@ -66,7 +66,7 @@ def test_doctor_suggests_init_and_deploy_if_the_cluster_has_a_deployment_folder(
 
     def command(cluster_id, check, given):
         finding = {"check": check, "remedy": "Do it", "command": given}
-        use_folder({"cluster_id": cluster_id, "findings": [finding]})
+        adapt_remedies_to_deployment({"cluster_id": cluster_id, "findings": [finding]})
         return finding["command"].replace(str(folder), "c")
 
     monkeypatch.setenv("RAFTKV_CA_FILE", str(folder / "ca.pem"))
@@ -84,5 +84,5 @@ def test_doctor_substitutes_the_folder_path_into_remedy_text(folder, monkeypatch
     """The path appears in the text of the remedy, not only in its command."""
     monkeypatch.setenv("RAFTKV_CA_FILE", str(folder / "ca.pem"))
     finding = {"check": "urls", "remedy": remedy, "command": ""}
-    use_folder({"cluster_id": Cluster.read(folder).choices.id, "findings": [finding]})
+    adapt_remedies_to_deployment({"cluster_id": Cluster.read(folder).choices.id, "findings": [finding]})
     assert finding["remedy"] == remedy.replace("FOLDER", str(folder))
