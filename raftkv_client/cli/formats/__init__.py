@@ -26,7 +26,7 @@ from raftkv_client.errors import ClientError
 
 __all__ = ["read", "warn_of_readers", "write"]
 
-_INVISIBLE: Final = {
+_INVISIBLE_CHARACTERS: Final = {
     "\xa0": "a no-break space, as text from a web page often does",
     "\ufeff": "a byte order mark, as where two files were joined",
 }
@@ -34,34 +34,54 @@ _PADDED: Final = re.compile(r"(^|/)\s|\s(/|$)")
 
 
 def read(data: bytes, name: str, given: Format | None, *, typed: bool = False) -> Contents:
-    """Read a whole file. Without a `given` format, its name and content decide. Raises BadFile."""
+    """Parse a whole file to import. Without a `given` format, its name and content decide. Raises BadFile.
+
+    With `typed`, each value is stored as JSON, so that numbers and booleans keep their types.
+    """
     may_detect_properties = not given and not typed
+    # Java's properties files may be in Latin-1, so they must be recognized before the text is decoded.
     is_named_properties = may_detect_properties and is_properties(data.decode("latin-1"), name)
     text = decode(data, may_be_latin_1=given is Format.properties or is_named_properties)
     if not text.strip():
+        # An empty file shows no format, but it is a valid .env file.
         return Contents(Format.env, [])
 
-    if may_detect_properties and is_properties(text, name):
-        contents = _read_properties(text, name)
-    elif may_detect_properties and (java_warning := warn_of_java_escapes(text, name)):
-        contents = _read_with_warning(text, name, java_warning)
+    if may_detect_properties:
+        contents = _read_detecting_properties(text, name)
     else:
         contents = _read_as(text, given or detect(text, name), is_given=given is not None, typed=typed)
 
-    found = contents.format
-    if typed and contents.rows and not found.has_types:
-        raise BadFile(f"the file was read as {found.value}, which has no types; --typed needs JSON, YAML or TOML")
+    if typed and contents.rows and not contents.format.has_types:
+        raise BadFile(
+            f"the file was read as {contents.format.value}, which has no types; --typed needs JSON, YAML or TOML"
+        )
+    _note_likely_mistakes(contents, text, is_format_given=given is not None)
+    return contents
 
-    if found is Format.ndjson and not given:
+
+def _read_detecting_properties(text: str, name: str) -> Contents:
+    """Parse a file in its detected format, which may be Java's properties. Warn if it only resembles that format."""
+    if is_properties(text, name):
+        return _read_properties(text, name)
+    java_warning = warn_of_java_escapes(text, name)
+    if java_warning:
+        return _read_with_warning(text, name, java_warning)
+    return _read_as(text, detect(text, name), is_given=False, typed=False)
+
+
+def _note_likely_mistakes(contents: Contents, text: str, *, is_format_given: bool) -> None:
+    """Record in `contents` any signs that the file was misread, has invisible characters, or is truncated."""
+    file_format = contents.format
+    if file_format is Format.ndjson and not is_format_given:
         warning = warn_of_base64(text)
         if warning:
             contents.notes.append(warning)
 
-    if found.is_relative or found.is_line_based:  # written by hand, unlike an export
+    may_be_handwritten = file_format.is_relative or file_format.is_line_based
+    if may_be_handwritten:
         _note_invisible_characters(contents)
-    if found.is_line_based and not text.endswith(("\n", "\r")):
-        contents.maybe_cut = "its last line has no line break. If the file is complete, add one"
-    return contents
+    if file_format.is_line_based and not text.endswith(("\n", "\r")):
+        contents.truncation_warning = "its last line has no line break. If the file is complete, add one"
 
 
 def _note_invisible_characters(contents: Contents) -> None:
@@ -95,15 +115,15 @@ def warn_of_readers(rows: Sequence[Row], chosen: Format) -> list[str]:
 
 
 def _read_as(text: str, chosen: Format, *, is_given: bool, typed: bool) -> Contents:
-    """Parse a file, and add the likely causes to an error."""
+    """Parse a file, and add the likely causes to an error. `is_given` means that the user chose the format."""
     try:
         return _parse(text, chosen, typed=typed)
     except BadFile as error:
         hint = "" if is_given else f" (read as {chosen.value}; --format chooses another format)"
-        for letter, what in _INVISIBLE.items():
-            if letter in text:
-                line = text.count("\n", 0, text.index(letter)) + 1
-                hint += f". Line {line} has {what}"
+        for character, description in _INVISIBLE_CHARACTERS.items():
+            if character in text:
+                line = text.count("\n", 0, text.index(character)) + 1
+                hint += f". Line {line} has {description}"
         raise BadFile(f"{error}{hint}") from error
 
 
@@ -137,8 +157,11 @@ def _write_exactly(rows: Sequence[Row], chosen: Format, *, typed: bool) -> str |
     try:
         text: str = _module(chosen).write(rows, **_options(chosen, typed=typed))
         parsed_rows = _parse(text, chosen, typed=typed).rows
-        if typed:  # JSON may be spelled in many ways, and an object comes back as several keys
-            return text if nest(parsed_rows, typed=True) == nest(rows, typed=True) else None
+        if typed:
+            # Typed values are JSON, which has many spellings, and a JSON object comes back as several keys.
+            # So the rows are compared as nested documents, not byte by byte.
+            is_same_document = nest(parsed_rows, typed=True) == nest(rows, typed=True)
+            return text if is_same_document else None
     except (BadFile, RecursionError):
         return None
 

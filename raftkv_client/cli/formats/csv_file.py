@@ -40,62 +40,79 @@ class _Layout(NamedTuple):
 
 def read(text: str, delimiter: str) -> Contents:
     """Parse CSV or TSV text. The delimiter is detected, trying `delimiter` first."""
+    # The csv module's default limit would refuse large values.
     csv.field_size_limit(max(csv.field_size_limit(), len(text)))
-    delimiters = delimiter + _DELIMITERS
-    hint = re.match(r'"?sep=(.)"?(?=[\r\n])', text)
-    if hint:  # Excel's way to name it
-        delimiters = hint[1]
-        text = text[hint.end() :]
+    candidate_delimiters = delimiter + _DELIMITERS
+    # Excel names the delimiter in a first line such as `sep=;`.
+    declaration = re.match(r'"?sep=(.)"?(?=[\r\n])', text)
+    if declaration:
+        candidate_delimiters = declaration[1]
+        text = text[declaration.end() :]
 
     contents = Contents(Format.csv, [])
-    layout = _find_header(text, delimiters) or _Layout(_find_delimiter(text, delimiters, contents.notes))
+    layout = _find_header(text, candidate_delimiters)
+    if layout is None:
+        layout = _Layout(_find_delimiter(text, candidate_delimiters, contents.notes))
+
     for line, cells in _records(text, layout.delimiter, is_padded=layout.is_padded):
         if line < layout.header_line:
             contents.notes.append(f"line {line} is above the header, and was ignored")
         elif line > layout.header_line:
             contents.rows.append(_row(cells, line, layout))
 
-    if contents.rows and not layout.header_line:
-        first = key_name(contents.rows[0].key)
-        contents.notes.append(f"it has no header `key,value`, so the first row was read as the key {first}")
-
-    others = [name for at, name in enumerate(layout.headings) if name and at not in (layout.key, layout.value)]
-    if others:
-        contents.notes.append(f"these columns were ignored: {', '.join(others)}")
-
-    for row in contents.rows:
-        if row.key.lower() == b"key" and row.value.lower() == b"value":
-            contents.notes.append(f"line {row.line} looks like a second header, but was read as a key")
-
-    padded = [row for row in contents.rows if re.match(rb' +"', row.value)]
-    if padded and not layout.is_padded:
-        contents.notes.append(
-            f"line {padded[0].line} has a space before its quotes, so both are part of the value; to drop them, "
-            f"begin the file with the header `key{layout.delimiter} value`"
-        )
-
+    contents.notes.extend(_describe_layout(layout, contents.rows))
+    contents.notes.extend(_describe_suspicious_rows(layout, contents.rows))
     return contents
 
 
+def _describe_layout(layout: _Layout, rows: Sequence[Row]) -> Iterator[str]:
+    """Yield notices for the user about a missing header and about ignored columns."""
+    if rows and not layout.header_line:
+        yield f"it has no header `key,value`, so the first row was read as the key {key_name(rows[0].key)}"
+
+    used_columns = (layout.key, layout.value)
+    ignored = [heading for column, heading in enumerate(layout.headings) if heading and column not in used_columns]
+    if ignored:
+        yield f"these columns were ignored: {', '.join(ignored)}"
+
+
+def _describe_suspicious_rows(layout: _Layout, rows: Sequence[Row]) -> Iterator[str]:
+    """Yield notices for the user about rows that were probably not meant as they were read."""
+    for row in rows:
+        if row.key.lower() == b"key" and row.value.lower() == b"value":
+            yield f"line {row.line} looks like a second header, but was read as a key"
+
+    with_space_before_quote = [row for row in rows if re.match(rb' +"', row.value)]
+    if with_space_before_quote and not layout.is_padded:
+        yield (
+            f"line {with_space_before_quote[0].line} has a space before its quotes, so both are part of the value; "
+            f"to drop them, begin the file with the header `key{layout.delimiter} value`"
+        )
+
+
 def _records(text: str, delimiter: str, *, is_padded: bool = False) -> Iterator[tuple[int, list[str]]]:
-    """Yield the starting line number and the cells of each non-empty record."""
-    record_line = 1
+    """Yield the starting line number and the cells of each non-empty CSV record, which may span several lines.
+
+    With `is_padded`, the spaces around each cell are removed.
+    """
+    record_start_line = 1
 
     def lines() -> Iterator[str]:
         """Yield the lines, without the byte order mark that joining files may leave at the start of a record."""
         source = _unpad(text, delimiter) if is_padded else text
-        for number, each in enumerate(io.StringIO(source, newline=""), 1):
-            yield each.lstrip("\ufeff") if number == record_line else each
+        for number, line in enumerate(io.StringIO(source, newline=""), 1):
+            # The reader fetches lines on demand, so the loop below has updated `record_start_line` by now.
+            yield line.lstrip("\ufeff") if number == record_start_line else line
 
     reader = csv.reader(lines(), delimiter=delimiter, strict=True)
     try:
         for cells in reader:
             if any(map(str.strip, cells)):
-                yield record_line, cells
-            record_line = reader.line_num + 1
+                yield record_start_line, cells
+            record_start_line = reader.line_num + 1
     except csv.Error as error:
         cause = f"a quoted cell does not end properly ({error}); close it, and double each quote inside"
-        raise BadFile(cause, record_line) from error
+        raise BadFile(cause, record_start_line) from error
 
 
 def _unpad(text: str, delimiter: str) -> str:
@@ -108,7 +125,8 @@ def _unpad(text: str, delimiter: str) -> str:
 def _find_header(text: str, delimiters: str) -> _Layout | None:
     """Return the layout given by the first row that names a key column and one value column; None if none does."""
     for delimiter in delimiters:
-        with suppress(BadFile):  # another delimiter may fit; if none does, reading the rows reports it
+        # Another delimiter may fit. If none does, the error comes again when the rows are read.
+        with suppress(BadFile):
             for line, cells in islice(_records(text, delimiter), _TITLE_ROWS_MAX):
                 names = [cell.strip().strip('"').lower() for cell in cells]
                 keys = [names.index(name) for name in _KEY_HEADINGS if name in names]
@@ -167,16 +185,16 @@ def _unguard(cell: str) -> str:
 def write(rows: Sequence[Row], delimiter: str) -> str:
     """Format the rows with a header, escaping cells that a spreadsheet would evaluate. Raises Unfit."""
     output = io.StringIO()
-    plain = csv.writer(output, delimiter=delimiter, lineterminator="\n")
-    quoting = csv.writer(output, delimiter=delimiter, lineterminator="\n", quoting=csv.QUOTE_ALL)
-    plain.writerow(("key", "value"))
+    plain_writer = csv.writer(output, delimiter=delimiter, lineterminator="\n")
+    quoting_writer = csv.writer(output, delimiter=delimiter, lineterminator="\n", quoting=csv.QUOTE_ALL)
+    plain_writer.writerow(("key", "value"))
     for row in rows:
         if b"\0" in row.key + row.value:
             raise Unfit(row.key, "the key or its value has a zero byte, which CSV cannot hold")
         cells = [f"'{cell}" if _FORMULA.match(cell) else cell for cell in row.texts()]
-        # A spreadsheet may divide at any of these, and the rest of the cell could be a formula.
+        # A spreadsheet may split an unquoted cell at another delimiter than ours, and evaluate the rest as a formula.
         needs_quotes = re.search(r"[,;\t\r\ufeff]", "".join(cells))
-        writer = quoting if needs_quotes else plain
+        writer = quoting_writer if needs_quotes else plain_writer
         writer.writerow(cells)
 
     return output.getvalue()

@@ -173,7 +173,8 @@ def may_be_settings(text: str, name: str) -> bool:
     first = next(_first_objects(text), {})
     match first:
         case {"error": {"code": _, "outcome": _}} | {"end": True, "rows": _} | {"key": _, "mod_revision": _}:
-            return False  # an export's error line, end line or row
+            # This is an export's error line, end line or row.
+            return False
 
     has_value = "value" in first or "value_base64" in first
     is_exported_row = has_value and first.keys() <= FIELDS | {"flags"}
@@ -208,7 +209,8 @@ def _decoded(field: Any) -> bytes | None:
 def warn_of_base64(text: str) -> str | None:
     """Return a warning if the NDJSON rows resemble an edited etcd export, whose keys and values are base64."""
     rows = [row for row in _first_objects(text) if "end" not in row]
-    if not rows or list(rows[0])[:3] == ["key", "value", "create_revision"]:  # our own export
+    # RaftKV's own exports begin with these fields.
+    if not rows or list(rows[0])[:3] == ["key", "value", "create_revision"]:
         return None
 
     keys = [_decoded(row.get("key")) or b"" for row in rows]
@@ -227,18 +229,22 @@ def warn_of_base64(text: str) -> str | None:
 
 def _format_of_start(text: str) -> Format:
     """Guess the format from the first line that is neither empty nor a comment. Raises BadFile."""
-    first = next((line.strip() for line in text.splitlines() if line.strip()[:1] not in ("", "#")), "")
-    if not first:
-        return Format.env  # only comments, which every format reads alike
-    for pattern, found in _FIRST_LINES:
-        if re.match(pattern, first):
-            if found is Format.env and re.search(r"(?m)^\[[\w.-]+\]\s*$", text):  # a later line is a TOML table
+    lines = (line.strip() for line in text.splitlines())
+    first_line = next((line for line in lines if line and not line.startswith("#")), None)
+    if first_line is None:
+        # The file has only comments, so any format that allows them will do.
+        return Format.env
+
+    for pattern, file_format in _FIRST_LINES:
+        if re.match(pattern, first_line):
+            # `name=value` is valid in both .env and TOML, but only TOML has `[table]` lines.
+            if file_format is Format.env and re.search(r"(?m)^\[[\w.-]+\]\s*$", text):
                 return Format.toml
-            return found
+            return file_format
 
     raise BadFile(
-        f"cannot detect the file's format from its name or first line, {first[:40]!r}; pass --format with one of "
-        f"{', '.join(each.value for each in Format)}. From etcd, use `etcdctl get -w json`"
+        f"cannot detect the file's format from its name or first line, {first_line[:40]!r}; pass --format with one "
+        f"of {', '.join(each.value for each in Format)}. From etcd, use `etcdctl get -w json`"
     )
 
 
@@ -248,7 +254,8 @@ def _format_of_document(text: str) -> Format:
     try:
         first, end = json.JSONDecoder().raw_decode(text)
     except (ValueError, RecursionError):
-        return Format.json  # its reader names line and cause
+        # The JSON parser will report the line and the cause.
+        return Format.json
 
     match first:
         case [{"key": _, "flags": _}, *_]:
@@ -257,6 +264,7 @@ def _format_of_document(text: str) -> Format:
             return Format.etcd
         case [dict() as row, *_] if _format_of_row(row) is Format.etcd:
             return Format.etcd
-        case {"key": _} if end < len(text):  # rows that `jq` has indented
+        case {"key": _} if end < len(text):
+            # These are several rows that `jq` has indented.
             return _format_of_row(first)
     return Format.json

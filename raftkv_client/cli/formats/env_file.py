@@ -7,7 +7,8 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from dotenv.parser import Reader, parse_binding  # `dotenv_values` would skip a bad line with a warning
+# The parser is used directly, because `dotenv_values` would skip a bad line with only a warning.
+from dotenv.parser import Reader, parse_binding
 
 from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, Unfit, key_name, unix_lines
 
@@ -37,18 +38,19 @@ def write(rows: Sequence[Row]) -> str:
 
 def warn_of_readers(rows: Sequence[Row]) -> Iterator[str]:
     """Yield warnings about names and values that a shell or python-dotenv would misread, however they are quoted."""
-    names = [row.key for row in rows if re.search(rb"[.-]", row.key)]
-    if names:
-        yield f"a shell cannot set a name with a dot or dash, such as {key_name(names[0])}; use `raftkv run --env`"
+    bad_names = [row.key for row in rows if re.search(rb"[.-]", row.key)]
+    if bad_names:
+        example = key_name(bad_names[0])
+        yield f"a shell cannot set a name with a dot or dash, such as {example}; use `raftkv run --env`"
 
-    for pattern, what in (
+    for value_pattern, problem in (
         (rb"\$\{[^}]*\}", "python-dotenv replaces ${...} even in quotes, unless you pass interpolate=False"),
         (rb"\r", "a shell does not read \\r as a carriage return"),
     ):
-        keys = [row.key for row in rows if re.search(pattern, row.value)]
-        if keys:
-            others = f" and {len(keys) - 1:,} more" if keys[1:] else ""
-            yield f"{what}; that changes the value of {key_name(keys[0])}{others}"
+        affected_keys = [row.key for row in rows if re.search(value_pattern, row.value)]
+        if affected_keys:
+            others = f" and {len(affected_keys) - 1:,} more" if len(affected_keys) > 1 else ""
+            yield f"{problem}; that changes the value of {key_name(affected_keys[0])}{others}"
 
 
 def _line(row: Row) -> str:
@@ -59,10 +61,11 @@ def _line(row: Row) -> str:
     if "\0" in value:
         raise Unfit(row.key, "the key's value has a zero byte, which a .env file cannot hold")
 
-    is_plain = re.fullmatch(r"[\w./:@,+%=-]*", value)
-    if is_plain:
+    needs_no_quotes = re.fullmatch(r"[\w./:@,+%=-]*", value)
+    if needs_no_quotes:
         return f"{name}={value}\n"
 
+    # Inside single quotes, a quote, a carriage return, or a double or final backslash would be read back wrongly.
     breaks_single_quotes = re.search(r"['\r]|\\(\\|\Z)", value)
     if not breaks_single_quotes:
         return f"{name}='{value}'\n"

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from raftkv_client.cli.formats.json_values import base64_field, json_values, row_object
-from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, key_name
+from raftkv_client.cli.formats.shared_types import UNKNOWN_LINE, BadFile, Contents, Format, Row, key_name
 
 __all__ = ["START", "leased_note", "read", "read_parts", "write"]
 
@@ -36,7 +36,7 @@ def read_parts(parts: Iterable[bytes], take: Callable[[Row], None]) -> int:
         nonlocal has_values
         [(_line, fields)] = json_values(found[1].decode(errors="replace"))
         has_values = has_values or "value" in fields
-        take(_row(fields, 0))
+        take(_row(fields, UNKNOWN_LINE))
         return b""
 
     for part in parts:
@@ -66,24 +66,40 @@ def _row(fields: dict[str, Any], line: int) -> Row:
 def read(text: str) -> Contents:
     """Parse a sequence of JSON values, each a whole response of etcd, a list of rows or a row. Raises BadFile."""
     contents = Contents(Format.etcd, [])
-    found: list[tuple[int, Any]] = []
+    raw_rows: list[tuple[int, Any]] = []
     for line, value in json_values(text):
-        if isinstance(value, dict) and ("kvs" in value or "header" in value):
+        is_whole_response = isinstance(value, dict) and ("kvs" in value or "header" in value)
+        if is_whole_response:
             if value.get("more"):
                 raise BadFile("etcd has more keys than the file; run `etcdctl get` without --limit")
-            match value:
-                case {"header": {"revision": revision}} if re.fullmatch("[0-9]{1,19}", str(revision)):
-                    contents.revision = max(contents.revision, int(revision))
-            value = value.get("kvs", [])  # noqa: PLW2901
-        elif isinstance(value, dict):
-            contents.maybe_cut = "bare rows have no end marker. Import the whole output of etcdctl"
-        found += [(0, each) for each in value] if isinstance(value, list) else [(line, value)]
+            contents.revision = max(contents.revision, _revision_of(value))
+            raw_rows += _with_line_numbers(value.get("kvs", []), line)
+        else:
+            if isinstance(value, dict):
+                contents.truncation_warning = "bare rows have no end marker. Import the whole output of etcdctl"
+            raw_rows += _with_line_numbers(value, line)
 
-    contents.rows += [_row(row_object(value, line), line) for line, value in found]
+    contents.rows += [_row(row_object(fields, line), line) for line, fields in raw_rows]
     contents.notes += [leased_note(row) for row in contents.rows if row.is_leased]
-    if found and not any("value" in fields for _line, fields in found):  # etcd leaves out empty values
+    # etcd omits empty values, so only a file without any value suggests an export with --keys-only.
+    if raw_rows and not any("value" in fields for _line, fields in raw_rows):
         raise BadFile(_NO_VALUES)
     return contents
+
+
+def _revision_of(response: dict[str, Any]) -> int:
+    """Return the revision in the header of etcd's response, or 0 if it has no valid one."""
+    match response:
+        case {"header": {"revision": revision}} if re.fullmatch("[0-9]{1,19}", str(revision)):
+            return int(revision)
+    return 0
+
+
+def _with_line_numbers(row_or_rows: Any, start_line: int) -> list[tuple[int, Any]]:
+    """Pair each row with its line number, which is unknown for the rows inside a list."""
+    if isinstance(row_or_rows, list):
+        return [(UNKNOWN_LINE, row) for row in row_or_rows]
+    return [(start_line, row_or_rows)]
 
 
 def write(rows: Sequence[Row]) -> str:

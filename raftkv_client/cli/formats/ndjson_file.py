@@ -15,7 +15,7 @@ __all__ = ["FIELDS", "read"]
 FIELDS: Final = frozenset(
     ("key", "key_base64", "value", "value_base64", "content_type", "ttl_s", "lease", "writer")
 ) | {"create_revision", "mod_revision", "version"}
-_BY_HAND: Final = 'Export again; or, if you selected the lines yourself, make {"end":true} the last line'
+_TRUNCATION_REMEDY: Final = 'Export again; or, if you selected the lines yourself, make {"end":true} the last line'
 
 
 def read(text: str) -> Contents:
@@ -26,20 +26,26 @@ def read(text: str) -> Contents:
     for line, value in json_values(text):
         if isinstance(value, dict) and "error" in value:
             raise BadFile("the export is truncated at this line; export again", line)
-        if isinstance(value, dict) and "end" in value:
+
+        is_end_line = isinstance(value, dict) and "end" in value
+        if is_end_line:
             row_count = len(contents.rows) - rows_of_earlier_exports
             rows_of_earlier_exports = len(contents.rows)
             last_object = value
-            if value.get("rows", row_count) != row_count:
-                contents.maybe_cut = f"line {line} counts {value['rows']} keys, but it has {row_count}. {_BY_HAND}"
+            if "rows" in value and value["rows"] != row_count:
+                contents.truncation_warning = (
+                    f"line {line} counts {value['rows']} keys, but it has {row_count}. {_TRUNCATION_REMEDY}"
+                )
         else:
             last_object = row_object(value, line)
             contents.rows.append(_row(last_object, line))
 
-    if "mod_revision" in last_object:  # a node wrote this row, and would have written an end line after it
-        raise BadFile(f"the export file is truncated: its end line is missing. {_BY_HAND}")
+    # A node always writes an end line after its rows, whereas a handwritten file may simply lack one.
+    ends_with_row_from_node = "mod_revision" in last_object
+    if ends_with_row_from_node:
+        raise BadFile(f"the export file is truncated: its end line is missing. {_TRUNCATION_REMEDY}")
     if "end" not in last_object:
-        contents.maybe_cut = f"it has no end line. {_BY_HAND}"
+        contents.truncation_warning = f"it has no end line. {_TRUNCATION_REMEDY}"
     return contents
 
 

@@ -48,45 +48,59 @@ def flatten(tree: Any, *, typed: bool) -> list[Row]:
 
 
 def _rows(tree: dict[str, Any], path: str, *, typed: bool) -> Iterator[Row]:
-    """Yield a row for each leaf of `tree`, whose keys begin with `path`. An empty mapping counts as a leaf."""
+    """Yield a row for each leaf of `tree`, whose keys begin with `path`. An empty mapping counts as a leaf.
+
+    With `typed`, every value is stored as JSON. Otherwise text is stored as it is, and only other values as JSON.
+    """
     for name, value in tree.items():
         key = f"{path}{name}"
         if isinstance(value, dict) and value:
             yield from _rows(value, f"{key}/", typed=typed)
         elif typed:
-            yield Row(key.encode(), _json(_strict(value, key)).encode(), options=_JSON_TYPE)
+            yield Row(key.encode(), _dump_json(_to_strict_json(value, key)).encode(), options=_JSON_TYPE)
         else:
-            yield Row(key.encode(), (value if isinstance(value, str) else _json(value)).encode())
+            text = value if isinstance(value, str) else _dump_json(value)
+            yield Row(key.encode(), text.encode())
 
 
-def _strict(value: Any, name: str) -> Any:
+def _to_strict_json(value: Any, name: str) -> Any:
     """Convert all unquoted scalars to JSON literals.
 
     Raises BadFile if JSON has no equivalent or YAML versions disagree.
     """
     if isinstance(value, list):
-        return [_strict(each, name) for each in value]
+        return [_to_strict_json(each, name) for each in value]
     if isinstance(value, dict):
-        return {key: _strict(each, name) for key, each in value.items()}
+        return {key: _to_strict_json(each, name) for key, each in value.items()}
     if not isinstance(value, Bare) or _JSON_LITERAL.fullmatch(value):
         return value
-    return _strict_word(value, name)
+    return _scalar_to_strict_json(value, name)
 
 
-def _strict_word(value: Bare, name: str) -> Any:
-    """Convert an unquoted YAML or TOML value to what JSON would store. Raises BadFile if it is ambiguous."""
+def _scalar_to_strict_json(value: Bare, name: str) -> Any:
+    """Convert an unquoted YAML or TOML value to what JSON would store. Raises BadFile if it is ambiguous.
+
+    `Bare` marks text that is written without quotes. `name` is the value's key, for the error message.
+    """
     word = value.lower().replace("_", "").removeprefix("+")
-    if word in ("", "~"):
+    is_yaml_null = word in ("", "~")
+    if is_yaml_null:
         return None
     if _JSON_LITERAL.fullmatch(word):
         return Bare(word)
-    if re.fullmatch(r"-?0(x[0-9a-f]+|o[0-7]+|b[01]+)", word):  # hexadecimal, octal or binary
+
+    is_hex_octal_or_binary = re.fullmatch(r"-?0(x[0-9a-f]+|o[0-7]+|b[01]+)", word)
+    if is_hex_octal_or_binary:
         return int(word, 0)
-    if re.fullmatch(r"-?([0-9]+\.[0-9]*|\.[0-9]+)(e[-+]?[0-9]{1,4})?", word):
-        # A decimal such as `.5` or `5.`: JSON needs a digit on each side of the point.
-        lacks_fraction = re.search(r"\.(e|$)", word)
-        return Bare(Decimal(word.replace(".", ".0") if lacks_fraction else word))
-    if re.match(r"[0-9]+[-:][0-9]", word):  # a date or a time
+
+    is_decimal_fraction = re.fullmatch(r"-?([0-9]+\.[0-9]*|\.[0-9]+)(e[-+]?[0-9]{1,4})?", word)
+    if is_decimal_fraction:
+        # JSON needs a digit on each side of the point. `Decimal` adds the first, as in `.5`, but not the second.
+        lacks_digit_after_point = re.search(r"\.(e|$)", word)
+        return Bare(Decimal(word.replace(".", ".0") if lacks_digit_after_point else word))
+
+    is_date_or_time = re.match(r"[0-9]+[-:][0-9]", word)
+    if is_date_or_time:
         return str(value)
 
     raise BadFile(
@@ -98,17 +112,17 @@ def _strict_word(value: Bare, name: str) -> Any:
 def indented(value: Any, indent: str = "") -> str:
     """Serialize a nested mapping as indented JSON, preserving the source text of numbers."""
     if not (isinstance(value, dict) and value):
-        return _json(value)
-    lines = (f"{indent}  {_json(name)}: {indented(each, indent + '  ')}" for name, each in value.items())
+        return _dump_json(value)
+    lines = (f"{indent}  {_dump_json(name)}: {indented(each, indent + '  ')}" for name, each in value.items())
     return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
 
 
-def _json(value: Any) -> str:
+def _dump_json(value: Any) -> str:
     """Serialize a value as one line of JSON, preserving the source text of `Bare` literals."""
     if isinstance(value, list):
-        return f"[{', '.join(map(_json, value))}]"
+        return f"[{', '.join(map(_dump_json, value))}]"
     if isinstance(value, dict):
-        pairs = (f"{_json(str(name))}: {_json(each)}" for name, each in value.items())
+        pairs = (f"{_dump_json(str(name))}: {_dump_json(each)}" for name, each in value.items())
         return f"{{{', '.join(pairs)}}}"
     if isinstance(value, Bare) and _JSON_LITERAL.fullmatch(value):
         return value
@@ -116,7 +130,10 @@ def _json(value: Any) -> str:
 
 
 def nest(rows: Sequence[Row], *, typed: bool) -> dict[str, Any]:
-    """Return the tree that `flatten` turns into these rows. Raises Unfit."""
+    """Build nested dicts from rows, splitting each key at `/`. Raises Unfit if the rows cannot be nested.
+
+    With `typed`, each value must be JSON. Otherwise values stay text, unless they are plainly another type.
+    """
     tree: dict[str, Any] = {}
     keys = {row.key for row in rows}
     for row in sorted(rows):
@@ -124,27 +141,29 @@ def nest(rows: Sequence[Row], *, typed: bool) -> dict[str, Any]:
         *folders, name = key.split("/")
         branch = tree
         for depth, folder in enumerate(folders, 1):
-            above = "/".join(folders[:depth]).encode()
-            if above in keys:
-                raise Unfit(above, "the key has a value and is also the parent of other keys")
+            parent_key = "/".join(folders[:depth]).encode()
+            if parent_key in keys:
+                raise Unfit(parent_key, "the key has a value and is also the parent of other keys")
             branch = branch.setdefault(folder, {})
-        branch[name] = _parsed(row.key, value) if typed else _guessed(value)
+        branch[name] = _parse_json_value(row.key, value) if typed else _infer_type(value)
 
     return tree
 
 
-def _parsed(key: bytes, text: str) -> Any:
+def _parse_json_value(key: bytes, text: str) -> Any:
     """Read a value as JSON, with its numbers as `Number`. Raises Unfit."""
     try:
         ((_line, value),) = json_values(text, Number)
-        _strict(value, "")  # NaN and Infinity are no JSON
-        _json(value).encode()  # an escape may be half of a character
+        # The results are not needed: this raises for NaN and Infinity, which are not JSON.
+        _to_strict_json(value, "")
+        # This raises if an escape is half of a surrogate pair.
+        _dump_json(value).encode()
     except (BadFile, ValueError, RecursionError):
         raise Unfit(key, "the key's value is not JSON, which --typed needs") from None
     return value
 
 
-def _guessed(text: str) -> Any:
+def _infer_type(text: str) -> Any:
     """Parse `text` as a number, boolean or flat list if that round-trips exactly; otherwise return the text."""
     try:
         value = json.loads(text)
@@ -155,7 +174,7 @@ def _guessed(text: str) -> Any:
         is_plain = all(_is_printable_text(each) or _is_portable_literal(each) for each in value)
     else:
         is_plain = _is_portable_literal(value)
-    return value if is_plain and _json(value) == text else text
+    return value if is_plain and _dump_json(value) == text else text
 
 
 def _is_printable_text(value: object) -> bool:

@@ -56,22 +56,26 @@ def _is_quoted(value: str, lines: list[str], number: int) -> bool:
 
 def _join_lines(lines: list[str]) -> Iterator[tuple[int, str]]:
     """Yield each entry with the number of its first line. An unpaired backslash at the end continues a line."""
-    entry = ""
-    first_number = 0
-    for number, indented in enumerate([*lines, ""], 1):
-        line = indented.lstrip(_BLANKS)
-        if not entry:
-            line = line.removeprefix("\ufeff")  # each of several joined files may have a byte order mark
-            first_number = number
-            if not line or line.startswith(("#", "!")):
+    unfinished_entry = ""
+    first_line_number = 0
+    # The extra empty line finishes an entry whose backslash is the file's last character.
+    for number, indented_line in enumerate([*lines, ""], 1):
+        line = indented_line.lstrip(_BLANKS)
+        if not unfinished_entry:
+            # Each of several joined files may begin with a byte order mark.
+            line = line.removeprefix("\ufeff")
+            first_line_number = number
+            is_comment = line.startswith(("#", "!"))
+            if not line or is_comment:
                 continue
 
-        backslashes = len(line) - len(line.rstrip("\\"))
-        if backslashes % 2:
-            entry += line[:-1]
+        trailing_backslashes = len(line) - len(line.rstrip("\\"))
+        is_continued = trailing_backslashes % 2 == 1
+        if is_continued:
+            unfinished_entry += line.removesuffix("\\")
         else:
-            yield first_number, entry + line
-            entry = ""
+            yield first_line_number, unfinished_entry + line
+            unfinished_entry = ""
 
 
 def _unescape(text: str, line: int) -> bytes:
@@ -85,7 +89,8 @@ def _unescape(text: str, line: int) -> bytes:
             return chr(int(code[1:], 16))
         return _CONTROL_CHARACTERS.get(code, code)
 
-    code_units = _ESCAPE.sub(replace, text).encode("utf-16", "surrogatepass")  # two escapes may be one character
+    # Two escapes may form a surrogate pair, which the round trip through UTF-16 joins into one character.
+    code_units = _ESCAPE.sub(replace, text).encode("utf-16", "surrogatepass")
     try:
         return code_units.decode("utf-16").encode()
     except UnicodeDecodeError as error:

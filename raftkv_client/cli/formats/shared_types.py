@@ -4,11 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftkv_client.errors import InvalidRequest
 
-__all__ = ["BadFile", "Contents", "ExportFormat", "Format", "Row", "Unfit", "check_prefix", "key_name", "unix_lines"]
+__all__ = [
+    "UNKNOWN_LINE",
+    "BadFile",
+    "Contents",
+    "ExportFormat",
+    "Format",
+    "Row",
+    "Unfit",
+    "check_prefix",
+    "key_name",
+    "unix_lines",
+]
+
+UNKNOWN_LINE: Final = 0
+"""The line number of a row or an error whose position in the file is unknown."""
 
 
 class Format(str, Enum):
@@ -95,7 +109,7 @@ class Contents:
         """Notices for the user about how the file was interpreted."""
         self.revision = 0
         """The etcd revision at which the file was exported; 0 if unknown."""
-        self.maybe_cut = ""
+        self.truncation_warning = ""
         """Why the file may be truncated, with the remedy; empty if nothing suggests it."""
 
 

@@ -20,34 +20,37 @@ __all__ = ["read", "write"]
 def read(text: str, *, typed: bool) -> Contents:
     parser = Parser(unix_lines(text))
     try:
-        return Contents(Format.toml, flatten(_tree(parser.parse()), typed=typed))
+        return Contents(Format.toml, flatten(_from_tomlkit(parser.parse()), typed=typed))
     except ParseError as error:
         raise BadFile(f"not valid TOML: {str(error).rpartition(' at line ')[0]}", error.line) from error
     except TOMLKitError as error:
         raise BadFile(f"not valid TOML, on or before this line: {error}", parser.parse_error().line) from error
 
 
-def _tree(item: Any) -> Any:
+def _from_tomlkit(item: Any) -> Any:
     """Convert a tomlkit item to plain dicts, lists and scalars. Numbers and dates keep their text, as `Bare`."""
     if isinstance(item, dict):
-        return {str(name): _tree(each) for name, each in item.items()}
+        return {str(name): _from_tomlkit(each) for name, each in item.items()}
     if isinstance(item, list):
-        return [_tree(each) for each in item]
+        return [_from_tomlkit(each) for each in item]
     if isinstance(item, str):
         return str(item)
     return item if isinstance(item, bool) else Bare(item.as_string())
 
 
 def write(rows: Sequence[Row], *, typed: bool) -> str:
-    return tomlkit.dumps(_items(nest(rows, typed=typed), ""))
+    return tomlkit.dumps(_to_tomlkit(nest(rows, typed=typed), ""))
 
 
-def _items(value: Any, key: str) -> Any:
-    """Convert a nested value for tomlkit, preserving the source text of numbers. Raises Unfit for null."""
+def _to_tomlkit(value: Any, path: str) -> Any:
+    """Convert a nested value for tomlkit, preserving the source text of numbers. Raises Unfit for null.
+
+    `path` is the value's place in the document, such as `/db/port`, for the error.
+    """
     if isinstance(value, dict):
-        return {name: _items(each, f"{key}/{name}") for name, each in value.items()}
+        return {name: _to_tomlkit(each, f"{path}/{name}") for name, each in value.items()}
     if isinstance(value, list):
-        return [_items(each, key) for each in value]
+        return [_to_tomlkit(each, path) for each in value]
     if value is None:
-        raise Unfit(key[1:].encode(), "TOML has no null, so it cannot represent this value")
+        raise Unfit(path.removeprefix("/").encode(), "TOML has no null, so it cannot represent this value")
     return tomlkit.value(str(value)) if isinstance(value, Number) else value

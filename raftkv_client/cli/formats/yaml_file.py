@@ -13,7 +13,7 @@ from typing import Any, Final
 import yaml
 
 from raftkv_client.cli.formats.nesting import Bare, Number, flatten, nest
-from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row
+from raftkv_client.cli.formats.shared_types import UNKNOWN_LINE, BadFile, Contents, Format, Row
 
 __all__ = ["read", "write"]
 
@@ -22,6 +22,8 @@ _BARE_TAGS: Final = ("int", "float", "bool", "null", "timestamp")
 _OTHER_TAGS: Final = ("str", "value", "merge", "map", "seq")
 _GROWTH_MAX: Final = 100
 """The largest factor by which YAML aliases may expand a file: a few lines of aliases can expand to gigabytes."""
+_SMALL_FILE_SIZE: Final = 5_000
+"""Smaller files may expand as far as a file with this number of characters."""
 _TYPED_ELSEWHERE: Final = re.compile(
     r"[-+]?(0[box][0-9a-f_]+|[0-9_]*(\.[0-9_]*)?(e[-+]?[0-9]+)?|\.inf|\.nan)|[yn]|[0-9]{4}-[0-9]+-[0-9].*",
     re.IGNORECASE,
@@ -31,32 +33,44 @@ _TYPED_ELSEWHERE: Final = re.compile(
 
 def read(text: str, *, typed: bool) -> Contents:
     """Parse a file with at most one YAML document into rows. Raises BadFile with the line of the mistake."""
-    text = re.sub(r"(?<=[\r\n])\ufeff", "", text)  # drop the byte order marks of joined files
+    # Each of several joined files may begin with a byte order mark.
+    text = re.sub(r"(?<=[\r\n])\ufeff", "", text)
+    documents = _compose_documents(text)
+    if len(documents) > 1:
+        raise BadFile("the file has several YAML documents; import each from a file of its own", _line(documents[1]))
+
+    # YAML aliases can expand a few lines to gigabytes, so the result is limited relative to the file's size.
+    converter = _Converter(size_max=_GROWTH_MAX * max(len(text), _SMALL_FILE_SIZE))
+    rows = flatten(converter.convert(documents[0]), typed=typed) if documents else []
+    contents = Contents(Format.yaml, rows)
+
+    no_break_space = re.search(r"(?m)^ *[\w.-]+:\xa0", text)
+    if no_break_space:
+        line = text.count("\n", 0, no_break_space.start()) + 1
+        contents.notes.append(f"line {line} has a no-break space after its colon, so YAML does not see a name there")
+    return contents
+
+
+def _compose_documents(text: str) -> list[yaml.Node]:
+    """Return the node tree of each YAML document that is not empty. Raises BadFile."""
     try:
-        documents = [node for node in yaml.compose_all(text, yaml.SafeLoader) if node.value != ""]
+        return [node for node in yaml.compose_all(text, yaml.SafeLoader) if node.value != ""]
     except yaml.MarkedYAMLError as error:
-        cause = error.problem or ""
-        if "'\\t'" in cause:
-            cause = "it allows no tab here; use spaces"
-        elif error.context and error.context_mark:
-            cause += f", {error.context} from line {error.context_mark.line + 1}"
-        raise BadFile(f"not valid YAML: {cause}", error.problem_mark.line + 1 if error.problem_mark else 0) from error
+        line = error.problem_mark.line + 1 if error.problem_mark else UNKNOWN_LINE
+        raise BadFile(f"not valid YAML: {_describe_syntax_error(error)}", line) from error
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise BadFile(f"YAML allows no control character {text[error.position]!r}; remove it", line) from error
 
-    if len(documents) > 1:
-        raise BadFile("the file has several YAML documents; import each from a file of its own", _line(documents[1]))
 
-    converter = _Converter(size_max=_GROWTH_MAX * max(len(text), 5_000))  # small files may grow by more
-    rows = flatten(converter.convert(documents[0]), typed=typed) if documents else []
-    contents = Contents(Format.yaml, rows)
-
-    found = re.search(r"(?m)^ *[\w.-]+:\xa0", text)
-    if found:
-        line = text.count("\n", 0, found.start()) + 1
-        contents.notes.append(f"line {line} has a no-break space after its colon, so YAML does not see a name there")
-    return contents
+def _describe_syntax_error(error: yaml.MarkedYAMLError) -> str:
+    """Return PyYAML's complaint in one line, or plainer advice if it is about a tab."""
+    problem = error.problem or ""
+    if "'\\t'" in problem:
+        return "it allows no tab here; use spaces"
+    if error.context and error.context_mark:
+        return f"{problem}, {error.context} from line {error.context_mark.line + 1}"
+    return problem
 
 
 def _line(node: yaml.Node) -> int:
@@ -70,7 +84,10 @@ class _Converter:
         self._size_left = size_max
 
     def convert(self, node: yaml.Node, *, in_list: bool = False) -> Any:
-        """Convert a node and its children. Each counts against the size limit, as often as aliases repeat it."""
+        """Convert a YAML node to dicts, lists and text. Numbers, booleans and dates keep their text, as `Bare`.
+
+        Each node counts against the size limit, as often as aliases repeat it.
+        """
         self._size_left -= 1 + len(node.value)
         if self._size_left < 0:
             raise BadFile(f"aliases make the file over {_GROWTH_MAX} times as large; use fewer", _line(node))
@@ -83,27 +100,35 @@ class _Converter:
         if isinstance(node, yaml.SequenceNode):
             return [self.convert(each, in_list=True) for each in node.value]
         if tag == "null" and in_list:
+            # A list is stored as JSON, which has only one spelling of null. Elsewhere, the text is kept.
             return None
         return Bare(node.value) if tag in _BARE_TAGS else node.value
 
     def _mapping(self, node: yaml.MappingNode, *, in_list: bool) -> dict[str, Any]:
-        """Convert a mapping, with its merge keys (`<<`) resolved. Raises BadFile."""
+        """Convert a YAML mapping. Its own entries override those that merge keys (`<<`) bring in. Raises BadFile."""
         own: dict[str, Any] = {}
         merged: dict[str, Any] = {}
         for name, value in node.value:
             if not isinstance(name, yaml.ScalarNode):
                 raise BadFile("a YAML key must be text; put a value that begins with {{ in quotes", _line(name))
             if name.tag == f"{_TAG}merge":
-                for source in value.value if isinstance(value, yaml.SequenceNode) else [value]:
-                    if not isinstance(source, yaml.MappingNode):
-                        raise BadFile("the YAML merge key << needs a mapping, or a list of them", _line(name))
-                    merged = self.convert(source, in_list=in_list) | merged
+                merged = self._merge_sources(name, value, in_list=in_list) | merged
             elif name.value in own:
                 raise BadFile(f"{name.value!r} occurs twice in one mapping; remove one", _line(name))
             else:
                 own[self.convert(name)] = self.convert(value, in_list=in_list)
 
         return merged | own
+
+    def _merge_sources(self, merge_key: yaml.Node, value: yaml.Node, *, in_list: bool) -> dict[str, Any]:
+        """Combine the mapping or mappings after a merge key. As YAML requires, earlier ones override later ones."""
+        sources = value.value if isinstance(value, yaml.SequenceNode) else [value]
+        merged: dict[str, Any] = {}
+        for source in sources:
+            if not isinstance(source, yaml.MappingNode):
+                raise BadFile("the YAML merge key << needs a mapping, or a list of them", _line(merge_key))
+            merged = self.convert(source, in_list=in_list) | merged
+        return merged
 
 
 class _Dumper(yaml.SafeDumper):

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from typing import Annotated, Any, NamedTuple
 
 import typer
 
-from raftkv_client.cli.confirm_changes import Difference, difference_row, print_differences
 from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command
 from raftkv_client.cli.formats.shared_types import key_name
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.cli.missing_store import IfMissing
-from raftkv_client.cli.printing import print_result, progress
+from raftkv_client.cli.printing import progress
 from raftkv_client.errors import ClientError, InvalidRequest
 from raftkv_client.values import Entry, octets
 
@@ -47,7 +47,7 @@ def cp(
     Keys with a lease are refused. Up to 1,024 keys and 2 MiB are one transaction.
     More are written in parts; after a failure, run the command again.
     """
-    names = _names(source, destination, prefix=prefix)
+    names = _resolve_names(source, destination, prefix=prefix)
     with connect(if_missing=IfMissing.READ_EMPTY) as db:
         _execute(db, names, moves=False, overwrite=overwrite, dry_run=dry_run, as_json=as_json)
 
@@ -69,14 +69,15 @@ def mv(
     with a lease are refused. Up to 512 keys and 2 MiB are one transaction. More are moved in parts; after a failure,
     run the command again.
     """
-    names = _names(source, destination, prefix=prefix)
+    names = _resolve_names(source, destination, prefix=prefix)
     with connect(if_missing=IfMissing.READ_EMPTY) as db:
         _execute(db, names, moves=True, overwrite=overwrite, dry_run=dry_run, as_json=as_json)
 
 
-def _names(source: str, destination: str, *, prefix: bool) -> _Names:
+def _resolve_names(source: str, destination: str, *, prefix: bool) -> _Names:
     """Validate the source and destination of `cp` or `mv`, and resolve them to keys or prefixes.
 
+    A name that ends with `/` is a folder. With `prefix`, both are prefixes whatever they end with.
     Raises InvalidRequest.
     """
     old = os.fsencode(source)
@@ -84,12 +85,15 @@ def _names(source: str, destination: str, *, prefix: bool) -> _Names:
     if not (old and new):
         raise InvalidRequest("neither the source nor the destination may be empty")
 
-    is_folder = old.endswith(b"/")
-    is_prefix = prefix or is_folder
-    if is_folder and not prefix and not new.endswith(b"/"):
+    is_from_folder = old.endswith(b"/")
+    is_to_folder = new.endswith(b"/")
+    if is_from_folder and not is_to_folder and not prefix:
         raise InvalidRequest(f"{key_name(old)} is a prefix, so the destination must be too: {key_name(new + b'/')}")
-    if not is_prefix and new.endswith(b"/"):
-        new += old.rpartition(b"/")[2]  # the key keeps its last segment in the destination folder
+
+    is_prefix = prefix or is_from_folder
+    if is_to_folder and not is_prefix:
+        # As with files, a single key keeps its last segment in the destination folder.
+        new += old.rpartition(b"/")[2]
 
     is_nested = old.startswith(new) or new.startswith(old)
     if old == new or (is_prefix and is_nested):
@@ -101,35 +105,35 @@ def _execute(db: CliClient, names: _Names, *, moves: bool, overwrite: bool, dry_
     """Copy or move the keys, or only show the differences, and print the result."""
     with progress("comparing"):
         plan = _plan(db, names, moves=moves, overwrite=overwrite)
-
-    done = "moved" if moves else "copied"
-    count = len(plan.writes)
-    noun = "key" if count == 1 else "keys"
-    verb = f"would be {done}" if dry_run else done
-    summary = f"{count:,} {noun} {verb}"
-    if plan.unchanged:
-        summary += f", {plan.unchanged:,} already there"
-
-    result: dict[str, Any] = {done: count, "unchanged": plan.unchanged, "revision": plan.revision}
     if not plan.fits_one_transaction:
         typer.echo("this takes several transactions, and readers see the states between them", err=True)
 
+    verb = "moved" if moves else "copied"
+    result: dict[str, Any] = {verb: len(plan.writes), "unchanged": plan.unchanged, "revision": plan.revision}
     if dry_run:
-        if as_json:
-            result["differences"] = [difference_row(each) for each in plan.differences]
-        else:
-            print_differences(plan.differences)
-        syncing.prepare(db, plan)
-        print_result(result, f"{summary}; dry run, nothing was written", as_json=as_json)
+        syncing.print_dry_run(db, plan, result, _summarize(plan, f"would be {verb}"), as_json=as_json)
         return
 
     with progress("writing") as report:
         revision, transactions = syncing.apply(db, plan, is_guarded=True, report=report)
-    parts = f" in {transactions:,} transactions" if transactions > 1 else ""
-    result |= {"revision": revision, "transactions": transactions}
-    print_result(result, f"{summary}{parts}, revision {revision}", as_json=as_json)
-    if moves and names.is_prefix and list(db.range(names.source, limit=1, keys_only=True)):
-        raise ClientError(f"another client created keys in {key_name(names.source)} meanwhile; run the command again")
+    syncing.print_applied(result, _summarize(plan, verb), revision, transactions, as_json=as_json)
+
+    if moves and names.is_prefix:
+        left_behind = list(db.range(names.source, limit=1, keys_only=True))
+        if left_behind:
+            raise ClientError(
+                f"another client created keys in {key_name(names.source)} meanwhile; run the command again"
+            )
+
+
+def _summarize(plan: syncing.Plan, verb: str) -> str:
+    """Return a text such as "2 keys copied, 1 already there"."""
+    count = len(plan.writes)
+    noun = "key" if count == 1 else "keys"
+    summary = f"{count:,} {noun} {verb}"
+    if plan.unchanged:
+        summary += f", {plan.unchanged:,} already there"
+    return summary
 
 
 def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> syncing.Plan:
@@ -137,42 +141,51 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
     sources_by_new_key = {
         names.destination + octets(entry.key)[len(names.source) :]: entry for entry in _read_sources(db, names)
     }
-    longest = max(sources_by_new_key, key=len)
+    _refuse_long_keys(sources_by_new_key)
+    destinations, revision = syncing.read_keys(db, sources_by_new_key)
+    _refuse_leased_keys([*sources_by_new_key.values(), *destinations.values()])
+
+    identical = {
+        key for key, entry in destinations.items() if syncing.has_same_content(entry, sources_by_new_key[key])
+    }
+    conflicting = [entry for key, entry in destinations.items() if key not in identical]
+    if conflicting and not overwrite:
+        raise ClientError(
+            f"{_format_subject(conflicting)} another value, so nothing was changed. Pass --overwrite to replace it"
+        )
+
+    # A move needs its write even if the destination is identical, because that write also removes the source.
+    writes = [
+        _plan_write(key, source, destinations.get(key), moves=moves)
+        for key, source in sources_by_new_key.items()
+        if moves or key not in identical
+    ]
+    return syncing.Plan(writes, unchanged=len(sources_by_new_key) - len(writes), leased=0, revision=revision)
+
+
+def _plan_write(new_key: bytes, source: Entry, destination: Entry | None, *, moves: bool) -> syncing.Write:
+    """Return the write that copies or moves `source` to `new_key`, whose current entry is `destination`."""
+    options = {"content_type": source.content_type}
+    write = syncing.plan_write(new_key, destination, source.value, options)
+    return write._replace(source=source) if moves else write
+
+
+def _refuse_long_keys(keys: Iterable[bytes]) -> None:
+    longest = max(keys, key=len)
     if len(longest) > syncing.LONG_KEY_BYTES_MAX:
         raise InvalidRequest(
             f"the key {key_name(longest)} would have more than {syncing.LONG_KEY_BYTES_MAX} bytes; choose a shorter "
             "destination"
         )
 
-    stored, revision = syncing.read_keys(db, sources_by_new_key)
-    leased = [entry for entry in (*sources_by_new_key.values(), *stored.values()) if entry.lease]
+
+def _refuse_leased_keys(entries: Iterable[Entry]) -> None:
+    leased = [entry for entry in entries if entry.lease]
     if leased:
         raise ClientError(
             f"{_format_subject(leased)} a lease or a time to live, so nothing was changed. Wait until it expires, "
             "or put the key again without one"
         )
-
-    identical = {
-        key
-        for key, entry in stored.items()
-        if (entry.value, entry.content_type) == (sources_by_new_key[key].value, sources_by_new_key[key].content_type)
-    }
-    conflicting = [entry for key, entry in stored.items() if key not in identical]
-    if conflicting and not overwrite:
-        raise ClientError(
-            f"{_format_subject(conflicting)} another value, so nothing was changed. Pass --overwrite to replace it"
-        )
-
-    writes = []
-    for key, entry in sources_by_new_key.items():
-        if moves or key not in identical:
-            before, mod_revision = (stored[key].value, stored[key].revision) if key in stored else (None, 0)
-            options = {"content_type": entry.content_type}
-            writes.append(
-                syncing.Write(Difference(key, before, entry.value), mod_revision, options, entry if moves else None)
-            )
-
-    return syncing.Plan(writes, len(sources_by_new_key) - len(writes), 0, revision)
 
 
 def _read_sources(db: CliClient, names: _Names) -> list[Entry]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterable, Iterator
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -63,40 +63,52 @@ def delete(
 
     with connect(if_missing=IfMissing.READ_EMPTY) as db:
         if dry_run:
-            _preview(db, key, prefix, if_revision, as_json=as_json)
+            if key:
+                _preview_key(db, os.fsencode(key), if_revision, as_json=as_json)
+            else:
+                _preview_prefix(db, os.fsencode(prefix), as_json=as_json)
             return
+
         if key:
             target = f"/v1/kv/{quoted(os.fsencode(key))}"
-            deleted, revision = db.write(
-                "DELETE", target, headers=write_headers(if_revision, idempotency_key), read=_deletion
-            )
+            headers = write_headers(if_revision, idempotency_key)
+            deleted, revision = db.write("DELETE", target, headers=headers, read=_read_count_and_revision)
+            summary = "removed" if deleted else "nothing to remove"
         else:
+            # With --all, the prefix is empty, and so matches every key.
             deleted, revision = _delete_all(db, prefix)
+            summary = f"{deleted:,} keys removed"
 
-    if not key:
-        what = f"{deleted:,} keys removed"
-    elif deleted:
-        what = "removed"
-    else:
-        what = "nothing to remove"
-    print_result({"deleted": deleted, "revision": revision}, f"{what}, revision {revision}", as_json=as_json)
+    print_result({"deleted": deleted, "revision": revision}, f"{summary}, revision {revision}", as_json=as_json)
 
 
-def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, as_json: bool) -> None:
-    """Print the keys that the command would remove. Raises PreconditionFailed if `if_revision` does not match."""
-    entries: Iterable[Entry]
-    if key:
-        done = db.txn(then=[transactions.get(os.fsencode(key))])
-        [entries] = done.results
-        revision = done.revision
-        mod_revision = next((entry.revision for entry in entries), 0)
-        if if_revision not in (None, mod_revision):
-            raise PreconditionFailed(f"the key is at revision {mod_revision}, not at the requested one")
-    else:
-        keys = db.range(os.fsencode(prefix), keys_only=True)
-        entries = _iterate_across_compaction(db, os.fsencode(prefix), keys)
-        revision = keys.revision
+def _preview_key(db: CliClient, key: bytes, if_revision: int | None, *, as_json: bool) -> None:
+    """Print whether the key would be removed. Raises PreconditionFailed if `if_revision` does not match."""
+    response = db.txn(then=[transactions.get(key)])
+    [entries] = response.results
+    mod_revision = next((entry.revision for entry in entries), 0)
+    if if_revision not in (None, mod_revision):
+        raise PreconditionFailed(f"the key is at revision {mod_revision}, not at the requested one")
 
+    count, rows = _list_removals(entries, as_json=as_json)
+    ask_checks(db, [transactions.delete(key)])
+    _print_preview_result(count, rows, response.revision, as_json=as_json)
+
+
+def _preview_prefix(db: CliClient, prefix: bytes, *, as_json: bool) -> None:
+    """Print the keys with the prefix, and have the server's write checks validate their deletion."""
+    keys = db.range(prefix, keys_only=True)
+    revision = keys.revision
+    count, rows = _list_removals(_iterate_across_compaction(db, prefix, keys), as_json=as_json)
+
+    # The keys are fetched again, as they may not fit in memory.
+    keys = db.range(prefix, keys_only=True)
+    ask_checks(db, (transactions.delete(entry.key) for entry in _iterate_across_compaction(db, prefix, keys)))
+    _print_preview_result(count, rows, revision, as_json=as_json)
+
+
+def _list_removals(entries: Iterable[Entry], *, as_json: bool) -> tuple[int, list[dict[str, Any]]]:
+    """Print each key, or with `as_json` collect a row for it. Returns the number of keys and those rows."""
     count = 0
     rows = []
     for entry in entries:
@@ -105,61 +117,63 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
             rows.append(difference_row(Difference(octets(entry.key), None, None)))
         else:
             typer.secho(f"- {printable(octets(entry.key).decode(errors='backslashreplace'))}", fg="red")
+    return count, rows
 
-    # Have the server's write checks validate the deletions. The keys are listed again, as they may not fit in memory.
-    names: Iterable[str | bytes]
-    if key:
-        names = [os.fsencode(key)]
-    else:
-        keys = db.range(os.fsencode(prefix), keys_only=True)
-        names = (each.key for each in _iterate_across_compaction(db, os.fsencode(prefix), keys))
-    ask_checks(db, map(transactions.delete, names))
 
+def _print_preview_result(count: int, rows: list[dict[str, Any]], revision: int, *, as_json: bool) -> None:
     noun = "key" if count == 1 else "keys"
     summary = f"{count:,} {noun} would be removed; dry run, nothing was changed"
     print_result({"deleted": count, "revision": revision, "differences": rows}, summary, as_json=as_json)
 
 
-def _deletion(answer: Response) -> tuple[int, int]:
+def _read_count_and_revision(answer: Response) -> tuple[int, int]:
     return int(answer.headers.get("raftkv-deleted") != "0"), int(answer.headers["raftkv-revision"])
 
 
 def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
-    """Delete all keys with the prefix in batches, showing progress. Returns their number and the last revision."""
+    """Delete all keys with the prefix in batches. Returns their number and the last revision.
+
+    On a terminal, shows progress and then how to undo the deletion, even if it was interrupted.
+    """
     keys = db.range(os.fsencode(prefix), keys_only=True)
-    removed: list[int] = []
-    leased = undo_bytes = 0
+    # Each finished deletion adds 1 to this list, or 0 if its key was already gone.
+    results: list[int] = []
+    leased_count = 0
+    history_bytes_to_undo = 0
 
     def deletions() -> Iterator[Operation]:
-        nonlocal leased, undo_bytes
+        """Yield a deletion for each key, while updating the progress bar and the totals for the undo advice."""
+        nonlocal leased_count, history_bytes_to_undo
         for count, entry in enumerate(_iterate_across_compaction(db, os.fsencode(prefix), keys)):
             if entry.lease is not None:
-                leased += 1
-            undo_bytes += _CHANGE_BYTES + len(octets(entry.key))
+                leased_count += 1
+            history_bytes_to_undo += _CHANGE_BYTES + len(octets(entry.key))
             if count % _REPORT_EVERY == 0:
-                show(count, total)
+                show_progress(count, total)
             yield transactions.delete(entry.key)
 
-    def print_undo() -> None:
-        if any(removed) and sys.stderr.isatty():
-            advice = _undo_advice(db, prefix, keys.revision, len(removed), leased=leased, undo_bytes=undo_bytes)
+    def print_undo_advice() -> None:
+        if any(results) and sys.stderr.isatty():
+            advice = _undo_advice(
+                db, prefix, keys.revision, len(results), leased=leased_count, undo_bytes=history_bytes_to_undo
+            )
             typer.echo(advice, err=True)
 
     try:
-        with progress_bar("removing", unit="keys") as show:
+        with progress_bar("removing", unit="keys") as show_progress:
             total = _count(db, prefix) if sys.stderr.isatty() else 0
-            revision = db.execute(deletions(), removed)
+            revision = db.execute(deletions(), results)
     except KeyboardInterrupt:
-        print_undo()
+        print_undo_advice()
         raise
     except RequestError:
-        print_undo()
-        if removed:
-            typer.echo(f"{sum(removed):,} keys were removed before this:", err=True)
+        print_undo_advice()
+        if results:
+            typer.echo(f"{sum(results):,} keys were removed before this:", err=True)
         raise
 
-    print_undo()
-    return sum(removed), revision or keys.revision
+    print_undo_advice()
+    return sum(results), revision or keys.revision
 
 
 def _count(db: CliClient, prefix: str) -> int:
@@ -172,43 +186,64 @@ def _count(db: CliClient, prefix: str) -> int:
 
 
 def _iterate_across_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]) -> Iterator[Entry]:
-    """Iterate over `keys`, even if their revision is compacted meanwhile, as deleted values fill the history.
+    """Iterate over `keys`, a listing of `prefix`, and resume with a newer listing if its revision is compacted.
 
-    The rest then comes from a newer list, without the keys that were created since: a steady writer would otherwise
-    keep the command running for ever."""
-    revision = keys.revision
-    last = None
-    stem = prefix.rstrip(b"\xff")
-    end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None  # the first key after all those with the prefix
+    Keys created after the first listing are skipped: a steady writer would otherwise keep this running for ever.
+    """
+    first_revision = keys.revision
+    last_key = None
+    end = _first_key_after_prefix(prefix)
     while True:
         try:
             for entry in keys:
-                if entry.key != last and (entry.created or 0) <= revision:
+                # A resumed listing starts with the key that was seen last.
+                is_repeated = entry.key == last_key
+                is_created_later = (entry.created or 0) > first_revision
+                if not (is_repeated or is_created_later):
                     yield entry
-                last = entry.key
+                last_key = entry.key
         except Compacted:
-            keys = db.range(start=prefix if last is None else last, end=end, keys_only=True)
+            keys = db.range(start=prefix if last_key is None else last_key, end=end, keys_only=True)
         else:
             return
 
 
+def _first_key_after_prefix(prefix: bytes) -> bytes | None:
+    """Return the lowest key that sorts after all keys with the prefix, or None if there is no such key."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+
+
 def _undo_advice(db: CliClient, prefix: str, before: int, count: int, *, leased: int, undo_bytes: int) -> str:
-    """Return a hint on how to restore the `count` keys deleted after revision `before`, or why that is impossible."""
+    """Return a hint on how to restore the `count` keys deleted after revision `before`, or why that is impossible.
+
+    `leased` of them had a lease, and cannot be restored. Restoring the keys would add `undo_bytes` to the history.
+    """
     command = _undo_command(db, prefix, before)
     try:
         first_page = db.ask("GET", f"/v1/revert{query(prefix=os.fsencode(prefix), to=before)}", read=document)
     except Compacted:
         return "The history is too short to undo this; the keys are only in backups."
-    except RequestError as error:  # the keys are removed all the same
+    except RequestError as error:
+        # The deletion has happened, so a failure to give advice must not fail the command.
         return f"To undo, if the history is long enough (the node did not say: {error.code}): {command}"
 
-    room = first_page["history_room"]
-    further_parts = (count - 1) // (len(first_page["changes"]) or count)
-    if "next" in first_page and (undo_bytes > room["bytes"] or further_parts > room["revisions"]):
+    if _may_outgrow_history(first_page, count, undo_bytes):
         command += "\nThe history may be too short for that. Run it now: it then says which setting to raise."
-
     exception = f" (except for {leased:,} with a lease)" if leased else ""
     return f"To undo{exception}: {command}"
+
+
+def _may_outgrow_history(first_page: dict[str, Any], key_count: int, undo_bytes: int) -> bool:
+    """Return whether a revert's own writes may push the revision that it restores out of the history.
+
+    `first_page` is the start of the node's plan for the revert. Each page is written as one revision.
+    """
+    free = first_page["history_room"]
+    keys_per_page = len(first_page["changes"]) or key_count
+    further_pages = (key_count - 1) // keys_per_page
+    has_several_pages = "next" in first_page
+    return has_several_pages and (undo_bytes > free["bytes"] or further_pages > free["revisions"])
 
 
 def _undo_command(db: CliClient, prefix: str, revision: int) -> str:

@@ -39,11 +39,13 @@ def ask_checks(db: CliClient, operations: Iterable[Operation]) -> None:
                 "POST", "/v1/check", body, {"content-type": "application/json"}, read=document, only_reads=True
             )
         except RequestError as error:
-            if error.code != "not_found":  # a node before 0.1.5 cannot tell
-                raise
-            return
+            if error.code == "not_found":
+                # Nodes before release 0.1.5 lack this route, so nothing can be validated in advance.
+                return
+            raise
 
-        if not result["checks"]:  # the node has no write checks, so the other parts would pass too
+        if not result["checks"]:
+            # The node has no write checks, so the other parts would pass too.
             return
 
 

@@ -15,7 +15,7 @@ from raftkv_client.cli.formats import etcd_file
 from raftkv_client.cli.formats.shared_types import Contents, Format, Row
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.cli.keyspace.spool import LongPlan, Spool, batches
-from raftkv_client.cli.printing import print_result, printable, progress
+from raftkv_client.cli.printing import printable, progress
 from raftkv_client.errors import InvalidRequest
 
 __all__ = ["import_etcd", "skip_revisions"]
@@ -37,36 +37,51 @@ def skip_revisions(db: CliClient, etcds_revision: int) -> None:
 def import_etcd(db: CliClient, parts: Iterable[bytes], *, continue_revisions: bool, as_json: bool) -> None:
     """Import the output of `etcdctl get -w json`, given as chunks in `parts`, and print a summary.
 
-    The whole file is validated first. Then only keys that differ from the store are written. Raises BadFile.
+    The whole file is validated first. Then only keys that differ from the store are written. Rows and writes are kept
+    in temporary files, as they may not fit in memory. Raises BadFile.
     """
-
-    def place(rows: list[Row]) -> dict[bytes, Row]:
-        return syncing.place(Contents(Format.etcd, rows), b"", prune=False, allow_empty=False)
-
-    counts: Counter[str] = Counter()
-    with closing(Spool[Row]()) as spool, closing(LongPlan()) as writes:
-        revision = etcd_file.read_parts(parts, spool.add)
-        for rows in batches(spool):
-            for row in place(rows).values():
-                if row.is_leased:
-                    typer.echo(printable(etcd_file.leased_note(row)), err=True)
-
-        typer.echo(_LOSSES, err=True)
+    with closing(Spool[Row]()) as rows, closing(LongPlan()) as writes:
+        etcd_revision = etcd_file.read_parts(parts, rows.add)
+        _validate_and_warn(rows)
         if continue_revisions:
-            skip_revisions(db, revision)
+            skip_revisions(db, etcd_revision)
 
         with progress("importing") as report:
-            for rows in batches(spool):
-                plan = syncing.compare(db, place(rows), prune_prefix=None)
-                for write in plan.writes:
-                    writes.add(write)
-                counts.update(count_differences(plan.differences))
-                counts.update(unchanged=plan.unchanged, skipped=plan.leased, written=len(plan.writes))
+            counts, compared_revision = _plan_writes(db, rows, writes)
             if not writes.fits_one_transaction():
+                # Validating everything first keeps a write check or a quota from stopping the import halfway.
                 writes.check(db)
-            revision, counts["transactions"] = writes.write(db, is_guarded=False, report=report)
+            written_revision, transaction_count = writes.write(db, is_guarded=False, report=report)
 
-    revision = revision or plan.revision
-    summary = ", ".join(f"{counts[what]:,} {what}" for what in ("added", "changed", "unchanged"))
-    summary += f" in {counts['transactions']:,} transactions" if counts["transactions"] > 1 else ""
-    print_result({**counts, "revision": revision}, f"{summary}, revision {revision}", as_json=as_json)
+    summary = ", ".join(f"{counts[kind]:,} {kind}" for kind in ("added", "changed", "unchanged"))
+    result = {**counts, "transactions": transaction_count}
+    syncing.print_applied(result, summary, written_revision or compared_revision, transaction_count, as_json=as_json)
+
+
+def _index_rows(rows: list[Row]) -> dict[bytes, Row]:
+    """Validate the rows, and return them by key. Raises BadFile."""
+    return syncing.index_rows(Contents(Format.etcd, rows), b"", prune=False, allow_empty=False)
+
+
+def _validate_and_warn(rows: Spool[Row]) -> None:
+    """Validate all rows, and tell the user what the import leaves out. Raises BadFile."""
+    for batch in batches(rows):
+        for row in _index_rows(batch).values():
+            if row.is_leased:
+                typer.echo(printable(etcd_file.leased_note(row)), err=True)
+    typer.echo(_LOSSES, err=True)
+
+
+def _plan_writes(db: CliClient, rows: Spool[Row], writes: LongPlan) -> tuple[Counter[str], int]:
+    """Add a write to `writes` for each row that differs from the store.
+
+    Returns the numbers of added, changed and other keys, and the store's revision at the last comparison.
+    """
+    counts: Counter[str] = Counter()
+    for batch in batches(rows):
+        plan = syncing.compare(db, _index_rows(batch), prune_prefix=None)
+        for write in plan.writes:
+            writes.add(write)
+        counts.update(count_differences(plan.differences))
+        counts.update(unchanged=plan.unchanged, skipped=plan.leased, written=len(plan.writes))
+    return counts, plan.revision

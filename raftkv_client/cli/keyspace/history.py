@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections import deque
+from collections.abc import Sequence
 from typing import Annotated, Any, Final
 
 import typer
@@ -47,7 +48,9 @@ def history(
     """
     with connect(if_missing=IfMissing.READ_EMPTY) as db:
         versions = [] if prefix else db.history(os.fsencode(key), limit=limit)
-        if prefix or (key.endswith("/") and not versions):
+        # A name that ends with a slash is a folder, unless a key with exactly that name has a history.
+        is_folder = key.endswith("/") and not versions
+        if prefix or is_folder:
             _print_folder(key, _folder_changes(db, os.fsencode(key), limit), as_json=as_json)
             return
 
@@ -57,6 +60,11 @@ def history(
             "the name with /"
         )
 
+    _print_versions(versions, as_json=as_json)
+
+
+def _print_versions(versions: Sequence[Version], *, as_json: bool) -> None:
+    """Print the versions of one key, as JSON lines or as a table."""
     if as_json:
         for version in versions:
             typer.echo(json.dumps(_version_row(version)))
@@ -86,7 +94,8 @@ def _folder_changes(db: CliClient, prefix: bytes, limit: int | None) -> list[Cha
     while after < newest:
         try:
             page = ask_changes(after)
-        except Compacted:  # a busy store compacts at each write, so skip twice as far as compaction has advanced
+        except Compacted:
+            # A busy store compacts at each write, so skip twice as far as the compaction has advanced.
             changes.clear()
             after += 2 * max(1, ask_compacted() - after)
         else:
@@ -97,11 +106,11 @@ def _folder_changes(db: CliClient, prefix: bytes, limit: int | None) -> list[Cha
 
 
 def _print_folder(folder: str, changes: list[Change], *, as_json: bool) -> None:
+    """Print the changes of the keys in a folder, as JSON lines or as a table. Raises ClientError if there is none."""
     if not changes:
         raise ClientError(f"no key below {folder!r} changed in the kept history; older changes are only in backups")
-    versions = [
-        (each.key, Version(each.revision, each.value if each.type == "put" else None, None, "")) for each in changes
-    ]
+
+    versions = [(change.key, _version_of(change)) for change in changes]
     if as_json:
         for key, version in versions:
             row = _version_row(version)
@@ -112,7 +121,13 @@ def _print_folder(folder: str, changes: list[Change], *, as_json: bool) -> None:
         print_table(rows, ("revision", "key", "value"))
 
 
+def _version_of(change: Change) -> Version:
+    """Convert a change to a version of its key, without a time or a writer."""
+    return Version(change.revision, change.value if change.type == "put" else None, time=None, writer="")
+
+
 def _version_row(version: Version) -> dict[str, Any]:
+    """Convert a version of a key to an object for --json, without unknown fields. A deletion has no value."""
     row: dict[str, Any] = {"type": "delete" if version.value is None else "put", "revision": version.revision}
     if version.time:
         row["time"] = version.time.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -8,7 +8,7 @@ import re
 import sys
 from codecs import BOM_UTF8
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from io import BufferedReader
 from itertools import chain
 from pathlib import Path
@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, cast
 import typer
 
 from raftkv_client.cli import formats
-from raftkv_client.cli.confirm_changes import Yes, confirm, count_differences, difference_row, print_differences
+from raftkv_client.cli.confirm_changes import Yes, confirm, count_differences, print_differences
 from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command
 from raftkv_client.cli.formats import etcd_file
 from raftkv_client.cli.formats.detection import format_of_lines, may_be_settings, refuse_other_files, warn_of_base64
@@ -27,7 +27,7 @@ from raftkv_client.cli.keyspace.etcd_json_import import import_etcd, skip_revisi
 from raftkv_client.cli.keyspace.ndjson_streams import stream_export, stream_import
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.point_in_time import At, Revision, resolve_revision
-from raftkv_client.cli.printing import print_result, printable, progress, write
+from raftkv_client.cli.printing import printable, progress, write
 from raftkv_client.errors import ClientError, InvalidRequest
 from raftkv_client.values import octets
 
@@ -62,13 +62,7 @@ def export_keys(
     The formats env, json, yaml and toml leave the prefix out of the keys; give it
     to `raftkv import --prefix`. Only NDJSON includes keys with a lease.
     """
-    default = Format.json if typed else Format.ndjson
-    chosen = Format(given.value) if given else default
-    if typed and not chosen.has_types:
-        raise InvalidRequest(f"{chosen.value} has no types; --typed needs --format json, yaml or toml")
-    if as_json and chosen not in (Format.ndjson, Format.json):
-        raise InvalidRequest(f"--json contradicts --format {chosen.value}; leave one out")
-
+    chosen = _choose_export_format(given, typed=typed, as_json=as_json)
     with connect(if_missing=IfMissing.REFUSE) as db:
         revision = resolve_revision(db, revision, at)
         if chosen is Format.ndjson:
@@ -80,11 +74,23 @@ def export_keys(
         _note(f"no key begins with {prefix!r}; to export all keys to a file, use `raftkv export > FILE`")
 
 
-def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: Format, *, typed: bool) -> int:
-    """Print the complete export, or nothing if a key cannot be represented.
+def _choose_export_format(given: ExportFormat | None, *, typed: bool, as_json: bool) -> Format:
+    """Return the format that --format, --typed and --json select. Raises InvalidRequest if they conflict."""
+    default = Format.json if typed else Format.ndjson
+    chosen = Format(given.value) if given else default
+    if typed and not chosen.has_types:
+        raise InvalidRequest(f"{chosen.value} has no types; --typed needs --format json, yaml or toml")
+    if as_json and chosen not in (Format.ndjson, Format.json):
+        raise InvalidRequest(f"--json contradicts --format {chosen.value}; leave one out")
+    return chosen
 
-    Returns the number of keys with the prefix.
+
+def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: Format, *, typed: bool) -> int:
+    """Print the keys with the prefix in the `chosen` format, or nothing if one of them cannot be represented.
+
+    Keys with a lease are left out. Returns the number of keys, including those.
     """
+    # In configuration formats such as .env, keys are relative to the prefix.
     omitted_prefix = prefix if chosen.is_relative else b""
     check_prefix(omitted_prefix)
     with progress("exporting"):
@@ -98,16 +104,19 @@ def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: For
                 "Export another prefix, or use --format ndjson, which holds everything"
             ) from error
 
-    if sys.stdout.isatty():
-        data = "".join(each if each in "\n\t" else printable(each) for each in data.decode()).encode()
-    write(data)
+    write(_escape_for_terminal(data) if sys.stdout.isatty() else data)
     for warning in formats.warn_of_readers(rows, chosen):
         _note(warning)
 
-    leased = len(entries) - len(rows)
-    if leased:
-        _note(f"keys with a time to live or a lease were left out: {leased:,}. --format ndjson includes them")
+    leased_count = len(entries) - len(rows)
+    if leased_count:
+        _note(f"keys with a time to live or a lease were left out: {leased_count:,}. --format ndjson includes them")
     return len(entries)
+
+
+def _escape_for_terminal(data: bytes) -> bytes:
+    """Escape all control characters except line feeds and tabs."""
+    return "".join(each if each in "\n\t" else printable(each) for each in data.decode()).encode()
 
 
 @client_command
@@ -154,38 +163,29 @@ def import_keys(
     if prune and not prefix:
         raise InvalidRequest("--prune needs --prefix, which says where keys may be removed")
     with ExitStack() as stack:
-        source = cast("BufferedReader", sys.stdin.buffer)
-        size = 0
-        if file != "-":
-            try:
-                source = stack.enter_context(Path(file).open("rb"))
-                size = os.fstat(source.fileno()).st_size
-            except OSError as error:
-                raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
-
+        source, size_bytes = _open_input(file, stack)
         db = stack.enter_context(connect(if_missing=IfMissing.READ_EMPTY if dry_run else IfMissing.CREATE))
-        parts = _read_chunks(source)
-        head = _first_line(parts)
-        head_text = head.decode("utf-8-sig", "replace")
+        remaining_chunks = _read_chunks(source)
+        head = _first_line(remaining_chunks)
+        chunks = chain([head], remaining_chunks)
+
+        # Exports of RaftKV and etcd may not fit in memory, so they are streamed if the options allow it.
         may_stream = prefix is None and not (dry_run or typed)
-        may_stream_ndjson = may_stream and given in (None, Format.ndjson) and not continue_revisions
-        if may_stream_ndjson and _is_streamable(head_text, "" if given else file):
-            warning = None if given else warn_of_base64(head_text)
-            if warning:
-                _note(warning)
-            stream_import(db, chain([head], parts), size, as_json=as_json)
+        if may_stream and not continue_revisions and _is_streamable_ndjson(head, file, given):
+            if given is None:
+                _warn_if_base64(head)
+            stream_import(db, chunks, size_bytes, as_json=as_json)
             return
 
         key_prefix = os.fsencode(prefix or "")
-        try:
+        with _naming_file_in_errors(file):
             if may_stream and given in (None, Format.etcd) and etcd_file.START.match(head):
-                import_etcd(db, chain([head], parts), continue_revisions=continue_revisions, as_json=as_json)
+                import_etcd(db, chunks, continue_revisions=continue_revisions, as_json=as_json)
                 return
-            refuse_other_files(head)  # they may be larger than the memory
-            contents = formats.read(b"".join([head, *parts]), file, given, typed=typed)
-            rows = syncing.place(contents, key_prefix, prune=prune, allow_empty=allow_empty)
-        except BadFile as error:
-            raise InvalidRequest(f"{'standard input' if file == '-' else file}: {error}") from error
+            # Archives and backups are refused by their first bytes, before they can fill the memory.
+            refuse_other_files(head)
+            contents = formats.read(b"".join(chunks), file, given, typed=typed)
+            rows = syncing.index_rows(contents, key_prefix, prune=prune, allow_empty=allow_empty)
 
         for note in contents.notes:
             _note(note)
@@ -194,14 +194,47 @@ def import_keys(
 
         with progress("comparing"):
             plan = syncing.compare(db, rows, prune_prefix=key_prefix if prune else None)
-        broken = next(filter(_breaks_json, plan.writes), None) if contents.format.is_relative else None
-        if broken:
-            _note(
-                f"warning: {key_name(broken.difference.key)} is stored as JSON, and its new value is not JSON. If "
-                "programs read this folder as typed settings, import the file again with --typed"
-            )
+        _warn_if_json_settings_break(plan, contents.format)
+        _preview_or_apply(db, plan, dry_run=dry_run, prune=prune, yes=yes, as_json=as_json)
 
-        _execute(db, plan, dry_run=dry_run, prune=prune, yes=yes, as_json=as_json)
+
+def _open_input(file: str, stack: ExitStack) -> tuple[BufferedReader, int]:
+    """Open a file until `stack` closes, or standard input for "-". Also returns its size in bytes; 0 if unknown."""
+    if file == "-":
+        return cast("BufferedReader", sys.stdin.buffer), 0
+    try:
+        source = stack.enter_context(Path(file).open("rb"))  # noqa: SIM115 - the caller closes the stack
+        return source, os.fstat(source.fileno()).st_size
+    except OSError as error:
+        raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
+
+
+@contextmanager
+def _naming_file_in_errors(file: str) -> Iterator[None]:
+    """Turn a BadFile from the block into an InvalidRequest that starts with the file's name."""
+    try:
+        yield
+    except BadFile as error:
+        raise InvalidRequest(f"{'standard input' if file == '-' else file}: {error}") from error
+
+
+def _warn_if_base64(head: bytes) -> None:
+    warning = warn_of_base64(head.decode("utf-8-sig", "replace"))
+    if warning:
+        _note(warning)
+
+
+def _warn_if_json_settings_break(plan: syncing.Plan, file_format: Format) -> None:
+    """Warn if a configuration file would replace a value that is stored as JSON with text that is not JSON."""
+    is_configuration_file = file_format.is_relative
+    if not is_configuration_file:
+        return
+    broken = next(filter(_breaks_json, plan.writes), None)
+    if broken:
+        _note(
+            f"warning: {key_name(broken.difference.key)} is stored as JSON, and its new value is not JSON. If "
+            "programs read this folder as typed settings, import the file again with --typed"
+        )
 
 
 def _breaks_json(write: syncing.Write) -> bool:
@@ -216,11 +249,16 @@ def _breaks_json(write: syncing.Write) -> bool:
     return False
 
 
-def _execute(db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, yes: bool, as_json: bool) -> None:
-    """Preview or apply the planned changes of an import, and print the result."""
+def _preview_or_apply(
+    db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, yes: bool, as_json: bool
+) -> None:
+    """Preview or apply the planned changes of an import, and print the result.
+
+    An import with `prune` removes the keys that the file lacks, so the user must confirm it, unless `yes` is set.
+    """
     differences = plan.differences
     counts = {**count_differences(differences), "unchanged": plan.unchanged}
-    summary = ", ".join(f"{count:,} {what}" for what, count in counts.items() if prune or what != "removed")
+    summary = ", ".join(f"{count:,} {kind}" for kind, count in counts.items() if prune or kind != "removed")
     result: dict[str, Any] = {**counts, "skipped": plan.leased, "written": 0, "revision": plan.revision}
     if plan.leased:
         _note(f"keys with a time to live or a lease are left alone: {plan.leased:,}")
@@ -228,12 +266,7 @@ def _execute(db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, y
         _note("the changes are too many for one transaction, so they are written in parts")
 
     if dry_run:
-        if as_json:
-            result["differences"] = [difference_row(each) for each in differences]
-        else:
-            print_differences(differences)
-        syncing.prepare(db, plan)
-        print_result(result, f"{summary}; dry run, nothing was written", as_json=as_json)
+        syncing.print_dry_run(db, plan, result, summary, as_json=as_json)
         return
 
     if prune and differences:
@@ -241,10 +274,10 @@ def _execute(db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, y
         confirm(f"Go ahead ({summary})?", yes=yes)
 
     with progress("importing") as report:
+        # The guard fails the import if a key has changed since the user confirmed the differences.
         revision, transactions = syncing.apply(db, plan, is_guarded=prune, report=report)
-    result |= {"written": counts["added"] + counts["changed"], "revision": revision, "transactions": transactions}
-    parts = f" in {transactions:,} transactions" if transactions > 1 else ""
-    print_result(result, f"{summary}{parts}, revision {revision}", as_json=as_json)
+    result["written"] = counts["added"] + counts["changed"]
+    syncing.print_applied(result, summary, revision, transactions, as_json=as_json)
 
 
 def _note(text: str) -> None:
@@ -257,7 +290,8 @@ def _read_chunks(file: BufferedReader) -> Iterator[bytes]:
     while True:
         try:
             part = file.read1(_PART_BYTES)
-        except OSError as error:  # a transfer would take it for a broken connection
+        except OSError as error:
+            # A streaming request would mistake an OSError for a broken connection.
             raise ClientError(f"the input cannot be read after line {lines:,}: {error.strerror}") from error
         if not part:
             return
@@ -265,9 +299,15 @@ def _read_chunks(file: BufferedReader) -> Iterator[bytes]:
         lines += part.count(b"\n")
 
 
-def _is_streamable(start: str, name: str) -> bool:
-    """Return whether the file can be streamed to the node unparsed: it is NDJSON without bare CR line endings."""
-    is_ndjson = format_of_lines(start) is Format.ndjson and not may_be_settings(start, name)
+def _is_streamable_ndjson(head: bytes, file: str, given: Format | None) -> bool:
+    """Return whether a file that starts with `head` can be sent to the node unparsed.
+
+    That needs NDJSON without bare CR line endings. The file's name counts only if no format is `given`.
+    """
+    if given not in (None, Format.ndjson):
+        return False
+    start = head.decode("utf-8-sig", "replace")
+    is_ndjson = format_of_lines(start) is Format.ndjson and not may_be_settings(start, "" if given else file)
     return is_ndjson and not re.search(r"\}\r+\{", start)
 
 

@@ -17,7 +17,7 @@ from typing import Annotated, cast
 import typer
 
 from raftkv_client import transactions
-from raftkv_client.cli.connection_options import AlwaysJson, Connect, Json, client_command, document
+from raftkv_client.cli.connection_options import AlwaysJson, CliClient, Connect, Json, client_command, document
 from raftkv_client.cli.durations import duration_option
 from raftkv_client.cli.keyspace.ls import print_keys
 from raftkv_client.cli.missing_store import IfMissing
@@ -25,7 +25,7 @@ from raftkv_client.cli.point_in_time import At, Revision, resolve_revision
 from raftkv_client.cli.printing import print_result, shown, write
 from raftkv_client.errors import ClientError, InvalidRequest
 from raftkv_client.steps.operations import Level, conditions, query, quoted
-from raftkv_client.values import put_octets
+from raftkv_client.values import Entry, put_octets
 
 __all__ = ["IdempotencyKey", "IfRevision", "get", "incr", "put", "txn", "write_headers"]
 
@@ -92,24 +92,44 @@ def get(
         if entry is None:
             raise ClientError(f"{key!r}: the key does not exist")
 
-        left_s = None
-        if entry.lease and revision is None and (as_json or sys.stdout.isatty()):
-            left_s = db.ttl(entry.key, level=cast("Level", level)) or 0.0
+        shows_expiry = entry.lease and revision is None and (as_json or sys.stdout.isatty())
+        left_s = _fetch_time_left(db, entry.key, cast("Level", level)) if shows_expiry else None
 
-    expiry = {} if left_s in (None, math.inf) else {"left_s": left_s}  # infinite: it has just been put again
     if as_json:
-        row: dict[str, object] = {}
-        put_octets(row, "key", entry.key)
-        put_octets(row, "value", entry.value)
-        about = {"mod_revision": entry.revision, "content_type": entry.content_type, "writer": entry.writer}
-        about["lease"] = entry.lease
-        typer.echo(json.dumps(row | {name: fact for name, fact in about.items() if fact} | expiry))
+        typer.echo(json.dumps(_entry_to_json(entry, left_s)))
     elif sys.stdout.isatty():
-        typer.echo(shown(entry.value, f"({len(entry.value)} bytes of binary data; redirect the output to a file)"))
-        if expiry:
-            typer.echo(f"expires in {left_s:.0f} s (lease {entry.lease})", err=True)
+        _print_for_terminal(entry, left_s)
     else:
         write(entry.value)
+
+
+def _fetch_time_left(db: CliClient, key: str, level: Level) -> float | None:
+    """Return the seconds until a leased key expires: 0 if it just has, None if it has just lost its lease."""
+    left_s = db.ttl(key, level=level) or 0.0
+    return None if left_s == math.inf else left_s
+
+
+def _entry_to_json(entry: Entry, left_s: float | None) -> dict[str, object]:
+    """Convert an entry to an object for --json, without the metadata that it lacks."""
+    row: dict[str, object] = {}
+    put_octets(row, "key", entry.key)
+    put_octets(row, "value", entry.value)
+    metadata = {
+        "mod_revision": entry.revision,
+        "content_type": entry.content_type,
+        "writer": entry.writer,
+        "lease": entry.lease,
+    }
+    row |= {name: value for name, value in metadata.items() if value}
+    if left_s is not None:
+        row["left_s"] = left_s
+    return row
+
+
+def _print_for_terminal(entry: Entry, left_s: float | None) -> None:
+    typer.echo(shown(entry.value, f"({len(entry.value)} bytes of binary data; redirect the output to a file)"))
+    if left_s is not None:
+        typer.echo(f"expires in {left_s:.0f} s (lease {entry.lease})", err=True)
 
 
 @client_command
@@ -181,9 +201,11 @@ def txn(
         raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
 
     headers = {"content-type": "application/json", **write_headers(None, idempotency_key)}
-    try:  # with a key, an empty transaction is a write: it uses the key up
+    try:
+        # A transaction with an idempotency key always writes, because the store records that key.
         only_reads = not idempotency_key and transactions.only_reads(json.loads(body))
-    except (ValueError, RecursionError):  # the node reports the error
+    except (ValueError, RecursionError):
+        # Invalid JSON is sent anyway, so that the node reports what is wrong with it.
         only_reads = False
 
     with connect(if_missing=IfMissing.READ_EMPTY if only_reads else IfMissing.CREATE) as db:

@@ -69,7 +69,10 @@ def ls(
 def print_keys(
     db: CliClient, options: str, *, limit: int | None = None, values: bool, null: bool = False, as_json: bool
 ) -> int:
-    """Print a line for each key or folder that the query `options` selects. Returns their number."""
+    """Print a line for each key or folder that the URL query `options` selects, page by page. Returns their number.
+
+    With `values`, each line has the value too. With `null`, each key ends with a NUL byte instead of a line feed.
+    """
     count = 0
     target = f"/v1/kv{options}&limit={_PAGE_ROWS if limit is None else min(limit, _PAGE_ROWS)}"
     while True:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable, Iterator
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final
 
 import typer
 
@@ -71,44 +71,54 @@ def stream_export(db: CliClient, prefix: bytes, revision: int | None) -> int:
 
 def stream_import(db: CliClient, parts: Iterable[bytes], size: int, *, as_json: bool) -> None:
     """Stream NDJSON to the node, and print the result. `size` is the file's size in bytes, or 0 if unknown."""
-    last = _LastLine()
-
-    def counted() -> Iterator[bytes]:
-        lines = sent = 0
-        for part in parts:
-            last.add(part)
-            yield part
-            lines += part.count(b"\n")
-            sent += len(part)
-            report(f"{lines:,} lines sent{f', {100 * sent // size} %' if size else ''}")
-
+    last_line = _LastLine()
     try:
         with progress("importing") as report:
-            transfer = Transfer(parts=counted())
-            answer = db.transfer(transfer, "/v1/import", _IMPORT_HEADERS, document)
+            transfer = Transfer(parts=_track_upload(parts, size, last_line, report))
+            response = db.transfer(transfer, "/v1/import", _IMPORT_HEADERS, document)
     except RequestError as error:
-        if (error.code, error.details.get("line")) == ("malformed_body", 1):
+        is_first_line_malformed = error.code == "malformed_body" and error.details.get("line") == 1
+        if is_first_line_malformed:
             error.args = (f"{error} (read as ndjson; --format chooses another format)",)
         written = error.details.get("written")
         if not written:
             raise
-        # other error classes imply that nothing changed
-        kind = OutcomeUnknown if error.outcome == "unknown" else ClientError
-        raise kind(f"{error}. The lines before it were imported, which wrote {written:,} keys") from error
+        # Some keys are written, but the class of the original error may imply that nothing changed.
+        error_class = OutcomeUnknown if error.outcome == "unknown" else ClientError
+        raise error_class(f"{error}. The lines before it were imported, which wrote {written:,} keys") from error
 
-    unchanged = f", {answer['unchanged']:,} unchanged" if "unchanged" in answer else ""
-    print_result(
-        answer, f"{answer['written']:,} keys written{unchanged}, revision {answer['revision']}", as_json=as_json
-    )
-    skipped = answer.get("skipped")
+    _print_import_result(response, as_json=as_json)
+    ends_with_exported_row = _ROW.search(bytes(last_line))
+    if ends_with_exported_row:
+        raise ClientError(
+            "keys may be missing: the file is an export without its end line, so it is truncated. Export again; or, "
+            'if you selected the lines yourself, add {"end":true} as the last line'
+        )
+
+
+def _track_upload(
+    parts: Iterable[bytes], size: int, last_line: _LastLine, report: Callable[[str], None]
+) -> Iterator[bytes]:
+    """Yield the chunks unchanged, while reporting progress and recording the last line."""
+    lines = 0
+    sent_bytes = 0
+    for part in parts:
+        last_line.add(part)
+        yield part
+        lines += part.count(b"\n")
+        sent_bytes += len(part)
+        percentage = f", {100 * sent_bytes // size} %" if size else ""
+        report(f"{lines:,} lines sent{percentage}")
+
+
+def _print_import_result(response: dict[str, Any], *, as_json: bool) -> None:
+    unchanged = f", {response['unchanged']:,} unchanged" if "unchanged" in response else ""
+    summary = f"{response['written']:,} keys written{unchanged}, revision {response['revision']}"
+    print_result(response, summary, as_json=as_json)
+    skipped = response.get("skipped")
     if skipped:
         typer.echo(
             f'{skipped:,} keys with a time to live or a lease were skipped; to import them anyway, remove "lease" '
             "from their lines",
             err=True,
-        )
-    if _ROW.search(bytes(last)):
-        raise ClientError(
-            "keys may be missing: the file is an export without its end line, so it is truncated. Export again; or, "
-            'if you selected the lines yourself, add {"end":true} as the last line'
         )

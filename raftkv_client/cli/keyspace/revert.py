@@ -77,55 +77,80 @@ def revert(
     if epoch and not from_backups:
         raise InvalidRequest("--epoch needs --from-backups")
 
+    with connect(if_missing=IfMissing.READ_EMPTY) as db, ExitStack() as stack:
+        # With --json, the differences go to standard error, so that standard output has only the result.
+        if from_backups:
+            preview = _preview_from_backups(db, os.fsencode(prefix), to, epoch, stack, exact=exact, err=as_json)
+            target_revision = None
+            target = "the backup"
+        else:
+            preview, target_revision = _preview_from_history(db, prefix, to, stack, exact=exact, err=as_json)
+            target = f"revision {target_revision}"
+        summary, revision = _confirm_and_write(preview, target, dry_run=dry_run, yes=yes)
+
+    result = {**preview.counts, "leased": preview.leased, "to": target_revision, "revision": revision}
+    print_result(result, f"{summary}, revision {revision}", as_json=as_json)
+
+
+def _preview_from_backups(
+    db: CliClient, prefix: bytes, to: str, epoch: str | None, stack: ExitStack, *, exact: bool, err: bool
+) -> _Preview:
+    """Plan a revert to the state that the backups have for `to`, and print its differences."""
+    backups = find_backups()
+    if backups is None:
+        raise InvalidRequest(
+            "--from-backups needs the server; in its checkout, run `pip install '.[backup]'`, "
+            "or the same with `uv tool install --force`"
+        )
+    return _plan_on_client(db, prefix, backups.read_entries(db, prefix, to, epoch), stack, exact=exact, err=err)
+
+
+def _preview_from_history(
+    db: CliClient, prefix: str, to: str, stack: ExitStack, *, exact: bool, err: bool
+) -> tuple[_Preview, int]:
+    """Plan a revert to `to`, a revision or a time, and print its differences. Also returns that revision.
+
+    With `exact`, `prefix` is a single key. If the history is too short, the error suggests the backups.
+    """
     key = os.fsencode(prefix)
     is_revision = to.isascii() and to.isdigit()
-    revision = None
-    with connect(if_missing=IfMissing.READ_EMPTY) as db, ExitStack() as stack:
-        if from_backups:
-            backups = find_backups()
-            if backups is None:
-                raise InvalidRequest(
-                    "--from-backups needs the server; in its checkout, run `pip install '.[backup]'`, "
-                    "or the same with `uv tool install --force`"
-                )
-            preview = _compare(db, key, backups.read_entries(db, key, to, epoch), stack, exact=exact, err=as_json)
-        else:
-            try:
-                revision = int(to) if is_revision else resolve_revision(db, None, to)
-                assert revision is not None
-                if exact:
-                    older = db.range(start=key, end=key + b"\0", revision=revision)
-                    preview = _compare(db, key, older, stack, exact=True, err=as_json)
-                else:
-                    preview = _plan_on_node(db, key, revision, err=as_json)
-            except Compacted as error:
-                words = [prefix, "--exact"] if exact else [prefix]
-                words += ["--to", "TIME" if is_revision else to, *db.options]
-                error.args = (
-                    f"{error}; with automatic backups, run `raftkv revert {shlex.join(words)} --from-backups`",
-                )
-                raise
+    try:
+        revision = int(to) if is_revision else resolve_revision(db, None, to)
+        assert revision is not None
+        if not exact:
+            return _plan_on_node(db, key, revision, err=err), revision
+        older = _read_one_key(db, key, revision)
+        return _plan_on_client(db, key, older, stack, exact=True, err=err), revision
+    except Compacted as error:
+        arguments = [prefix, "--exact"] if exact else [prefix]
+        arguments += ["--to", "TIME" if is_revision else to, *db.options]
+        error.args = (f"{error}; with automatic backups, run `raftkv revert {shlex.join(arguments)} --from-backups`",)
+        raise
 
-        if preview.transactions:
-            typer.echo(
-                f"This takes {preview.transactions} transactions, and readers see the states between them. If one "
-                "fails, run the command again for the rest.",
-                err=True,
-            )
 
-        summary = ", ".join(f"{count:,} {what}" for what, count in preview.counts.items())
-        newest = preview.revision
-        if not any(preview.counts.values()):
-            summary = "nothing to revert"
-        elif dry_run:
-            summary = f"dry run: {summary}"
-        else:
-            confirm(f"Revert to {'the backup' if from_backups else f'revision {revision}'} ({summary})?", yes=yes)
-            with progress("reverting"):
-                newest = preview.write()
+def _read_one_key(db: CliClient, key: bytes, revision: int | None = None) -> Iterable[Entry]:
+    """Return the range that contains only `key`."""
+    return db.range(start=key, end=key + b"\0", revision=revision)
 
-    result = {**preview.counts, "leased": preview.leased, "to": revision, "revision": newest}
-    print_result(result, f"{summary}, revision {newest}", as_json=as_json)
+
+def _confirm_and_write(preview: _Preview, target: str, *, dry_run: bool, yes: bool) -> tuple[str, int]:
+    """Apply a planned revert to `target` once the user agrees. Returns a summary and the store's last revision."""
+    if preview.transactions:
+        typer.echo(
+            f"This takes {preview.transactions} transactions, and readers see the states between them. If one "
+            "fails, run the command again for the rest.",
+            err=True,
+        )
+    if not any(preview.counts.values()):
+        return "nothing to revert", preview.revision
+
+    summary = ", ".join(f"{count:,} {kind}" for kind, count in preview.counts.items())
+    if dry_run:
+        return f"dry run: {summary}", preview.revision
+
+    confirm(f"Revert to {target} ({summary})?", yes=yes)
+    with progress("reverting"):
+        return summary, preview.write()
 
 
 def _plan_on_node(db: CliClient, prefix: bytes, to: int, *, err: bool) -> _Preview:
@@ -145,40 +170,62 @@ def _plan_on_node(db: CliClient, prefix: bytes, to: int, *, err: bool) -> _Previ
     return _Preview(counts, len(plan.leased), transactions, plan.revision, lambda: db.revert(plan, in_parts=True))
 
 
-def _compare(
+def _plan_on_client(
     db: CliClient, prefix: bytes, older: Iterable[Entry], stack: ExitStack, *, exact: bool, err: bool
 ) -> _Preview:
-    """Print how the `older` entries differ from the current keys, and prepare the writes that restore them."""
+    """Print how the `older` entries differ from the current keys, and validate the writes that restore them.
+
+    With `exact`, `prefix` is a single key. The writes are kept in temporary files until `stack` closes.
+    """
     writes = stack.enter_context(closing(LongPlan()))
-    current = db.range(start=prefix, end=prefix + b"\0") if exact else db.range(prefix)
-    leased = 0
-    selected = (each for each in older if not exact or octets(each.key) == prefix)
-    for key, old, now in _pairs(selected, current):
-        if old and now and (old.value, old.content_type) == (now.value, now.content_type):
-            continue
-        leased_entry = next((each for each in (old, now) if each and each.lease), None)
-        if leased_entry:
-            _note_leased(leased_entry.key)
-            leased += 1
-            continue
-        difference = Difference(key, now.value if now else None, old.value if old else None)
-        options = {"content_type": old.content_type} if old else {}
-        writes.add(syncing.Write(difference, now.revision if now else 0, options))
+    current = _read_one_key(db, prefix) if exact else db.range(prefix)
+    selected = (entry for entry in older if not exact or octets(entry.key) == prefix)
+    leased_count = _add_restoring_writes(writes, selected, current)
 
     def write() -> int:
-        return writes.write(db, is_guarded=True, report=lambda _text: None)[0]
+        revision, _transaction_count = writes.write(db, is_guarded=True, report=lambda _text: None)
+        return revision
 
-    counts = Counter(count_differences([]))
     transactions = "" if writes.fits_one_transaction() else "several"
+    counts = _print_and_count(writes, err=err)
+    writes.check(db)
+    current_revision = db.txn().revision
+    return _Preview(counts, leased_count, transactions, current_revision, write)
+
+
+def _add_restoring_writes(writes: LongPlan, older: Iterable[Entry], current: Iterable[Entry]) -> int:
+    """Add the writes that turn the `current` entries into the `older` ones.
+
+    Keys that have or had a lease are skipped; returns their number.
+    """
+    leased_count = 0
+    for key, old, now in _join_by_key(older, current):
+        if old and now and syncing.has_same_content(old, now):
+            continue
+        leased_entry = next((entry for entry in (old, now) if entry and entry.lease), None)
+        if leased_entry:
+            _note_leased(leased_entry.key)
+            leased_count += 1
+        elif old:
+            writes.add(syncing.plan_write(key, now, old.value, {"content_type": old.content_type}))
+        else:
+            # The key did not exist then, so it is deleted.
+            writes.add(syncing.plan_write(key, now, value=None, options={}))
+    return leased_count
+
+
+def _print_and_count(writes: LongPlan, *, err: bool) -> dict[str, int]:
+    """Print the planned differences, and return the numbers of keys added, changed and removed."""
+    counts = Counter(count_differences([]))
     for plan in writes:
         print_differences(plan.differences, err=err)
         counts.update(count_differences(plan.differences))
-
-    writes.check(db)
-    return _Preview(counts, leased, transactions, db.txn().revision, write)
+    return counts
 
 
-def _pairs(older: Iterable[Entry], current: Iterable[Entry]) -> Iterator[tuple[bytes, Entry | None, Entry | None]]:
+def _join_by_key(
+    older: Iterable[Entry], current: Iterable[Entry]
+) -> Iterator[tuple[bytes, Entry | None, Entry | None]]:
     """Join two sorted sequences by key. `current` is first read after `older`, whose download may take long."""
     merged = heapq.merge(
         ((octets(each.key), "old", each) for each in older), ((octets(each.key), "now", each) for each in current)

@@ -70,7 +70,8 @@ def _to_variables(
         name = re.sub(r"[^A-Za-z0-9]", "_", entry.key.removeprefix(prefix))
         if not keep_case:
             name = name.upper()
-        if not name or (entry.key.endswith("/") and not entry.value):  # a folder, as Consul stores it
+        is_consul_folder_marker = entry.key.endswith("/") and not entry.value
+        if not name or is_consul_folder_marker:
             continue
         if _REFUSED_NAMES.fullmatch(name) and name not in allowed:
             raise InvalidRequest(
@@ -93,7 +94,8 @@ def _to_text(entry: Entry) -> str:
     if is_json and value.strip() == b"null":
         return ""
     if is_json and value.lstrip().startswith(b'"'):
-        with suppress(ValueError):  # a value that is not valid JSON is passed as it is stored
+        # A value that is not valid JSON is passed as it is stored.
+        with suppress(ValueError):
             value = json.loads(value).encode()
     if b"\0" in value:
         raise InvalidRequest(f"the value of {entry.key!r} has a NUL byte, which variables cannot hold; encode it")
@@ -102,9 +104,11 @@ def _to_text(entry: Entry) -> str:
 
 def _execute(command: list[str], environ: dict[str, str]) -> None:
     """Replace this process with the command; on Windows, run it as a child and exit with its status."""
-    if sys.platform == "win32":  # its `exec` would return to the shell while the command runs
+    if sys.platform == "win32":
+        # On Windows, `exec` would return to the shell while the command still runs.
         raise typer.Exit(child_process.run(command, environ))
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and the command would inherit that
+    # Python ignores these signals, and the command would inherit that.
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     try:
         os.execvpe(command[0], command, environ)  # noqa: S606 - the user's own

@@ -37,22 +37,22 @@ class Spool(Generic[T]):
 
 
 def batches(*spools: Spool[T]) -> Iterator[list[T]]:
-    """Yield the spooled items in lists of about one transaction's size.
+    """Read the items back from the spools' temporary files, and yield them in lists of about one transaction's size.
 
     The byte limit is doubled, since a spooled write also holds the old value, which is not sent.
     """
     batch: list[T] = []
-    size = 0
+    batch_bytes = 0
     for spool in spools:
         spool.file.seek(0)
         for _number in range(spool.count):
             start = spool.file.tell()
             batch.append(pickle.load(spool.file))  # noqa: S301 - only this process has the file
-            size += spool.file.tell() - start
-            if len(batch) == TXN_OPERATIONS_MAX or size > 2 * COMMAND_BYTES_MAX:
+            batch_bytes += spool.file.tell() - start
+            if len(batch) == TXN_OPERATIONS_MAX or batch_bytes > 2 * COMMAND_BYTES_MAX:
                 yield batch
                 batch = []
-                size = 0
+                batch_bytes = 0
 
     if batch:
         yield batch

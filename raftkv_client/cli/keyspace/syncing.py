@@ -1,6 +1,6 @@
 """Synchronizes keys from a file or another prefix into the store, writing only those that differ.
 
-plan = compare(db, place(contents, b"app/", prune=False, allow_empty=False), prune_prefix=None)
+plan = compare(db, index_rows(contents, b"app/", prune=False, allow_empty=False), prune_prefix=None)
 revision, transactions = apply(db, plan, is_guarded=False, report=print)
 """
 
@@ -10,17 +10,32 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftkv_client import transactions
-from raftkv_client.cli.confirm_changes import Difference
+from raftkv_client.cli.confirm_changes import Difference, difference_row, print_differences
 from raftkv_client.cli.connection_options import CliClient
 from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, check_prefix, key_name
 from raftkv_client.cli.keyspace.dry_run import ask_checks, operation_of
+from raftkv_client.cli.printing import print_result
 from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, QuotaExceeded, RequestError
 from raftkv_client.steps.bulk import PART, TOO_LARGE
 from raftkv_client.steps.quotas import require_room
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Entry, octets
 
-__all__ = ["LONG_KEY_BYTES_MAX", "Plan", "Write", "apply", "compare", "parts_of", "place", "prepare", "read_keys"]
+__all__ = [
+    "LONG_KEY_BYTES_MAX",
+    "Plan",
+    "Write",
+    "apply",
+    "compare",
+    "has_same_content",
+    "index_rows",
+    "parts_of",
+    "plan_write",
+    "prepare",
+    "print_applied",
+    "print_dry_run",
+    "read_keys",
+]
 
 # The store's limits. With them, a file is refused before its first part is written.
 LONG_KEY_BYTES_MAX: Final = 4 << 10
@@ -78,16 +93,44 @@ class Plan(NamedTuple):
     @property
     def fits_one_transaction(self) -> bool:
         """Whether the plan fits the hard limits of one transaction. The store's configured limits may be lower."""
-        return _fitting(self.writes, 0, TXN_OPERATIONS_MAX) == len(self.writes)
+        return _count_fitting(self.writes, 0, TXN_OPERATIONS_MAX) == len(self.writes)
 
 
-def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) -> dict[bytes, Row]:
-    """Prefix and validate the parsed rows, and return them by full key.
+def index_rows(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) -> dict[bytes, Row]:
+    """Validate the rows of a file to import, and return them by their full key, which starts with `prefix`.
 
-    Adds warnings to `contents`; raises BadFile.
+    `prune` means that the import removes the keys that the file lacks. Adds warnings to `contents`; raises BadFile.
     """
-    if prune and contents.maybe_cut:
-        raise BadFile(f"--prune needs a whole file, and this one may be truncated: {contents.maybe_cut}")
+    _refuse_incomplete_file(contents, prune=prune, allow_empty=allow_empty)
+    has_full_keys = not contents.format.is_relative
+    if prefix and contents.rows and has_full_keys:
+        prefix = _choose_prefix_for_export(contents, prefix, prune=prune)
+    check_prefix(prefix)
+
+    rows: dict[bytes, Row] = {}
+    for row in contents.rows:
+        key = prefix + row.key
+        if not key or (has_full_keys and not row.key):
+            raise BadFile("the file has a value with an empty key; give it a key", row.line)
+        if len(key) > LONG_KEY_BYTES_MAX:
+            raise BadFile(f"the key {key_name(key)} has more than {LONG_KEY_BYTES_MAX} bytes; shorten it", row.line)
+        if len(row.value) > LARGE_VALUE_BYTES_MAX:
+            raise BadFile(
+                f"the value of {key_name(key)} has more than {LARGE_VALUE_BYTES_MAX:,} bytes; split it", row.line
+            )
+
+        first_with_key = rows.setdefault(key, row)
+        if first_with_key.value != row.value:
+            where = f" on line {first_with_key.line}" if first_with_key.line else ""
+            raise BadFile(f"{key_name(row.key)} already has another value{where}; remove one", row.line)
+
+    return rows
+
+
+def _refuse_incomplete_file(contents: Contents, *, prune: bool, allow_empty: bool) -> None:
+    """Raise BadFile if the file is unexpectedly empty, or if pruning would remove keys that were cut off from it."""
+    if prune and contents.truncation_warning:
+        raise BadFile(f"--prune needs a whole file, and this one may be truncated: {contents.truncation_warning}")
 
     may_be_empty = allow_empty or (contents.format is Format.ndjson and not prune)
     if not contents.rows and not may_be_empty:
@@ -97,49 +140,39 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
             f"--allow-empty{effect}"
         )
 
-    # An export holds full keys, which may begin with the prefix already.
-    if prefix and contents.rows and not contents.format.is_relative:
-        outside = [row for row in contents.rows if not row.key.startswith(prefix)]
-        if not outside:
-            contents.notes.append(f"all keys begin with {key_name(prefix)} already, so it was not added again")
-            prefix = b""
-        elif prune and len(outside) < len(contents.rows):
-            raise BadFile(
-                f"some keys begin with {key_name(prefix)}, but {key_name(outside[0].key)} does not; for --prune, "
-                "export that prefix alone",
-                outside[0].line,
-            )
-        elif all(row.key.startswith(outside[0].key.partition(b"/")[0] + b"/") for row in contents.rows):
-            contents.notes.append(
-                f"warning: the keys keep their folder, so {key_name(outside[0].key)} becomes "
-                f"{key_name(prefix + outside[0].key)}. To leave it out, export with --format json or --typed"
-            )
 
-    check_prefix(prefix)
-    rows: dict[bytes, Row] = {}
-    for row in contents.rows:
-        key = prefix + row.key
-        if not key or (not row.key and not contents.format.is_relative):
-            raise BadFile("the file has a value with an empty key; give it a key", row.line)
-        if len(key) > LONG_KEY_BYTES_MAX:
-            raise BadFile(f"the key {key_name(key)} has more than {LONG_KEY_BYTES_MAX} bytes; shorten it", row.line)
-        if len(row.value) > LARGE_VALUE_BYTES_MAX:
-            raise BadFile(
-                f"the value of {key_name(key)} has more than {LARGE_VALUE_BYTES_MAX:,} bytes; split it", row.line
-            )
+def _choose_prefix_for_export(contents: Contents, prefix: bytes, *, prune: bool) -> bytes:
+    """Return what to put before the full keys of an exported file: `prefix`, or nothing if they all have it already.
 
-        first = rows.setdefault(key, row)
-        if first.value != row.value:
-            where = f" on line {first.line}" if first.line else ""
-            raise BadFile(f"{key_name(row.key)} already has another value{where}; remove one", row.line)
+    Adds warnings to `contents`. Raises BadFile if the import prunes and only some keys have the prefix.
+    """
+    outside = [row for row in contents.rows if not row.key.startswith(prefix)]
+    if not outside:
+        contents.notes.append(f"all keys begin with {key_name(prefix)} already, so it was not added again")
+        return b""
 
-    return rows
+    example = outside[0]
+    if prune and len(outside) < len(contents.rows):
+        raise BadFile(
+            f"some keys begin with {key_name(prefix)}, but {key_name(example.key)} does not; for --prune, "
+            "export that prefix alone",
+            example.line,
+        )
+
+    top_folder = example.key.partition(b"/")[0] + b"/"
+    if all(row.key.startswith(top_folder) for row in contents.rows):
+        contents.notes.append(
+            f"warning: the keys keep their folder, so {key_name(example.key)} becomes "
+            f"{key_name(prefix + example.key)}. To leave it out, export with --format json or --typed"
+        )
+    return prefix
 
 
 def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | None) -> Plan:
     """Return the plan of writes that makes the store match `rows`, skipping keys that already do.
 
-    The plan also deletes the unleased keys under `prune_prefix` that are not in `rows`.
+    The plan also deletes the keys under `prune_prefix` that are not in `rows`. It skips keys that have a lease in the
+    file. When it prunes, it also skips those with a lease in the store, unless the file gives them a time to live.
     """
     stored, revision = _read(db, rows, prune_prefix)
     writes = []
@@ -148,25 +181,36 @@ def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | N
     for key, row in sorted(rows.items()):
         entry = stored.pop(key, None)
         options = {"content_type": entry.content_type if entry else "", **row.options}
-        expires = "ttl_s" in options
-        wanted = (row.value, options["content_type"], None)
+        sets_ttl = "ttl_s" in options
         has_lease = entry is not None and bool(entry.lease)
-        keeps_lease = has_lease and prune_prefix is not None and not expires
+        keeps_lease = has_lease and prune_prefix is not None and not sets_ttl
+        has_content = entry is not None and (entry.value, entry.content_type) == (row.value, options["content_type"])
         if row.is_leased or keeps_lease:
             leased += 1
-        elif entry and not expires and (entry.value, entry.content_type, entry.lease) == wanted:
+        elif entry and has_content and entry.lease is None and not sets_ttl:
             unchanged += 1
         else:
-            before, mod_revision = (entry.value, entry.revision) if entry else (None, 0)
-            writes.append(Write(Difference(key, before, row.value), mod_revision, options))
+            writes.append(plan_write(key, entry, row.value, options))
 
-    for key, entry in stored.items():  # the keys that are left are not in `rows`
+    # The loop above has popped all keys of `rows`, so the remaining ones are to be pruned.
+    for key, entry in stored.items():
         if entry.lease:
             leased += 1
         else:
-            writes.append(Write(Difference(key, entry.value, None), entry.revision))
+            writes.append(Write(Difference(key, before=entry.value, after=None), entry.revision))
 
     return Plan(writes, unchanged, leased, revision)
+
+
+def plan_write(key: bytes, current: Entry | None, value: bytes | None, options: Mapping[str, Any]) -> Write:
+    """Return the write that changes a key from its `current` entry to `value`. None stands for a missing key."""
+    if current is None:
+        return Write(Difference(key, None, value), 0, options)
+    return Write(Difference(key, current.value, value), current.revision, options)
+
+
+def has_same_content(first: Entry, second: Entry) -> bool:
+    return first.value == second.value and first.content_type == second.content_type
 
 
 def _read(db: CliClient, rows: Mapping[bytes, Row], prefix: bytes | None) -> tuple[dict[bytes, Entry], int]:
@@ -205,7 +249,7 @@ def parts_of(plan: Plan) -> Iterator[list[Difference]]:
     """Yield the differences that each of the plan's transactions would write."""
     done = 0
     maximum = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
-    while count := _fitting(plan.writes, done, maximum):
+    while count := _count_fitting(plan.writes, done, maximum):
         yield [each for write in plan.writes[done : done + count] for each in write.differences]
         done += count
 
@@ -215,50 +259,79 @@ def apply(
 ) -> tuple[int, int]:
     """Write the plan, as one transaction if it fits. Returns the last revision and the number of transactions.
 
-    `is_guarded`: fail if a key to write has changed since it was compared. `before`: the changes that earlier plans
-    of this command wrote. Raises ClientError.
+    `is_guarded`: fail if a key to write has changed since it was compared. `before`: the number of changes that
+    earlier plans of this command wrote. Raises ClientError.
     """
-    if not (plan.fits_one_transaction or before):
+    if not plan.fits_one_transaction and before == 0:
+        # Validating everything first keeps a write check or a quota from stopping the command halfway.
         plan = prepare(db, plan)
+
     revision = plan.revision
     transaction_count = 0
     done = 0
     operations_max = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
     while done < len(plan.writes):
-        part = plan.writes[done : done + _fitting(plan.writes, done, operations_max)]
-        guards = [guard for each in part for guard in each.guards()] if is_guarded else []
+        part = plan.writes[done : done + _count_fitting(plan.writes, done, operations_max)]
+        guards = [guard for write in part for guard in write.guards()] if is_guarded else []
         try:
-            result = db.txn(guards, [operation for each in part for operation in each.operations()])
+            result = db.txn(guards, [operation for write in part for operation in write.operations()])
         except RequestError as error:
-            if isinstance(error, InvalidRequest) and error.code in TOO_LARGE and len(part) > 1:
-                operations_max = sum(len(each.differences) for each in part) // 2  # retry with half as many
+            is_too_large = isinstance(error, InvalidRequest) and error.code in TOO_LARGE
+            if is_too_large and len(part) > 1:
+                # The store is configured with lower limits, so retry with half as many operations.
+                operations_max = sum(len(write.differences) for write in part) // 2
                 continue
             if before + done == 0:
                 raise
-            # other error classes imply that nothing changed
-            kind = OutcomeUnknown if error.outcome == "unknown" else ClientError
-            raise kind(f"{error}; {_stopped(before, done, plan)}") from error
+            # Earlier parts are written, but the class of the original error may imply that nothing changed.
+            error_class = OutcomeUnknown if error.outcome == "unknown" else ClientError
+            raise error_class(f"{error}; {_describe_interruption(before, done, plan)}") from error
 
         if not result.succeeded:
-            raise ClientError(f"another client changed a key after it was compared; {_stopped(before, done, plan)}")
+            raise ClientError(
+                f"another client changed a key after it was compared; {_describe_interruption(before, done, plan)}"
+            )
         revision = result.revision
-        transaction_count = transaction_count + 1
-        done = done + len(part)
-        report(f"{_written(before, done, plan)} changes written")
+        transaction_count += 1
+        done += len(part)
+        report(f"{_format_written_count(before, done, plan)} changes written")
 
     return revision, transaction_count
 
 
-def _written(before: int, done: int, plan: Plan) -> str:
+def print_dry_run(db: CliClient, plan: Plan, result: dict[str, Any], summary: str, *, as_json: bool) -> None:
+    """Print what the plan would change, and raise the error with which a write check or a quota would refuse it."""
+    if as_json:
+        result = {**result, "differences": [difference_row(each) for each in plan.differences]}
+    else:
+        print_differences(plan.differences)
+    prepare(db, plan)
+    print_result(result, f"{summary}; dry run, nothing was written", as_json=as_json)
+
+
+def print_applied(
+    result: dict[str, Any], summary: str, revision: int, transaction_count: int, *, as_json: bool
+) -> None:
+    """Print the result of an applied plan, with its last revision and the number of its transactions."""
+    in_parts = f" in {transaction_count:,} transactions" if transaction_count > 1 else ""
+    result = {**result, "revision": revision, "transactions": transaction_count}
+    print_result(result, f"{summary}{in_parts}, revision {revision}", as_json=as_json)
+
+
+def _format_written_count(before: int, done: int, plan: Plan) -> str:
     return f"{before + done:,}" if before else f"{done:,} of {len(plan.writes):,}"
 
 
-def _stopped(before: int, done: int, plan: Plan) -> str:
-    state = f"{_written(before, done, plan)} changes were written before" if before + done else "nothing was changed"
+def _describe_interruption(before: int, done: int, plan: Plan) -> str:
+    state = (
+        f"{_format_written_count(before, done, plan)} changes were written before"
+        if before + done
+        else "nothing was changed"
+    )
     return f"{state}. Run the command again"
 
 
-def _fitting(writes: Sequence[Write], start: int, maximum: int) -> int:
+def _count_fitting(writes: Sequence[Write], start: int, maximum: int) -> int:
     """Return how many writes from `start` on go into one transaction of at most `maximum` operations."""
     size = 0
     operations = 0

@@ -60,27 +60,31 @@ def watch(
     if state and after is not None:
         raise InvalidRequest("--state starts with the current keys; leave --after out")
     if command:
-        # The first change may come after an upgrade in place, when this module would be that of another release.
+        # Import the code that runs commands now. By the first change, an upgrade may have replaced its files.
         import_module("raftkv_client.cli.locks.child_process")
 
     with connect() as db:
         if state:
             _follow_state(db, os.fsencode(prefix), command, limit)
             return
-        for number, change in enumerate(db.watch(os.fsencode(prefix), after=after), 1):
+        for count, change in enumerate(db.watch(os.fsencode(prefix), after=after), 1):
             if command:
-                _run(command, change)
+                _run_for_change(command, change)
             else:
-                write((_json(change) if as_json else _text(change)) + b"\n")
-            if number == limit:
+                line = _format_as_json(change) if as_json else _format_as_text(change)
+                write(line + b"\n")
+            if count == limit:
                 return
 
 
 def _follow_state(db: CliClient, prefix: bytes, command: list[str] | None, limit: int | None) -> None:
-    """Deliver the newest state whenever it differs from the last one delivered."""
+    """Print all keys of the prefix as one JSON object, or pass it to `command`, at the start and after each change.
+
+    A failed command is retried with backoff. Returns after `limit` successful deliveries.
+    """
     has_changed = threading.Event()
-    delivered = b""
-    count = 0
+    last_delivered: bytes | None = None
+    delivery_count = 0
     backoff_s = 0.0
     with db.view(prefix, decode=lambda value: value.decode("utf-8", "surrogateescape")) as view:
         view.on_change(lambda _names: has_changed.set())
@@ -88,23 +92,27 @@ def _follow_state(db: CliClient, prefix: bytes, command: list[str] | None, limit
             has_changed.clear()
             snapshot = view.snapshot()
             document = json.dumps(dict(snapshot), sort_keys=True).encode() + b"\n"
-            if document != delivered:
+            if document != last_delivered:
                 exit_status = _deliver_state(command, document, snapshot.revision)
-                if exit_status:
-                    delivered = b""  # so that the next round delivers any state
+                if exit_status == 0:
+                    last_delivered = document
+                    delivery_count += 1
+                    backoff_s = 0.0
+                else:
+                    # After a failure, the command must run again even if the keys return to their previous state.
+                    last_delivered = None
                     backoff_s = min(2 * backoff_s, _BACKOFF_MAX_S) if backoff_s else _STATE_INTERVAL_S
                     typer.echo(f"raftkv watch: the command failed with {exit_status}; retrying", err=True)
-                else:
-                    delivered = document
-                    count += 1
-                    backoff_s = 0.0
 
-            if count == limit:
+            if delivery_count == limit:
                 return
+            _wait_for_next_delivery(has_changed, backoff_s)
 
-            # Wait for the next change; after a failure, only until the backoff is over.
-            time.sleep(_STATE_INTERVAL_S)
-            has_changed.wait(backoff_s - _STATE_INTERVAL_S if backoff_s else None)
+
+def _wait_for_next_delivery(has_changed: threading.Event, backoff_s: float) -> None:
+    """Wait for the minimum interval, and then for a change. A `backoff_s` above 0 limits the whole wait."""
+    time.sleep(_STATE_INTERVAL_S)
+    has_changed.wait(backoff_s - _STATE_INTERVAL_S if backoff_s else None)
 
 
 def _deliver_state(command: list[str] | None, document: bytes, revision: int) -> int:
@@ -127,7 +135,7 @@ def _run_child(command: list[str], environ: dict[str, str], stdin_data: bytes) -
     return status, bool(signals)
 
 
-def _json(change: Change) -> bytes:
+def _format_as_json(change: Change) -> bytes:
     row: dict[str, object] = {"type": change.type, "revision": change.revision}
     put_octets(row, "key", change.key)
     if change.type == "put":
@@ -137,16 +145,17 @@ def _json(change: Change) -> bytes:
     return json.dumps(row).encode()
 
 
-def _text(change: Change) -> bytes:
+def _format_as_text(change: Change) -> bytes:
     """Format a change as one line, with line feeds escaped."""
     key, value = (one_line(part, repr(part)) for part in (octets(change.key), change.value))
     return f"{change.revision} {change.type} {key} {value}".rstrip().encode()
 
 
-def _run(command: list[str], change: Change) -> None:
+def _run_for_change(command: list[str], change: Change) -> None:
     """Run the command for one change. Raises Exit with its status if it fails, or after a signal to stop."""
     environ = {"RAFTKV_TYPE": change.type, "RAFTKV_REVISION": str(change.revision)}
-    if "\0" in change.key:  # not allowed in environment variables
+    # An environment variable cannot hold a zero byte.
+    if "\0" in change.key:
         environ["RAFTKV_KEY_BASE64"] = b64encode(octets(change.key)).decode()
     else:
         environ["RAFTKV_KEY"] = change.key
