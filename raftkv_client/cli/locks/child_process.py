@@ -66,10 +66,11 @@ def run(
     if not system.IS_LINUX:
         return _run_without_reaper(command, environ, stdin_data, lost, ttl, on_stop=note_stop)
 
-    has_terminal = find_foreground_group() == os.getpgrp()  # so this process gets Ctrl-C
+    # Only the terminal's foreground process group gets Ctrl-C.
+    has_terminal = find_foreground_group() == os.getpgrp()
     ours, theirs = socket.socketpair()
     hangup = Hangup(partial(_report_hangup, ours))
-    with ours, closing(hangup), _signals(ours, note_stop, hangup):
+    with ours, closing(hangup), _forwarding_signals(ours, note_stop, hangup):
         with theirs:
             options = [str(theirs.fileno()), str(_GRACE_S), str(notice_s), str(has_terminal)]
             previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, reaper.PASSED_ON)
@@ -80,7 +81,8 @@ def run(
                     environ,
                     stdin_data,
                     pass_fds=[theirs.fileno()],
-                    start_new_session=not has_terminal,  # so that signals reach all of it; not possible at a terminal
+                    # A new session lets signals reach the whole command, but would cut it off from the terminal.
+                    start_new_session=not has_terminal,
                 )
             finally:
                 signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
@@ -91,7 +93,8 @@ def run(
             was_lost = lost is not None and _terminate_when_lost(lost, ttl, partial(_can_read, ours), terminate, kill)
             report = _read_all(ours)
         finally:
-            ours.close()  # makes the reaper end all processes, if there was an error
+            # If there was an error, closing the socket makes the reaper end all processes.
+            ours.close()
             status = process.wait()
 
     start_error = report.removesuffix(reaper.SURVIVED)
@@ -104,7 +107,8 @@ def run(
 
 def _write_stdin(stdin: IO[bytes], stdin_data: bytes | None) -> None:
     """Write the command's standard input, which it may leave unread."""
-    with suppress(OSError), stdin:  # a broken pipe, which Windows calls an invalid argument
+    # Any OSError is ignored, because Windows reports a broken pipe as an invalid argument.
+    with suppress(OSError), stdin:
         stdin.write(stdin_data or b"")
 
 
@@ -145,7 +149,8 @@ def _start(
     stdin = None if stdin_data is None else subprocess.PIPE
     try:
         process = subprocess.Popen(words, env={**os.environ, **environ}, stdin=stdin, **options)  # noqa: S603 - the user's own
-    except (OSError, ValueError) as error:  # ValueError: a zero byte in an argument
+    except (OSError, ValueError) as error:
+        # A ValueError means that an argument has a zero byte.
         raise InvalidRequest(f"{name} cannot be run: {error}") from error
     if process.stdin is not None:
         threading.Thread(target=_write_stdin, args=(process.stdin, stdin_data), daemon=True).start()
@@ -165,49 +170,58 @@ def _terminate_when_lost(
     terminate: Callable[[], object],
     kill: Callable[[], object],
 ) -> bool:
-    """Wait for the command to exit, or terminate it when the lock is about to be lost.
+    """Wait for the command to exit, or terminate it when its lock is about to be lost. True means terminated.
 
-    Returns True if the command was terminated.
-
-    `has_ended(seconds)` waits up to that long, and returns whether the command has exited.
+    `lost` is true once the lock is lost. `lost.left` is the seconds until it expires; minus infinity if it was
+    revoked. `has_ended(seconds)` waits up to that long, and returns whether the command has exited.
     """
+    # The command gets SIGTERM this long before the lock expires, so that it can clean up while it still holds it.
     warning_s = min(_LOST_GRACE_S, ttl / _WARNING_PART)
-    while (left_s := lost.left) > warning_s and not lost:
+    while True:
+        left_s = lost.left
+        if left_s <= warning_s or lost:
+            break
         if has_ended(min(_POLL_INTERVAL_S, left_s - warning_s)):
             return False
 
-    # If the claim was removed, the next holder may have started already, so the usual grace time does no more harm.
-    # If that happened just after `left_s` was read, `left_s` is still most of the TTL.
-    grace_s = _LOST_GRACE_S if left_s == -math.inf else min(_LOST_GRACE_S, max(0.0, left_s))
-    for end, wait_s in ((terminate, grace_s), (kill, 0.0)):
-        with suppress(OSError):  # the process has just exited
-            end()
+    # The grace period ends when the lock expires. After a revocation, the next holder may have started already, so
+    # the full period does no more harm. It is capped because a revocation may have come after `left_s` was read.
+    was_revoked = left_s == -math.inf
+    grace_s = _LOST_GRACE_S if was_revoked else min(_LOST_GRACE_S, max(0.0, left_s))
+    for send_signal, wait_s in ((terminate, grace_s), (kill, 0.0)):
+        # Sending fails if the process has just exited.
+        with suppress(OSError):
+            send_signal()
         if has_ended(wait_s):
             break
 
     return True
 
 
-def _can_read(reaping: socket.socket, wait_s: float | None) -> bool:
-    return bool(select.select([reaping], [], [], wait_s)[0])
+def _can_read(reaper_socket: socket.socket, wait_s: float | None) -> bool:
+    return bool(select.select([reaper_socket], [], [], wait_s)[0])
 
 
-def _read_all(reaping: socket.socket) -> bytes:
+def _read_all(reaper_socket: socket.socket) -> bytes:
     """Read from the reaper process until it exits. Returns its report, which `reaper.py` describes."""
     reason = b""
-    with suppress(ConnectionResetError):  # the process exited before it read all signals
-        while _can_read(reaping, None) and (part := reaping.recv(_READ_BYTES)):
+    # The connection is reset if the reaper exited before it had read all signals.
+    with suppress(ConnectionResetError):
+        while _can_read(reaper_socket, None) and (part := reaper_socket.recv(_READ_BYTES)):
             reason += part
     return reason
 
 
-def _report_hangup(reaping: socket.socket) -> None:
-    with suppress(OSError):  # the reaper has exited
-        reaping.send(bytes([reaper.HANG_UP]))
+def _report_hangup(reaper_socket: socket.socket) -> None:
+    # Sending fails if the reaper has exited.
+    with suppress(OSError):
+        reaper_socket.send(bytes([reaper.HANG_UP]))
 
 
 @contextmanager
-def _signals(reaping: socket.socket, on_stop: Callable[[int], None], hangup: Hangup) -> Iterator[None]:
+def _forwarding_signals(
+    reaper_socket: socket.socket, on_stop: Callable[[int], None], hangup: Hangup
+) -> Iterator[None]:
     """While the block runs, Python forwards the number of each signal to the reaper, whichever thread gets it.
     Ignored signals stay ignored, for example under nohup."""
 
@@ -217,8 +231,8 @@ def _signals(reaping: socket.socket, on_stop: Callable[[int], None], hangup: Han
         elif number == signal.SIGHUP:
             hangup.received_at = system.clock()
 
-    reaping.setblocking(False)
-    previous_wakeup_fd = signal.set_wakeup_fd(reaping.fileno(), warn_on_full_buffer=False)
+    reaper_socket.setblocking(False)
+    previous_wakeup_fd = signal.set_wakeup_fd(reaper_socket.fileno(), warn_on_full_buffer=False)
     handled = [number for number in reaper.PASSED_ON if signal.getsignal(number) not in (signal.SIG_IGN, None)]
     previous_handlers = {number: signal.signal(number, note_signal) for number in handled}
     try:

@@ -63,7 +63,7 @@ def lock(
             _print_holders(db, "locks", name, as_json=as_json)
         else:
             db.exchange_token()
-            _run_while(db.lock(name, ttl=ttl, wait=wait, shared=shared), name, ttl, command, keep=keep)
+            _run_holding_lock(db.lock(name, ttl=ttl, wait=wait, shared=shared), name, ttl, command, keep=keep)
 
 
 @client_command
@@ -93,7 +93,7 @@ def elect(
     with standing_by() as take_over, connect(if_missing=IfMissing.CREATE) as db:
         db.exchange_token()
         election = db.elect(name, holder or gethostname(), ttl=ttl, wait=wait)
-        _run_while(election, name, ttl, command, on_acquired=take_over)
+        _run_holding_lock(election, name, ttl, command, on_acquired=take_over)
 
 
 def _print_holders(db: CliClient, kind: str, name: str, *, as_json: bool) -> None:
@@ -107,7 +107,7 @@ def _print_holders(db: CliClient, kind: str, name: str, *, as_json: bool) -> Non
         raise ClientError(f"{name!r} has no holder")
 
 
-def _run_while(
+def _run_holding_lock(
     held: Lock,
     name: str,
     ttl: float,
@@ -116,7 +116,10 @@ def _run_while(
     keep: bool = False,
     on_acquired: Callable[[], None] = lambda: None,
 ) -> None:
-    """Run the command while holding the lock. Raises Exit with the command's status, or Lost if the lock was lost."""
+    """Run the command while holding the lock. Raises Exit with the command's status, or Lost if the lock was lost.
+
+    With `keep`, the lock stays taken after the command, until its time to live is over.
+    """
     try:
         with held:
             on_acquired()
@@ -124,11 +127,14 @@ def _run_while(
             if keep:
                 held.keep_taken()
     except Held as error:
-        if sys.stderr.isatty():  # cron would send a mail for each message
+        # Another client holds the lock. Only a terminal gets the message, as cron would send a mail for each one.
+        if sys.stderr.isatty():
             typer.echo(f"raftkv: {printable(str(error))}", err=True)
         raise typer.Exit(HELD) from None
     except Lost as error:
-        why = held._hold.refusal
-        raise Lost(f"{name!r} was lost while the command ran: others may have held it since{why}") from error
+        auth_failure_note = held._hold.refusal
+        raise Lost(
+            f"{name!r} was lost while the command ran: others may have held it since{auth_failure_note}"
+        ) from error
 
     raise typer.Exit(status)

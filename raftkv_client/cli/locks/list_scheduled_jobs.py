@@ -36,12 +36,17 @@ def jobs(
     def leader_of(election: str) -> str | None:
         try:
             return db.leader(election) if election else None
-        except (Forbidden, InvalidRequest):  # no election that the caller may see
+        except (Forbidden, InvalidRequest):
+            # The job is still listed if its election has an invalid name, or the user may not read it.
             return None
 
     with connect(if_missing=IfMissing.READ_EMPTY) as db, progress("reading", is_shown=not as_json):
-        summaries = ((each, read_summary(each.value)) for each in db.range(os.fsencode(prefix)))
-        found = [(each.key, job, leader_of(read_election(each.key, each.value))) for each, job in summaries if job]
+        found = []
+        for entry in db.range(os.fsencode(prefix)):
+            job = read_summary(entry.value)
+            if job:
+                election = read_election(entry.key, entry.value)
+                found.append((entry.key, job, leader_of(election)))
 
     if as_json:
         rows = [{"key": key, **job._asdict(), "leader": leader} for key, job, leader in found]
@@ -49,8 +54,8 @@ def jobs(
     elif found:
         cells = []
         for key, job, leader in found:
-            due = "paused" if job.paused else _format_time(job.next_run)
-            cells.append((key, _format_time(job.last_run), due, leader or "-", str(job.schedule or "-")))
+            next_run = "paused" if job.paused else _format_time(job.next_run)
+            cells.append((key, _format_time(job.last_run), next_run, leader or "-", str(job.schedule or "-")))
         print_table(cells, ("job", "last run (UTC)", "next run (UTC)", "leader", "schedule"))
     else:
         typer.echo("no jobs of Celery beat or APScheduler")

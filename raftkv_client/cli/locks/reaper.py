@@ -24,7 +24,8 @@ import signal
 import sys
 import time
 
-TYPE_CHECKING = False  # avoids the import of typing
+# This is defined here because `typing` is slow to import.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -47,6 +48,8 @@ _PR_SET_CHILD_SUBREAPER = 36
 _PARENT, _GROUP, _SESSION, _IGNORED, _CAUGHT = 1, 2, 3, 30, 31
 """Indexes of fields in /proc/PID/stat, counted from the one after the name."""
 _READ_BYTES = 4_096
+_IMMEDIATELY = -math.inf
+"""A deadline that has always passed."""
 _POLL_INTERVAL_S = 1.0
 """Polling interval: there is no event when a process leaves the session, or when one ends that is not our child."""
 _KILL_INTERVAL_S = 0.05
@@ -64,12 +67,14 @@ def main(
     *,
     can_reload_on_sighup: bool = True,
 ) -> int:
-    """Run the command. Returns its exit status, or 128 plus the number of the signal that killed it.
+    """Run the command, and forward to it the signals whose numbers `raftkv` sends as bytes on the socket `channel`.
 
-    notice_s: how long to wait for its background jobs before telling the user. can_reload_on_sighup: if false, SIGHUP
-    stops the command like SIGTERM, and `SURVIVED` is never sent.
+    Returns the exit status, or 128 plus the number of the fatal signal, once its child processes have ended too.
+    grace_s: the time from SIGTERM to SIGKILL. notice_s: how long to wait for background jobs before telling the user.
+    can_reload_on_sighup: if false, SIGHUP stops the command like SIGTERM, and `SURVIVED` is never sent.
     """
     os.set_inheritable(channel, False)
+    # Become the parent of the command's orphaned processes, so that none escapes.
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
     # Make the exit of a child wake `select`.
@@ -79,26 +84,28 @@ def main(
     sources = [channel, wakeup_reader]
 
     early_signals = os.read(channel, _READ_BYTES) if select.select([channel], [], [], 0)[0] else b""
-    # The command misses what was typed before it exists, so those signals must be forwarded.
+    # A Ctrl-C from before the fork cannot reach the command. Clear it, so that it does not count as delivered.
     _take_pending(TYPED, wait_s=0)
     pid = os.fork()
     if pid == 0:
         _exec(command, channel)
 
     tree = _ProcessTree(pid, grace_s, notice_s, has_terminal, can_reload_on_sighup=can_reload_on_sighup)
-    for number in early_signals:  # signals from before the fork did not reach the command
+    for number in early_signals:
         tree.handle(number, is_typed=False)
 
     while not tree.has_ended():
-        readable, _, _ = select.select(sources, [], [], tree.end_what_is_due())
+        readable, _, _ = select.select(sources, [], [], tree.send_due_signals())
         if wakeup_reader in readable:
             os.read(wakeup_reader, _READ_BYTES)
         if channel in readable:
-            orders = os.read(channel, _READ_BYTES)
-            if not orders:
+            numbers = os.read(channel, _READ_BYTES)
+            if not numbers:
                 sources.remove(channel)
-            typed = _take_pending(set(orders) & set(TYPED), wait_s=_DELIVERY_S) if has_terminal else set()
-            for number in orders or [signal.SIGKILL]:  # a closed socket counts as SIGKILL
+            # If this process got a keyboard signal too, the terminal has already sent it to the command.
+            typed = _take_pending(set(numbers) & set(TYPED), wait_s=_DELIVERY_S) if has_terminal else set()
+            # A closed socket counts as SIGKILL: `raftkv` is gone, and nothing renews the lock any more.
+            for number in numbers or [signal.SIGKILL]:
                 tree.handle(number, is_typed=number in typed)
 
     if tree.has_survived_sighup:
@@ -116,7 +123,8 @@ def _take_pending(numbers: Iterable[int], wait_s: float) -> set[int]:
 
 def _exec(command: list[str], channel: int) -> None:
     """Replace the forked child by the command. If that fails, send the reason to `raftkv`."""
-    for number in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):  # Python has changed their handlers
+    # Python has changed the handlers of these signals, and the command must not inherit that.
+    for number in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):
         is_ignored_by_parent = number == signal.SIGINT and signal.getsignal(number) == signal.SIG_IGN
         if not is_ignored_by_parent:
             signal.signal(number, signal.SIG_DFL)
@@ -130,7 +138,11 @@ def _exec(command: list[str], channel: int) -> None:
 
 
 class _ProcessTree:
-    """The command and all processes that it started."""
+    """The command and all processes that it started.
+
+    While the command runs, it gets the forwarded signals. After it has exited by itself, its background jobs are
+    awaited. If it was asked to stop or was killed, the remaining processes get SIGTERM, and SIGKILL at `_kill_at`.
+    """
 
     def __init__(
         self, pid: int, grace_s: float, notice_s: float, has_terminal: bool, *, can_reload_on_sighup: bool = True
@@ -142,8 +154,8 @@ class _ProcessTree:
         self._grace_s = grace_s
         self._notice_s = notice_s
         self._has_terminal = has_terminal
-        self._reloading = set(RELOADING) if can_reload_on_sighup else set(RELOADING) - {signal.SIGHUP}
-        self._runs = True
+        self._reload_signals = set(RELOADING) if can_reload_on_sighup else set(RELOADING) - {signal.SIGHUP}
+        self._is_command_running = True
         """Whether the command itself is running."""
         self._is_stopping = False
         """If set, all processes must end. Otherwise those that have left the session may stay, as daemons do."""
@@ -151,7 +163,7 @@ class _ProcessTree:
         """Processes that got a signal to end, and may still be cleaning up."""
         self._kill_at = math.inf
         self._notice_at = math.inf
-        self._withheld: dict[int, tuple[float, set[int]]] = {}
+        self._withheld_signals: dict[int, tuple[float, set[int]]] = {}
         """For each signal that only the command got: when it was sent, and who else was in its process group."""
 
     def has_ended(self) -> bool:
@@ -160,13 +172,15 @@ class _ProcessTree:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
             except ChildProcessError:
+                # This process has no children left.
                 return True
             if pid == self._pid:
                 self._note_exit(os.waitstatus_to_exitcode(status))
-            elif pid == 0:  # the remaining children still run
+            elif pid == 0:
+                # The remaining children still run.
                 break
 
-        if self._runs or self._is_stopping:
+        if self._is_command_running or self._is_stopping:
             return False
 
         # The command has exited by itself. Wait for its background jobs, but not for daemons in other sessions.
@@ -177,79 +191,87 @@ class _ProcessTree:
         return not jobs
 
     def _note_exit(self, status: int) -> None:
-        """Record the command's exit. Within the grace period after a signal, it has not survived that signal, which
-        now applies to its other processes too."""
+        """Record the command's exit, and decide what the reload signals that only the command got mean for the rest.
+
+        A negative `status` means that a signal killed it. If it exits within the grace period after a reload signal,
+        that signal is taken to have ended it, and so applies to its other processes too.
+        """
         now = time.monotonic()
-        self._runs = False
+        self._is_command_running = False
         self.status = status
         if status < 0:
             self._is_stopping = True
         self._notice_at = now + self._notice_s
 
-        for number, (sent_at, others) in self._withheld.items():
-            if now - sent_at >= self._grace_s:
+        for number, (sent_at, other_pids) in self._withheld_signals.items():
+            has_outlasted_signal = now - sent_at >= self._grace_s
+            if has_outlasted_signal:
                 self.has_survived_sighup |= number == signal.SIGHUP
             elif number == signal.SIGHUP:
+                # The other processes must end too. The SIGHUP counts as a reload only if the command succeeded.
                 self._is_stopping = True
                 self.has_survived_sighup &= status == 0
             elif not self._is_stopping:
-                _send(number, others & _descendants().keys())
+                _send(number, other_pids & _descendants().keys())
 
-    def end_what_is_due(self) -> float | None:
+    def send_due_signals(self) -> float | None:
         """While the command is being stopped, signal its remaining processes; SIGKILL after the grace period.
 
         Returns the seconds until the next check, or None if no check is needed.
         """
-        if self._is_stopping and not self._runs:
+        if self._is_stopping and not self._is_command_running:
             self._end_all()
             self._kill_at = min(self._kill_at, time.monotonic() + self._grace_s)
         if time.monotonic() >= self._kill_at:
             _send(signal.SIGKILL, _descendants())
             return _KILL_INTERVAL_S
-        return None if self._runs and self._kill_at == math.inf else _POLL_INTERVAL_S
+        return None if self._is_command_running and self._kill_at == math.inf else _POLL_INTERVAL_S
 
     def handle(self, number: int, *, is_typed: bool) -> None:
-        """Handle a signal number, `END_ALL` or `HANG_UP` from the parent.
+        """Act on a request from `raftkv`: a signal for the command, `END_ALL`, or `HANG_UP` (the terminal closed).
 
         `is_typed`: the process group has already received the signal, as it does from the keyboard.
         """
         if number == signal.SIGKILL:
-            self._kill_at = -math.inf
+            self._kill_at = _IMMEDIATELY
         elif number == END_ALL:
             self._end_all()
             self._is_stopping = True
         elif number == HANG_UP:
             self._hang_up()
-        elif self._runs and number in self._reloading:
-            self._withheld[number] = time.monotonic(), self._list_group()
+        elif self._is_command_running and number in self._reload_signals:
+            # A reload signal would kill a server's workers, so they get it only if the command exits on it.
+            self._withheld_signals[number] = time.monotonic(), self._list_rest_of_group()
             if number == signal.SIGHUP:
-                self.has_survived_sighup = self._handles(number)
+                self.has_survived_sighup = self._command_handles(number)
             _send(number, [self._pid])
-        elif self._runs and number in PASSED_ON:
+        elif self._is_command_running and number in PASSED_ON:
             self._stop(number, is_typed=is_typed)
-        elif number == signal.SIGHUP:  # it never counts as a second signal, as a closing terminal sends two
+        elif number == signal.SIGHUP:
+            # The command has exited. A repeated SIGHUP must not kill the rest, as a closing terminal sends two.
             self._is_stopping = True
             self.has_survived_sighup = False
-        elif number in STOPPING:  # the second signal, or the command has already exited
+        elif number in STOPPING:
+            # The command has exited. A first request to stop terminates the rest, and a further one kills them.
             if self._is_stopping:
-                self._kill_at = -math.inf
+                self._kill_at = _IMMEDIATELY
             self._is_stopping = True
 
-    def _handles(self, number: int) -> bool:
+    def _command_handles(self, number: int) -> bool:
         """Whether the command catches or ignores a signal. Its status cannot tell, as it may be exiting already."""
         fields = _descendants().get(self._pid)
         return fields is not None and bool((fields[_IGNORED] | fields[_CAUGHT]) >> (number - 1) & 1)
 
-    def _list_group(self) -> set[int]:
+    def _list_rest_of_group(self) -> set[int]:
         """Return the other processes of the command's process group; none at a terminal, where they are spared."""
         return set() if self._has_terminal else _descendants_in_group() - {self._pid}
 
     def _hang_up(self) -> None:
         """Count the SIGHUP that the command got as a request to stop, and send it to the rest of its group."""
         self._is_stopping = True
-        if self._runs:
+        if self._is_command_running:
             self._note_signalled(signal.SIGHUP, is_for_all=not self._has_terminal)
-            _send(signal.SIGHUP, self._list_group())
+            _send(signal.SIGHUP, self._list_rest_of_group())
 
     def _stop(self, number: int, *, is_typed: bool) -> None:
         """Send a signal once to the command and its process group. At a terminal, only the signals of the keyboard
@@ -281,8 +303,10 @@ class _ProcessTree:
         """Send SIGTERM to all processes but those that were signalled before, and their descendants."""
         running = _descendants()
         spared = set(self._signalled)
-        for pid, fields in running.items():  # parents come first
-            if fields[_PARENT] in spared:  # a process that is ending may need its children to clean up
+        # Parents are listed before their children.
+        for pid, fields in running.items():
+            # A process that is ending may need its children to clean up.
+            if fields[_PARENT] in spared:
                 spared.add(pid)
         remaining = running.keys() - spared
         self._signalled |= remaining
@@ -300,30 +324,41 @@ def _report_wait(jobs: list[int]) -> None:
 def _write(descriptor: int, data: bytes) -> None:
     try:  # noqa: SIM105 - contextlib takes longer to import
         os.write(descriptor, data)
-    except OSError:  # the reader is gone, which must not end this program
+    except OSError:
+        # The reader is gone, which must not end this program.
         pass
 
 
 def _descendants() -> dict[int, list[int]]:
-    """All descendants of this process, with their unsigned fields of /proc/PID/stat. Other fields are 0."""
-    children: dict[int, list[tuple[int, list[int]]]] = {}
+    """Return the fields of /proc/PID/stat for each descendant of this process, by PID. Parents come first."""
+    children_by_parent: dict[int, list[tuple[int, list[int]]]] = {}
     for name in filter(str.isdecimal, os.listdir("/proc")):  # noqa: PTH208 - pathlib takes longer to import
-        try:
-            with open(f"/proc/{name}/stat", "rb") as file:  # noqa: PTH123
-                words = file.read().rpartition(b")")[2].split()
-        except OSError:  # the process has exited
-            continue
-        fields = [int(word) if word.isdigit() else 0 for word in words]
-        fields += [0] * (_CAUGHT + 1 - len(fields))  # a sandbox may omit fields
-        children.setdefault(fields[_PARENT], []).append((int(name), fields))
+        fields = _read_stat(int(name))
+        if fields is not None:
+            children_by_parent.setdefault(fields[_PARENT], []).append((int(name), fields))
 
-    found: dict[int, list[int]] = {}
+    # This is a breadth-first search: `parents` grows while the loop runs.
+    descendants: dict[int, list[int]] = {}
     parents = [os.getpid()]
     for parent in parents:
-        for pid, fields in children.get(parent, ()):
-            found[pid] = fields
+        for pid, fields in children_by_parent.get(parent, ()):
+            descendants[pid] = fields
             parents.append(pid)
-    return found
+    return descendants
+
+
+def _read_stat(pid: int) -> list[int] | None:
+    """Return the fields after the process's name in /proc/PID/stat, or None if the process has exited.
+
+    A field is 0 if it is not an unsigned number, or if a sandbox omits it.
+    """
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:  # noqa: PTH123 - pathlib takes longer to import
+            words = file.read().rpartition(b")")[2].split()
+    except OSError:
+        return None
+    fields = [int(word) if word.isdigit() else 0 for word in words]
+    return fields + [0] * (_CAUGHT + 1 - len(fields))
 
 
 def _descendants_in_group() -> set[int]:
@@ -334,7 +369,8 @@ def _send(number: int, pids: Iterable[int]) -> None:
     for pid in pids:
         try:  # noqa: SIM105 - contextlib takes longer to import
             os.kill(pid, number)
-        except OSError:  # the process has exited, or belongs to another user, and we can only wait
+        except OSError:
+            # The process has exited, or it belongs to another user and can only be awaited.
             pass
 
 

@@ -55,7 +55,7 @@ class Registration:
         self._revision = 0
         """The revision of the last registration."""
         self._checked_at = 0.0
-        self._may_read = True
+        self._has_read_permission = True
         self._has_begun = threading.Event()
         self._is_over = threading.Event()
         self._error: ClientError | None = None
@@ -85,24 +85,30 @@ class Registration:
 
         with background_work():
             while not self._is_over.wait(_POLL_INTERVAL_S):
-                with suppress(ClientError):  # the next poll retries
+                # After a failure, the next poll tries again.
+                with suppress(ClientError):
                     self._maintain()
             self._unregister()
 
     def _maintain(self) -> None:
-        """Register again if the last write failed or the lease is lost; otherwise check the key when that is due."""
+        """Keep the leased key in the store: rewrite it if that failed or the lease is lost, else poll it when due."""
         if self._state is _KeyState.DELETED:
+            # A user has deleted the key on purpose, so it must not come back.
             return
         if self._state is _KeyState.UNWRITTEN or self._leases[-1].lost:
             self._register()
             return
 
-        checks = _TAKEN_OVER_CHECKS if self._state is _KeyState.TAKEN_OVER else 1
-        if clock() - self._checked_at >= min(self._ttl / checks, _CHECK_INTERVAL_MAX_S):
-            found = self._check_key()
-            self._state = found or self._state
-            if found is _KeyState.EXPIRED:  # with the lease of another instance that had taken it over
+        if clock() - self._checked_at >= self._check_interval_s():
+            observed_state = self._check_key()
+            self._state = observed_state or self._state
+            if observed_state is _KeyState.EXPIRED:
+                # The key expired with the lease of an instance that took it over. Recreate it if it is still missing.
                 self._db.put(self._key, self._value, lease=self._leases[-1], if_revision=0, timeout=_CHECK_TIMEOUT_S)
+
+    def _check_interval_s(self) -> float:
+        checks_per_ttl = _TAKEN_OVER_CHECKS if self._state is _KeyState.TAKEN_OVER else 1
+        return min(self._ttl / checks_per_ttl, _CHECK_INTERVAL_MAX_S)
 
     def _register(self) -> None:
         """Write the key with a live lease, and then revoke the older leases. Raises ClientError."""
@@ -125,26 +131,34 @@ class Registration:
         outlived the key."""
         is_live = self._revision and not self._leases[-1].lost
         if is_live and (self._state is _KeyState.DELETED or self._check_key() is _KeyState.DELETED):
-            self._leases[-1]._hold.lease = ""  # `release` then only stops the renewals
+            # Without the lease's id, `release` only stops the renewals.
+            self._leases[-1]._hold.lease = ""
         _revoke(self._leases)
 
     def _check_key(self) -> _KeyState | None:
-        """Read the key's state, or return None if it is unknown. A watch would count against the user's limit."""
+        """Read the registered key, and return what has become of it, or None if that is unknown.
+
+        The key is polled, because a watch would count against the user's limit on watches.
+        """
         self._checked_at = clock()
-        if not self._may_read:
+        if not self._has_read_permission:
             return None
 
         try:
             entry = self._db.get(self._key, timeout=_CHECK_TIMEOUT_S)
             if entry is None:
-                return self._find_removal()
-        except RequestError as error:
-            self._may_read = not isinstance(error, Forbidden)
+                return self._find_how_key_was_removed()
+        except Forbidden:
+            self._has_read_permission = False
+            return None
+        except RequestError:
             return None
 
-        return _KeyState.WRITTEN if entry.lease == self._leases[-1].lease else _KeyState.TAKEN_OVER
+        newest_lease = self._leases[-1].lease
+        is_still_ours = entry.lease == newest_lease
+        return _KeyState.WRITTEN if is_still_ours else _KeyState.TAKEN_OVER
 
-    def _find_removal(self) -> _KeyState | None:
+    def _find_how_key_was_removed(self) -> _KeyState | None:
         """Return how the key was removed since its registration, or None if the history has no such removal."""
         match self._db.history(self._key, limit=1, timeout=_CHECK_TIMEOUT_S):
             case [last] if last.value is None and last.revision > self._revision:
@@ -163,7 +177,8 @@ class Registration:
         except Forbidden as error:
             if error.right != "lease":
                 raise
-            return True  # it belongs to another user
+            # The lease exists, but it belongs to another user.
+            return True
 
 
 def _revoke(leases: list[Lease]) -> None:

@@ -38,16 +38,21 @@ class Hangup:
         self._thread.start()
 
     def _follow_terminal(self) -> None:
-        """Wait for the terminal to close. If a SIGHUP comes at about that time, report the hangup."""
-        if find_foreground_group() is None:
+        """Wait for the terminal to close. If a SIGHUP comes at about that time, report the hangup.
+
+        A signal handler stores the time of the last SIGHUP in `received_at`. `close` sets `_is_over` to end the wait.
+        """
+        if not _has_terminal():
             return
-        while find_foreground_group() is not None:
+        while _has_terminal():
             if self._is_over.wait(_POLL_INTERVAL_S):
-                # `close` was called. After a recent SIGHUP, the terminal may still be about to close.
-                time.sleep(max(0.0, self.received_at + _HANG_UP_EARLY_S - system.clock()))
-                if find_foreground_group() is not None:
+                # A shell sends SIGHUP before it exits, so after a recent one the terminal may be about to close.
+                may_close_until = self.received_at + _HANG_UP_EARLY_S
+                time.sleep(max(0.0, may_close_until - system.clock()))
+                if _has_terminal():
                     return
 
+        # The SIGHUP may come shortly before or after the terminal closes, and polling notices the closing late.
         closed_at = system.clock()
         earliest_signal_at = closed_at - _HANG_UP_EARLY_S - _POLL_INTERVAL_S
         while self.received_at < earliest_signal_at:
@@ -68,6 +73,10 @@ class Hangup:
             return self.received_at > -math.inf
         self._thread.join()
         return self._is_from_terminal
+
+
+def _has_terminal() -> bool:
+    return find_foreground_group() is not None
 
 
 def find_foreground_group() -> int | None:
