@@ -10,27 +10,54 @@ import sys
 from importlib import import_module
 from importlib.util import find_spec
 from itertools import groupby, takewhile
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftkv_client.cli import COMMANDS, GROUPS
+
+if TYPE_CHECKING:
+    from typer import Typer
 
 __all__ = ["main"]
 
 
 def main() -> int:
-    """Run the command in the process's arguments, and return the exit code or exit with it."""
-    for server in ("raftkv_server", "raftkv_core"):  # up to release 0.1.2, the server was in the second
-        if find_spec(server):
-            return int(import_module(f"{server}.cli").main())
+    """Run the command in the process's arguments, and return the exit code or exit with it.
+
+    If the server is installed, its program runs instead, which has the client's commands too.
+    """
+    # Up to release 0.1.2, the server was in `raftkv_core`.
+    for server_package in ("raftkv_server", "raftkv_core"):
+        if find_spec(server_package):
+            return int(import_module(f"{server_package}.cli").main())
 
     try:
-        import typer.core  # noqa: PLC0415 - an optional dependency
+        import typer.core  # noqa: F401, PLC0415 - an optional dependency
     except ModuleNotFoundError:
         sys.stderr.write(
             "raftkv: the commands need typer; in RaftKV's checkout, run `pip install './raftkv_client[cli]'`, "
             "or the same with `uv tool install`\n"
         )
         return 2
+
+    arguments = _translate_help_command(sys.argv[1:])
+    app = _create_app()
+    _add_commands(app, arguments)
+    # The arguments are passed explicitly: otherwise, on Windows, typer would expand `*` and `~` in keys and values.
+    app(arguments, prog_name="raftkv")
+    return 0
+
+
+def _translate_help_command(arguments: list[str]) -> list[str]:
+    """Turn `help token add` into `token add --help`. Other arguments are returned unchanged."""
+    if arguments[:1] != ["help"]:
+        return arguments
+    command_and_subcommand = takewhile(lambda word: not word.startswith("-"), arguments[1:3])
+    return [*command_and_subcommand, "--help"]
+
+
+def _create_app() -> Typer:
+    """Return the application without commands. Its help lists the commands under their groups' headings."""
+    import typer.core  # noqa: PLC0415 - an optional dependency
 
     class Root(typer.core.TyperGroup):
         def format_commands(self, _ctx: Any, formatter: Any) -> None:
@@ -46,23 +73,25 @@ def main() -> int:
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"]},
     )
-    app.callback()(lambda: None)  # keeps `raftkv` a group when only one command is loaded
-    words = sys.argv[1:]
-    if words[:1] == ["help"]:  # `help token add` becomes `token add --help`
-        words = [*takewhile(lambda word: not word.startswith("-"), words[1:3]), "--help"]
+    # Without a callback, typer would treat a single loaded command as the whole program.
+    app.callback()(lambda: None)
+    return app
 
-    # To start quickly, import only the requested command. Help and usage errors need all of them.
-    requested = [command for command in COMMANDS if [command[0]] == words[:1]]
-    for name, load, summary in requested or COMMANDS:
-        module, _, attribute = load.partition(":")
+
+def _add_commands(app: Typer, arguments: list[str]) -> None:
+    """Import and add only the command that `arguments` start with, for a quick start; all if they name none."""
+    import typer  # noqa: PLC0415 - an optional dependency
+
+    first_argument = arguments[0] if arguments else None
+    requested = [(name, import_path, summary) for name, import_path, summary in COMMANDS if name == first_argument]
+    for name, import_path, summary in requested or COMMANDS:
+        module, _, attribute = import_path.partition(":")
         command = getattr(import_module(module), attribute)
-        if isinstance(command, typer.Typer):
+        has_subcommands = isinstance(command, typer.Typer)
+        if has_subcommands:
             app.add_typer(command, name=name, short_help=summary)
         else:
             app.command(name, short_help=summary)(command)
-
-    app(words, prog_name="raftkv")  # on Windows, typer would expand `*` and `~` in keys and values
-    return 0
 
 
 if __name__ == "__main__":

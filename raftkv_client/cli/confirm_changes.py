@@ -53,9 +53,8 @@ def difference_row(difference: Difference) -> dict[str, Any]:
 
 
 def print_differences(differences: Iterable[Difference], *, err: bool = False) -> None:
-    """Print a line for each key: `+` added, `~` changed, `-` removed. `err`: to standard error."""
+    """Print a line for each key: `+` added, `~` changed, `-` removed. With `err`, print to standard error."""
     for key, before, after in differences:
-        values = [one_line(value, f"({len(value):,} bytes)") for value in (before, after) if value is not None]
         if before is None:
             sign = "+"
         elif after is None:
@@ -64,8 +63,15 @@ def print_differences(differences: Iterable[Difference], *, err: bool = False) -
             sign = "~"
 
         name = printable(key.decode(errors="backslashreplace"))
-        what = "only the content type or the lease changes" if before == after else " -> ".join(_excerpts(values))
-        typer.secho(f"{sign} {name}: {what}", fg=_COLOURS[sign], err=err)
+        typer.secho(f"{sign} {name}: {_describe_values(before, after)}", fg=_COLOURS[sign], err=err)
+
+
+def _describe_values(before: bytes | None, after: bytes | None) -> str:
+    """Return `old -> new`, or the only value of an added or removed key. Binary values appear as their size."""
+    if before == after:
+        return "only the content type or the lease changes"
+    values = [one_line(value, f"({len(value):,} bytes)") for value in (before, after) if value is not None]
+    return " -> ".join(_excerpts(values))
 
 
 def _excerpts(values: list[str]) -> list[str]:

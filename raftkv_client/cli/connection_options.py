@@ -168,35 +168,31 @@ class CliClient(Client):
     ) -> None:
         """Create the client.
 
-        `example` is a command with --url to suggest if no node is reachable. Raises InvalidRequest.
+        `example` is a command with --url to suggest if no node is reachable. `if_missing` says what to do if a
+        `file:` URL has no store yet. Raises InvalidRequest.
         """
-        tokens = str(token_file) if token_file else None
-        authorities = str(ca_file) if ca_file else None
+        token_path = str(token_file) if token_file else None
+        ca_path = str(ca_file) if ca_file else None
         timeout = min(ATTEMPT_MAX_S, timeout)
         try:
-            chosen = choose_store(url, if_missing)
-            super().__init__(chosen, token_file=tokens, ca_file=authorities, timeout=timeout)
+            effective_url = choose_store(url, if_missing)
+            super().__init__(effective_url, token_file=token_path, ca_file=ca_path, timeout=timeout)
         except (OSError, ValueError) as error:
             raise client.InvalidRequest(str(error)) from error
 
-        local = self._operations.nodes.local
-        is_substitute = chosen != url  # an empty store in memory may stand in for a missing `file:` store
-        if local and local.is_memory and not is_substitute:
+        nodes = self._operations.nodes
+        stands_in_for_missing_store = effective_url != url
+        if nodes.local and nodes.local.is_memory and not stands_in_for_missing_store:
             raise client.InvalidRequest(f"{url} loses its data when the command ends; use file:FOLDER, or {SERVE_IT}")
 
-        has_default_timeout = timeout == TIMEOUT_S
-        self._operations.nodes.is_patient = has_default_timeout
-        self._operations.nodes.outage_log.grace_s = math.inf  # a command reports its failures itself
+        # Unless the user has chosen a timeout, time spent waiting out a rate limit does not count against it.
+        nodes.is_patient = timeout == TIMEOUT_S
+        # A command reports its failures itself, so the client must never log an outage.
+        nodes.outage_log.grace_s = math.inf
         self._example = example
-        self._token_file = tokens
-
-        self.options: list[str] = []
+        self._token_file = token_path
+        self.options: list[str] = _options_to_repeat(url=url, token_file=token_path, ca_file=ca_path)
         """The options with which another command in this environment reaches the same cluster."""
-        given = {"url": url, "token_file": tokens, "ca_file": authorities}
-        for name, text in given.items():
-            if text and text != os.environ.get(f"RAFTKV_{name.upper()}", DEFAULT_URL):
-                flag = "--" + name.replace("_", "-")
-                self.options += [flag, mask_passwords(text) if name == "url" else text]
 
     @property
     def urls(self) -> list[str]:
@@ -210,28 +206,35 @@ class CliClient(Client):
     def __enter__(self) -> CliClient:
         """Connect to a node. Raises InvalidRequest or Unavailable if none accepts."""
         nodes = self._operations.nodes
+        has_default_timeout = nodes.is_patient
+        # The server of a `file:` store may have to start first, which can take longer than the default timeout.
+        timeout_s = _OPEN_TIMEOUT_S if nodes.local and has_default_timeout else self._operations.timeout
         try:
-            self._pool.reach(nodes, _OPEN_TIMEOUT_S if nodes.local and nodes.is_patient else self._operations.timeout)
+            self._pool.reach(nodes, timeout_s)
         except CannotOpen as error:
             raise client.Unavailable(str(error)) from error
         except NotSent as error:
-            from raftkv_client.connections.wrong_url_diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
-
-            diagnosis = diagnose(nodes.current, error)
-            if diagnosis:
-                raise client.InvalidRequest(diagnosis) from error
-
-            where = " or ".join(self.urls)
-            is_user_address = where not in (DEFAULT_URL, MANAGEMENT_URL) or any(
-                os.environ.get(name) for name in ("RAFTKV_URL", "RAFTKV_MANAGEMENT_URL")
-            )
-            remedy = f"start one with `raftkv up`, or give another address: `{self._example}`"
-            raise client.Unavailable(
-                f"nothing answers at {where} ({error}); a node that is starting needs a few seconds. Otherwise "
-                + ("check that it runs, and that the address is right" if is_user_address else remedy)
-            ) from error
-
+            raise self._explain_connection_failure(error) from error
         return self
+
+    def _explain_connection_failure(self, error: NotSent) -> client.RequestError:
+        """Return the error for a failed connection, with its likely cause and a remedy."""
+        from raftkv_client.connections.wrong_url_diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
+
+        mistake_in_url = diagnose(self._operations.nodes.current, error)
+        if mistake_in_url:
+            return client.InvalidRequest(mistake_in_url)
+
+        where = " or ".join(self.urls)
+        has_url_variable = any(os.environ.get(name) for name in ("RAFTKV_URL", "RAFTKV_MANAGEMENT_URL"))
+        has_user_chosen_address = has_url_variable or where not in (DEFAULT_URL, MANAGEMENT_URL)
+        if has_user_chosen_address:
+            remedy = "check that it runs, and that the address is right"
+        else:
+            remedy = f"start one with `raftkv up`, or give another address: `{self._example}`"
+        return client.Unavailable(
+            f"nothing answers at {where} ({error}); a node that is starting needs a few seconds. Otherwise {remedy}"
+        )
 
     def __exit__(self, *raised: object) -> None:
         """Fence off timed-out writes so that none is applied later, close the client, and add a hint to any error."""
@@ -333,23 +336,30 @@ class CliClient(Client):
         answer = self.exchange_once(method, target, body)
         if answer.status >= 300:
             error = client.error_of(answer.status, bytes(answer.body))
-            if method == "GET" and error.code == "foreign_answer" and not error.retryable:  # a read changes nothing
+            # Whichever server responded, a read has changed nothing there.
+            if method == "GET" and error.code == "foreign_answer" and not error.retryable:
                 raise client.InvalidRequest(str(error), code=error.code)
             raise error
         return answer
 
     def exchange_once(self, method: str, target: str, body: bytes = b"") -> Response:
-        """Like `ask_once`, but return error responses instead of raising them."""
-        node = self._operations.nodes.current
+        """Send a request with a JSON `body` to the current node, and return its response, even an error response.
+
+        The request is repeated only if the node refused the token, and there is a new token to try.
+        """
+        nodes = self._operations.nodes
+        node = nodes.current
         headers = {"content-type": "application/json"} if body else {}
         call = Call(Request(method, target, headers, body), read=lambda _answer: None, timeout=None)
         try:
             while True:
-                head = node.head
-                answer = self._pool.exchange(node, call.request.encode(head), self._operations.timeout)
-                should_retry = answer.status == 401 and self._operations.nodes.has_new_token(node, head)
+                headers_with_token = node.head
+                response = self._pool.exchange(
+                    node, call.request.encode(headers_with_token), self._operations.timeout
+                )
+                should_retry = response.status == 401 and nodes.has_new_token(node, headers_with_token)
                 if not should_retry:
-                    return answer
+                    return response
         except OSError as error:
             raise no_answer_error(node, error, call) from error
 
@@ -358,21 +368,39 @@ Connect = Callable[..., CliClient]
 """A function that makes the client. It takes `timeout`, `example` and `if_missing`."""
 
 
+def _options_to_repeat(**options: str | None) -> list[str]:
+    """Return connection options as command-line arguments, except those that the environment implies anyway."""
+    arguments = []
+    for name, value in options.items():
+        implied_value = os.environ.get(f"RAFTKV_{name.upper()}", DEFAULT_URL)
+        if value and value != implied_value:
+            flag = "--" + name.replace("_", "-")
+            arguments += [flag, mask_passwords(value) if name == "url" else value]
+    return arguments
+
+
 def _with_remedy(error: client.RequestError, url: str, token_file: str | None) -> client.ClientError | None:
-    """Return a new error with a command-line hint, or None if there is no hint. Its class sets the exit code."""
+    """Return a new error with a command-line hint or a better exit code, or None if `error` is fine as it is.
+
+    The class of an error sets the exit code: InvalidRequest is a usage error, and ClientError a general failure.
+    """
     if error.code == "wrong_address":
         return client.InvalidRequest(str(error), code=error.code)
-    if error.code == "foreign_answer" and not error.retryable and error.outcome == "not_applied":
+
+    is_response_of_other_software = error.code == "foreign_answer"
+    if is_response_of_other_software and not error.retryable and error.outcome == "not_applied":
         return client.ClientError(f"{url}: {error}")
 
-    if error.code == "not_found":
+    is_unknown_route = error.code == "not_found"
+    if is_unknown_route:
         remedy = "give the right address with --url, or upgrade the node if it is older than this command"
         return client.InvalidRequest(f"{url}: {error}; {remedy}", code=error.code)
 
     if error.code == "compacted" and "backups" not in str(error):
         return client.Compacted(f"{error}. Older data is only in backups", code=error.code)
+
     if error.code == "unauthorized":
-        missing = f"{url}: {error}; pass a file with the token with --token-file"
-        refused = f"{url} refuses the token in {token_file}: {error}"
-        return client.Unauthorized(refused if token_file else missing, code=error.code)
+        token_missing = f"{url}: {error}; pass a file with the token with --token-file"
+        token_refused = f"{url} refuses the token in {token_file}: {error}"
+        return client.Unauthorized(token_refused if token_file else token_missing, code=error.code)
     return None

@@ -41,13 +41,24 @@ def reported() -> Iterator[None]:
 
 
 def report(error: ClientError | OSError) -> int:
-    """Print an error in one line, and return the exit code."""
-    _drop_what_cannot_be_written()
-    if isinstance(error.__cause__ or error, BrokenPipeError) and not isinstance(error, RequestError):
-        return 1  # the reader closed the pipe, as `head` does
-    if os.environ.get("RAFTKV_DEBUG", "") not in {"", "0", "false"}:
+    """Print an error in one line, and return the exit code. With RAFTKV_DEBUG, print its traceback too."""
+    _discard_output_if_unwritable()
+    is_output_closed = isinstance(error.__cause__ or error, BrokenPipeError) and not isinstance(error, RequestError)
+    if is_output_closed:
+        # A reader such as `head` closes the pipe on purpose, which deserves no message.
+        return 1
+
+    is_debugging = os.environ.get("RAFTKV_DEBUG", "") not in {"", "0", "false"}
+    if is_debugging:
         sys.excepthook(type(error), error, error.__traceback__)
 
+    # The message is escaped for the terminal, as it may quote other clients' keys and names.
+    typer.echo(f"raftkv: {printable(_describe(error))}", err=True)
+    return exit_code_of(error)
+
+
+def _describe(error: ClientError | OSError) -> str:
+    """Return an error's message: without Python's `[Errno 2]`, and with the remedy for a missing permission."""
     text = str(error)
     if isinstance(error, OSError) and error.strerror:
         text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
@@ -55,13 +66,12 @@ def report(error: ClientError | OSError) -> int:
         command = _grant_command(error)
         if command:
             text += f"; an admin can allow it: {command}"
-
-    typer.echo(f"raftkv: {printable(text)}", err=True)  # it may quote other clients' keys and names
-    return exit_code_of(error)
+    return text
 
 
 def exit_code_of(error: BaseException) -> int:
-    if isinstance(error, RequestError) and error.outcome == "unknown":  # also a refusal after earlier parts
+    # This includes a refusal that comes after earlier parts of the change were written.
+    if isinstance(error, RequestError) and error.outcome == "unknown":
         return dict(_EXIT_CODES)[OutcomeUnknown]
     return next((code for kind, code in _EXIT_CODES if isinstance(error, kind)), 1)
 
@@ -74,12 +84,13 @@ def _grant_command(error: Forbidden) -> str:
         right = [f"--{error.right}"]
     else:
         return ""
-    if not (error.name and error.key.isprintable()):  # escaped for the terminal, it would name another key
+    # Once escaped for the terminal, an unprintable key would name another key.
+    if not (error.name and error.key.isprintable()):
         return ""
     return shlex.join(["raftkv", "token", "add", error.name, *right, "--no-token"])
 
 
-def _drop_what_cannot_be_written() -> None:
+def _discard_output_if_unwritable() -> None:
     """Keep Python from reporting a broken standard output again at exit, with another exit code."""
     try:
         sys.stdout.flush()

@@ -45,7 +45,8 @@ def choose_store(url: str, if_missing: IfMissing) -> str:
     problem = f"there is no store in {folder}"
     if if_missing is IfMissing.REFUSE:
         raise InvalidRequest(f"{problem}; check the path in --url or RAFTKV_URL, and make it absolute for cron")
-    if not _can_create(Path(folder)):  # opening it reports the reason
+    if not _can_create(Path(folder)):
+        # The attempt to open the store will fail, and report the exact reason.
         return url
 
     if if_missing is IfMissing.READ_EMPTY:

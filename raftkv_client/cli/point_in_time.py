@@ -52,7 +52,8 @@ def parse_time(text: str, now: datetime) -> datetime:
     words = " ".join(text.lower().split())
     try:
         if words == "now":
-            time = now + timedelta(seconds=1)  # still the present when the request arrives
+            # The extra second keeps this time from being in the past when the request reaches the node.
+            time = now + timedelta(seconds=1)
         elif words.endswith("ago"):
             time = now - timedelta(seconds=seconds_in(words.removesuffix("ago")))
         else:
@@ -64,7 +65,9 @@ def parse_time(text: str, now: datetime) -> datetime:
             '"2030-01-31 14:05:30" or "2030-01-31T13:05:30Z"'
         ) from None
 
-    if time.replace(microsecond=0) > now + timedelta(minutes=1):  # the node's clock may be a little ahead
+    # The user may have copied the time from a node whose clock is a little ahead.
+    tolerated_clock_skew = timedelta(minutes=1)
+    if time.replace(microsecond=0) > now + tolerated_clock_skew:
         raise InvalidRequest(f"{format_time(time)} is in the future; give an earlier time, with its date")
     return time
 
@@ -84,10 +87,12 @@ def _parse_date(words: str, now: datetime) -> datetime:
     second = f"{second:0<10.10}" if "." in second else f"{second}.999999"
     clock = f"{found['clock'] or '00:00':0>5}{second}"
     zone = {"z": "+00:00", "utc": "+00:00", None: ""}.get(found["zone"])
-    if zone is None:  # a numeric offset, with or without a colon
+    # The zone is a numeric offset, with or without a colon.
+    if zone is None:
         zone = f"{found['zone'][:3]}:{found['zone'][-2:]}"
 
-    tzinfo = datetime.fromisoformat(f"2000-01-01T00:00{zone}").tzinfo  # any date serves to parse the offset
+    # Any date serves to parse the offset.
+    tzinfo = datetime.fromisoformat(f"2000-01-01T00:00{zone}").tzinfo
     today = now.astimezone(tzinfo).date()
     date = {None: today, "today": today, "yesterday": today - timedelta(days=1)}.get(found["date"], found["date"])
     return datetime.fromisoformat(f"{date}T{clock}{zone}")

@@ -9,10 +9,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from raftkv_client.cli.printing import printable
 from raftkv_client.health import size
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
 
 __all__ = ["ShowProgress", "copy_text", "duration", "progress_bar"]
 
@@ -38,27 +41,42 @@ def progress_bar(title: str, *, unit: str = "bytes", is_shown: bool = True) -> I
     from rich.console import Console  # noqa: PLC0415 - slow to import, and scripts do not need it
     from rich.progress import BarColumn, Progress, TextColumn  # noqa: PLC0415
 
+    def show(done: int, total: int, title: str = title, /) -> None:
+        _update_bar(bar, done, total, title, unit)
+
+    columns = (
+        TextColumn("{task.description}", markup=False),
+        BarColumn(bar_width=20),
+        TextColumn("{task.fields[figures]}", markup=False),
+    )
+    with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as bar:
+        bar.add_task(printable(title), total=None, figures="")
+        yield show
+
+
+def _update_bar(bar: Progress, done: int, total: int, title: str, unit: str) -> None:
+    """Update the only task of a `rich` progress bar. A `total` of 0 means that the total is unknown."""
+    [task] = bar.tasks
+    is_new_phase = done < task.completed or bool(total) != bool(task.total)
+    if is_new_phase:
+        # The task is replaced, so that the earlier phase does not distort the measured rate.
+        bar.remove_task(task.id)
+        bar.add_task("", total=total or None, completed=done, figures="")
+        [task] = bar.tasks
+    bar.update(task.id, completed=done, total=total or None, description=printable(title))
+    bar.update(task.id, figures=_describe_progress(done, total, task.speed, unit) if total else "")
+
+
+def _describe_progress(done: int, total: int, rate: float | None, unit: str) -> str:
+    """Format the amount done, and the rate and the time left once a rate has been measured."""
+
     def amount(number: float) -> str:
         return size(number) if unit == "bytes" else f"{number:,.0f} {unit}"
 
-    def show(done: int, total: int, title: str = title, /) -> None:
-        [task] = bar.tasks
-        if done < task.completed or bool(total) != bool(task.total):  # earlier rates do not count
-            bar.remove_task(task.id)
-            bar.add_task("", total=total or None, completed=done, figures="")
-            [task] = bar.tasks
-        bar.update(task.id, completed=done, total=total or None, description=printable(title))
-        figures = f"{amount(done)} of {amount(total)}" if total else ""
-        rate = task.speed
-        if total and rate:
-            figures += f", {amount(rate)}/s, {duration(max(0, total - done) / rate)} left"
-        bar.update(task.id, figures=figures)
-
-    texts = [TextColumn(text, markup=False) for text in ("{task.description}", "{task.fields[figures]}")]
-    console = Console(stderr=True)
-    with Progress(texts[0], BarColumn(20), texts[1], console=console, transient=True, redirect_stdout=False) as bar:
-        bar.add_task(printable(title), total=None, figures="")
-        yield show
+    text = f"{amount(done)} of {amount(total)}"
+    if rate:
+        text += f", {amount(rate)}/s, {duration(max(0, total - done) / rate)} left"
+    return text
 
 
 def copy_text(copy: Mapping[str, Any]) -> str:
