@@ -63,7 +63,9 @@ def test_each_key_is_validated_against_its_model_field() -> None:
     async def faults(keys: dict[str, object]) -> dict[str, str]:
         validator = Validator()
         try:
-            return {key: await validator.find_error(schema, json.dumps(keys[key]).encode(), key.encode()) for key in keys}
+            return {
+                key: await validator.find_error(schema, json.dumps(keys[key]).encode(), key.encode()) for key in keys
+            }
         finally:
             await validator.close()
 
