@@ -95,6 +95,25 @@ def test_standby_takes_over_after_an_upgrade(installation, tmp_path):
     assert standby.wait(DEADLINE_S) == 0
 
 
+@pytest.mark.parametrize("release", RELEASES[-1:], indirect=True)
+def test_running_program_opens_its_first_view_after_an_upgrade(installation, served, tmp_path):  # noqa: F811
+    """The release imports the modules for views only then, so it gets today's."""
+    program = f"""if True:
+        import raftkv_client
+        db = raftkv_client.Client("127.0.0.1:{served.port}")
+        db.put("flags/a", "1")
+        print(raftkv_client.__file__, flush=True)
+        input()
+        with db.view("flags/") as view:
+            print(dict(view))
+    """
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", program], cwd=tmp_path, text=True, **pipes) as process:
+        assert process.stdout.readline().startswith(str(tmp_path))
+        installation.upgrade()
+        assert process.communicate("\n", timeout=DEADLINE_S)[0] == "{'a': '1'}\n"
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("release", RELEASES, indirect=True)
 def test_running_worker_can_use_todays_schema_validation(release):
