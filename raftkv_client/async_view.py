@@ -13,7 +13,7 @@ from raftkv_client.connections.async_pool import AsyncPool
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.snapshots import Snapshot
-from raftkv_client.steps.view_sync import ViewSynchronizer
+from raftkv_client.steps.view_sync import Follower
 from raftkv_client.values import Seconds, seconds
 
 __all__ = ["AsyncView"]
@@ -29,7 +29,7 @@ class AsyncView(BaseView[V]):
     If its event loop has ended, or belongs to the parent process, it continues in the next loop that uses it.
     """
 
-    def __init__(self, follower: ViewSynchronizer[V]) -> None:
+    def __init__(self, follower: Follower[V]) -> None:
         self._is_started = False
         self._is_starting = False
         self._task: asyncio.Task[None] | None = None

@@ -14,7 +14,7 @@ from raftkv_client.connections.retry_loop import clock
 from raftkv_client.errors import RequestError, Unavailable
 from raftkv_client.forks import call_after_fork, is_uwsgi_master
 from raftkv_client.snapshots import Snapshot
-from raftkv_client.steps.view_sync import State, ViewSynchronizer, log
+from raftkv_client.steps.view_sync import Follower, State, log
 
 __all__ = ["VIEWS", "BaseView", "F"]
 
@@ -41,7 +41,7 @@ class BaseView(Mapping[str, V]):
     `dict(view)` and `**view` read key by key; take a `snapshot()` for values that belong together.
     """
 
-    def __init__(self, follower: ViewSynchronizer[V]) -> None:
+    def __init__(self, follower: Follower[V]) -> None:
         self._follower = follower
         self._callbacks: tuple[Callable[[frozenset[str]], object], ...] = ()
         self._notified_state: State = follower.state

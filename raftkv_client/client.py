@@ -379,10 +379,10 @@ class Client:
             the key keeps its last good value.
         interval: seconds between the checks that the view is current. Its `age` is about that much at most.
         """
-        from raftkv_client.steps.view_sync import ViewSynchronizer  # noqa: PLC0415 - `logging` would slow down every start
+        from raftkv_client.steps.view_sync import Follower  # noqa: PLC0415 - `logging` would slow down every start
         from raftkv_client.view import View  # noqa: PLC0415
 
-        return View(ViewSynchronizer(self._operations, prefix, decode, interval))
+        return View(Follower(self._operations, prefix, decode, interval))
 
     def lock(
         self,

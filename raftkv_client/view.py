@@ -16,7 +16,7 @@ from raftkv_client.connections.local import background_work
 from raftkv_client.connections.retry_loop import clock
 from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.forks import is_uwsgi_master, start_daemon
-from raftkv_client.steps.view_sync import ViewSynchronizer
+from raftkv_client.steps.view_sync import Follower
 from raftkv_client.values import Seconds, seconds
 
 __all__ = ["View"]
@@ -40,7 +40,7 @@ class _ThreadRole(threading.local):
 class View(BaseView[V]):
     """A read-only mapping that a thread keeps in sync with the store until it is closed, also in forked children."""
 
-    def __init__(self, follower: ViewSynchronizer[V]) -> None:
+    def __init__(self, follower: Follower[V]) -> None:
         """Read the keys and start watching them. Raises RequestError."""
         pool = BlockingPool()
         try:

@@ -26,7 +26,7 @@ from raftkv_client.steps.operations import Operations, query
 from raftkv_client.steps.pagination import PAGE, RETRY_INTERVAL_S, WAIT_S, Pages, bounds, change_of
 from raftkv_client.values import Change, Data, Seconds, octets, seconds
 
-__all__ = ["State", "ViewSynchronizer", "log"]
+__all__ = ["State", "Follower", "log"]
 
 V = TypeVar("V")
 ANSWER_S: Final = 5.0
@@ -59,7 +59,7 @@ class _Diverged(Exception):
     """Raised if the cache cannot be updated from the change feed, so all keys must be listed again."""
 
 
-class ViewSynchronizer(Generic[V]):
+class Follower(Generic[V]):
     """Maintains the local cache of a prefix for a view. One thread or task drives it; any may read its attributes.
 
     This is not a Raft follower. The class keeps its name because earlier releases import it only when a program opens

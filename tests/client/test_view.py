@@ -20,7 +20,7 @@ from raftkv_client import transactions as t
 from raftkv_client.connections.blocking_pool import BlockingPool
 from raftkv_client.connections.retry_loop import clock
 from raftkv_client.steps import pagination, view_sync
-from raftkv_client.steps.view_sync import ViewSynchronizer
+from raftkv_client.steps.view_sync import Follower
 from raftkv_core import errors
 from raftkv_core.values import Standing
 from raftkv_testing.deployment import DEADLINE_S, wait_for
@@ -32,10 +32,10 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def stepped(db: Client, decode: Callable[[bytes], Any] = bytes.decode) -> Iterator[tuple[ViewSynchronizer[Any], Any]]:
+def stepped(db: Client, decode: Callable[[bytes], Any] = bytes.decode) -> Iterator[tuple[Follower[Any], Any]]:
     """Yield a follower of `f/`, and a function that advances it once and returns its keys. It needs `served`,
     which shows a write within one such step."""
-    follower, pool = ViewSynchronizer(db._operations, "f/", decode, 0.01), BlockingPool()
+    follower, pool = Follower(db._operations, "f/", decode, 0.01), BlockingPool()
 
     def advance() -> dict[str, Any]:
         pool.run(follower.advance(), lambda _seconds: None)
