@@ -26,7 +26,7 @@ from raftkv_client.steps.operations import Operations, query
 from raftkv_client.steps.pagination import PAGE, RETRY_INTERVAL_S, WAIT_S, Pages, bounds, change_of
 from raftkv_client.values import Change, Data, Seconds, octets, seconds
 
-__all__ = ["State", "Follower", "log"]
+__all__ = ["Follower", "State", "log"]
 
 V = TypeVar("V")
 ANSWER_S: Final = 5.0
