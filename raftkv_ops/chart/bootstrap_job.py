@@ -30,6 +30,7 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
     def has_cluster() -> bool:
         return any(pod.has_cluster for pod in pods)
 
+    # One pod can prove that a cluster exists, but all must respond to prove that none does.
     wait_until(
         lambda: run_in_parallel(ChartPod.refresh_status, pods),
         lambda: has_cluster() or all(pod.status for pod in pods),
@@ -40,6 +41,7 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
         record = _bootstrap(workload, pods, record, find_objection)
 
     if record is None:
+        # The record keeps a later Job from bootstrapping again if all volumes are lost.
         _create_record(workload)
     elif _BOOTSTRAPPING_NODE in record:
         # The cluster exists now, so the first pod's permission to bootstrap is withdrawn.

@@ -84,7 +84,7 @@ class StatefulSet:
         ids = {each["address"]: each["node_id"] for pod in pods for each in pod.status.get("members", ())}
         for pod in pods:
             if pod.status or is_ready(pod.found):
-                pod.running = pod.id = pod.status.get("node_id") or ids.get(pod.address, pod.place)
+                pod.running_id = pod.id = pod.status.get("node_id") or ids.get(pod.address, pod.place)
         return pods
 
     def _scale(self, replicas: int) -> None:

@@ -101,6 +101,7 @@ class _ChartRollout(Rollout):
             has_reliable_member_list = self._await_leader() and wait_until(self._list_members, self._lists_leader)
             if not has_reliable_member_list:
                 raise RaftkvError("no pod was removed, as the cluster has no leader; see `raftkv doctor`")
+            # Drop the pods whose members are gone by now, and then remove the next member.
             self._workload.shrink(self._count_pods_still_needed())
             leaving = self.leaving
             if not leaving:

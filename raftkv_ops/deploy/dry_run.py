@@ -43,12 +43,14 @@ def _drop_missing_plugins(options: Options, kind: str, registry: Registry) -> se
     """
     use = options.get((kind, "use"), [])
     used_names = use if isinstance(use, list) else [use]
+    # A path of three or more parts is an option in a plugin's table, and its second part names the plugin.
     names_with_table = [key[1] for key in options if key[0] == kind and len(key) > 2]
     names = map(str, (*used_names, *names_with_table))
     missing = {(kind, name) for name in names if registry.find(kind, name) is None}
     if not missing:
         return missing
 
+    # Remove the missing plugins' tables, and `use`. That option is then set again with the installed plugins.
     for key in [key for key in options if key[:2] in {*missing, (kind, "use")}]:
         del options[key]
     installed_names = [name for name in used_names if (kind, str(name)) not in missing]

@@ -107,7 +107,7 @@ class Host(Node):
         self.is_broken = python == "broken"
         self.wheels = {name: checksum for checksum, name in (line.split(maxsplit=1) for line in wheels)}
         self.is_stopped = state.startswith(("stop", "final")) or state in ("dead", "failed")
-        self.running = self.installed if self.refresh_status() or state == "running" else ""
+        self.running_id = self.installed if self.refresh_status() or state == "running" else ""
 
     def keep_history(self, copy: bytes) -> None:
         """Store the checksums of all deployed versions of the secret files on the host, if they have changed.

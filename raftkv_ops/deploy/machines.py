@@ -80,6 +80,7 @@ def deploy_machines(
             if secret_history and has_confirmed_changes:
                 _carry_out(draft, rollout, hosts, login, secret_history)
             elif secret_history:
+                # Nothing needs deploying, but the hosts' record of the secrets' versions is kept up to date.
                 _record_secrets(secret_history, reached)
             _record_members(draft, rollout, hosts)
             rollout.finish()
@@ -264,6 +265,7 @@ def _find_obstacle(
     if membership_obstacle:
         return membership_obstacle
 
+    # A node that is down only because an interrupted deployment was switching its files may simply be started.
     was_stopped = host.installed == host.id and host.is_stopped and not host.is_switching
     if was_stopped and host.id not in start:
         return f"it was stopped, or stopped itself; read its log, and pass --start {host.id} to start it"
@@ -309,8 +311,10 @@ def _compare_files(draft: Draft, host: Host, hosts: Sequence[Host], files: Files
 
     Raises ConfigError for a change that would split the cluster.
     """
+    # `installed` is the id of the node whose files are on the host now, or "".
     if host.installed == host.id:
         if host.has_data:
+            # Some options, such as the engines, cannot change once a node has data.
             check_rolling(host.id, host.files, files)
         host.changes = _describe_update(host, files)
     elif host.installed:
@@ -320,6 +324,7 @@ def _compare_files(draft: Draft, host: Host, hosts: Sequence[Host], files: Files
 
     ready_peers = [each for each in hosts if each is not host and each.status.get("ready")]
     if ready_peers:
+        # The running members must still accept this node's secret and certificate.
         check_peers(host.id, files, ready_peers[0].files)
 
     # A node reloads its certificates without a restart.
@@ -333,7 +338,7 @@ def _describe_update(host: Host, files: Files) -> list[str]:
     # An edit on the host may not be in effect yet, so a difference from the last deployment counts too.
     differences = [*describe_changes(host.files, files), *describe_changes(host.files | host.recorded, files)]
     changes = [*dict.fromkeys(differences), *(f"no {name}" for name in host.recorded if name not in files)]
-    if not host.running:
+    if not host.running_id:
         changes.append("it does not run")
     elif host.is_switching:
         changes.append("its last start was not completed")

@@ -275,12 +275,14 @@ def _compare(pod: Pod, old: Files, new: Files, newest: tuple[str, str | None]) -
     before = _files_of(pod, old)
     after = _files_of(pod, new)
     deployed_node_id = parse(before[CONFIGURATION], pod.place).get(("node", "id"))
+    # A founder is one of the cluster's first members. Any other node has to join.
     is_founder = ("cluster", "members", pod.id) in parse(after[CONFIGURATION], pod.place)
     pod.may_join = not is_founder
     if pod.status or is_ready(pod.found):
-        pod.running = str(deployed_node_id)
+        pod.running_id = str(deployed_node_id)
 
     if deployed_node_id == pod.id:
+        # The node will be restarted while the others run, so its new files must work beside their old ones.
         check_rolling(pod.id, before, after)
         check_peers(pod.id, after, before)
         pod.changes = [*describe_changes(before, after)]

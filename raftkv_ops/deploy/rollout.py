@@ -70,7 +70,7 @@ class Node(ABC):
         """Why the node must be skipped, with the remedy; empty if it can be deployed to."""
         self.needs_start = True
         """False if the changes take effect without a restart."""
-        self.running = ""
+        self.running_id = ""
         """The id of the node now running on this host or pod: this node's, a predecessor's, or ""."""
         self.may_join = False
         """Whether the node was created by `raftkv init --add` and has never been a member."""
@@ -228,20 +228,12 @@ class Rollout:
         if len(voting) >= 3:
             return False
 
-        stopped = [node for node in self.changing if node.running and node.needs_start]
-        return any(node.id in voting or node.running not in self.observers for node in stopped)
+        stopped = [node for node in self.changing if node.running_id and node.needs_start]
+        return any(node.id in voting or node.running_id not in self.observers for node in stopped)
 
     def carry_out(self) -> None:
-        """Apply the membership changes, and restart the changed nodes, the leader last.
-
-        Raises RaftkvError at the first node that fails.
-        """
-        for node in self.changing:
-            if not node.needs_start:
-                self._apply(node)
-            elif not node.running and node.refresh_status().get("ready"):
-                # The node has come back since the plan was made, so it now counts towards the quorum.
-                node.running = node.id
+        """Deploy the planned changes, in an order that keeps the quorum. Raises RaftkvError at the first failure."""
+        self._prepare_changing_nodes()
         self._start_nodes_outside_quorum()
 
         for node in self._nodes_to_add:
@@ -253,9 +245,23 @@ class Rollout:
 
         self._restart_one_at_a_time()
 
+    def _prepare_changing_nodes(self) -> None:
+        """Apply the changes that need no restart, and notice nodes that have started since the plan was made."""
+        for node in self.changing:
+            if not node.needs_start:
+                self._apply(node)
+                continue
+            was_down_at_planning = not node.running_id
+            if was_down_at_planning and node.refresh_status().get("ready"):
+                # The quorum may now depend on this node, so it must be restarted in turn with the other members.
+                node.running_id = node.id
+
     def _start_nodes_outside_quorum(self) -> None:
-        """Update all nodes at once that the quorum does not count on. They may need each other to become ready."""
-        nodes = [node for node in self.changing if not node.running or not self._is_member(node)]
+        """Update and start the changed nodes that are down or not members, as stopping them cannot cost the quorum.
+
+        All are started before any is checked, because they may need each other to become ready.
+        """
+        nodes = [node for node in self.changing if not node.running_id or not self._is_member(node)]
         do_all_respond = all(node.status for node in self._nodes)
         if not nodes and do_all_respond and not self._await_leader():
             # All nodes run, but cannot connect with their current files. So there is no quorum to protect.
@@ -264,8 +270,9 @@ class Rollout:
         for node in nodes:
             self._apply(node)
         for node in nodes:
+            is_yet_to_be_added = node.may_join
             # A new node is not ready before it is added, and a cut-off observer must not stop the deployment.
-            if not (node.may_join or node.id in self.observers):
+            if not (is_yet_to_be_added or node.id in self.observers):
                 self._verify_started(node)
 
     def _restart_one_at_a_time(self) -> None:
@@ -343,6 +350,7 @@ class Rollout:
 
         predecessor = self._find_member_to_replace(node)
         if predecessor:
+            # This one command removes the predecessor, and adds the new node in its place.
             self._remove_member("replace", predecessor, node.id, node.address)
         elif node.observes:
             self._run_members_command("add", "--observer", node.id, node.address)
@@ -374,7 +382,7 @@ class Rollout:
         Without a member list, the process is assumed to be a member, unless it runs an earlier node that `node`
         replaces.
         """
-        return node.running in self.admitted or (not self.admitted and node.running == node.id)
+        return node.running_id in self.admitted or (not self.admitted and node.running_id == node.id)
 
     def _run_members_command(self, *words: str) -> None:
         say(self._most_current_node.raftkv("members", *words).decode())
@@ -395,7 +403,7 @@ class Rollout:
         With one or two members, the plan has already warned of an outage, so it is enough that all others are ready,
         unless `needs_full_majority` demands a majority all the same.
         """
-        if node.running in self.observers:
+        if node.running_id in self.observers:
             return
         voters = self.voters
         others = [each for each in self._nodes if each.id in voters and each is not node]
@@ -413,7 +421,7 @@ class Rollout:
             ]
             reasons += [f"; {each} does not count, as it is leaving" for each in self.leaving if each in voters]
             raise RaftkvError(
-                f"{node.running} was not stopped, as the other members are not a healthy majority{''.join(reasons)}"
+                f"{node.running_id} was not stopped, as the other members are not a healthy majority{''.join(reasons)}"
             )
 
     def _await_leader(self) -> bool:
@@ -439,7 +447,7 @@ class Rollout:
 
         if trouble:
             # A node that was down before, and responds now, keeps its changes. It may only lack its peers.
-            if node.running == node.id or not node.status:
+            if node.running_id == node.id or not node.status:
                 node.show_log_and_roll_back()
             raise RaftkvError(f"{node.id} failed, so the deployment stops: {trouble}")
         say(f"{node.id}: ready")
@@ -451,7 +459,7 @@ def _name_action(node: Node) -> str:
         return "up to date"
     if not node.needs_start:
         return "update"
-    return "restart" if node.running else "start"
+    return "restart" if node.running_id else "start"
 
 
 def wait_until(ask: Callable[[], list[dict[str, Any]]], is_done: Callable[[], bool]) -> bool:

@@ -68,6 +68,7 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
         run_in_parallel(lambda host: _lock_and_inspect(draft, host), hosts)
         reached = _require_most_hosts(cluster, zone, zone_hosts)
 
+        # Each attempt records on the hosts which node it has chosen, so that a later one can finish its work.
         records = _read_records(cluster, zone_hosts, reached)
         progress, choice = _find_earlier_attempt(cluster, records, reached, is_only_zone=zone_hosts == hosts)
         if choice:
@@ -88,6 +89,7 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
 
         run_in_parallel(lambda host: _record_choice(cluster, host, choice), reached)
         if authority:
+            # An earlier attempt has not rewritten the folder yet.
             _rewrite_folder(cluster, authority, zone, zone_hosts, choice.node_id)
         _recover(cluster, _host_of(choice, reached), choice.epoch, is_repeat=is_folder_rewritten)
 
@@ -214,15 +216,32 @@ def _show_plan(zone: str, hosts: Sequence[Host], zone_hosts: Sequence[Host], ins
 def _stop_and_choose(cluster: Cluster, reached: Sequence[Host], records: Records) -> Choice:
     """Stop the standby zone's reachable nodes, and choose the node whose data seeds the new cluster.
 
-    `records` are the choices of earlier attempts, which may have to be followed. Raises RaftkvError if none is safe.
+    Normally that is the node with the newest log. But an interrupted earlier attempt, known from its `records`, may
+    already have made another node a cluster of one ("recovered" it). That node must be chosen again, or there would
+    be two clusters. Raises RaftkvError if no choice is safe.
     """
-    were_all_stopped = not any(host.status for host in reached)
+    was_any_node_running = any(host.status for host in reached)
     nodes_with_data = [node for node in run_in_parallel(_stop_and_read_log_position, reached) if node]
     possibly_recovered_ids = find_suspects(records, nodes_with_data)
-    recovered = _start_to_detect_recovery(
-        cluster, [host for host in reached if host.id in possibly_recovered_ids], records
-    )
+    possibly_recovered = [host for host in reached if host.id in possibly_recovered_ids]
+    recovered = _start_to_detect_recovery(cluster, possibly_recovered, records)
+
     verdict, choices = choose_data(records, nodes_with_data, recovered)
+    _require_safe_choice(verdict, choices)
+    [choice] = choices
+    follows_earlier_attempt = verdict is not Verdict.NEWEST_LOG
+    if follows_earlier_attempt:
+        return choice
+
+    if not was_any_node_running:
+        # The old voters may be alive although this command cannot reach them. Only a running node can tell.
+        _refuse_returned_voters(cluster, _host_of(choice, reached))
+    say(f"{choice.node_id} has the newest data")
+    return choice
+
+
+def _require_safe_choice(verdict: Verdict, choices: Sequence[Choice]) -> None:
+    """Raise RaftkvError if `verdict` says that no node can be chosen to seed the new cluster."""
     if verdict is Verdict.RIVAL_CHOICES:
         raise ConfigError(
             f"earlier --take-over runs chose {' and '.join(each.node_id for each in choices)}, and one may already "
@@ -234,14 +253,6 @@ def _stop_and_choose(cluster: Cluster, reached: Sequence[Host], records: Records
             "the zone's nodes are stopped, with no data or with data of different clusters or restores; see `raftkv "
             "recover`"
         )
-
-    [choice] = choices
-    if verdict is Verdict.NEWEST_LOG:
-        if were_all_stopped:
-            # No node of the zone has said whether it can reach the old voters, which this command may not see.
-            _refuse_returned_voters(cluster, _host_of(choice, reached))
-        say(f"{choice.node_id} has the newest data")
-    return choice
 
 
 def _stop_and_read_log_position(host: Host) -> StoppedNode | None:
@@ -349,6 +360,7 @@ def _recover(cluster: Cluster, host: Host, old_epoch: str, *, is_repeat: bool) -
     if may_be_in_old_cluster:
         host.control("stop")
         report = _read_recovery_report(host)
+        # The stopped node's files tell for certain whether it has been recovered.
         if report and report["history_id"] == old_epoch:
             if is_repeat:
                 # The folder no longer lists the old site, so only this node can tell whether that site is back.

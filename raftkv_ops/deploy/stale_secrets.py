@@ -82,6 +82,7 @@ class SecretHistory:
         newest_checksums = defaultdict[str, set[str]](set)
         for node_id, files in wanted.items():
             for name, content in files.items():
+                # A file has a history of versions for its node, and usually another for the whole cluster.
                 entries = _entries_for(node_id, name)
                 is_outdated = any(self._is_older(entry, content) for entry in entries)
                 if name in reinstated or not is_outdated:

@@ -46,13 +46,14 @@ def rotate_key(cluster: Cluster) -> None:
 
     private_keys = key_file.read_bytes().rstrip() + b"\n\n" + private_key.encode()
     draft = Draft(cluster)
-    # This first moves edits that all nodes have, such as a list of recipients, into the shared configuration.
+    # A first update moves manual edits that all nodes share, such as a list of recipients, into the shared options.
     target.update(draft)
     recipients = draft.options(CONFIGURATION).get(RECIPIENTS) or ()
     dropped_recipients = [each for each in recipients if each in retired and each != cluster.choices.backup_recipient]
     draft.changes.update(replace_key(draft, new_recipient, retired))
     cluster.choices = msgspec.structs.replace(cluster.choices, backup_recipient=new_recipient)
     draft.changes.update(cluster.record_choices("BACKUP"))
+    # A second update copies the changed options back into each node's files.
     target.update(draft)
     check_recipients(draft)
     needed_until = _find_end_of_retention(draft)

@@ -134,6 +134,7 @@ def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
 
     history = cli_operations.find_key_history(source.address, known_keys, source.credentials_file)
     if not history.is_complete:
+        # A replacement may have gone unseen, so at least check the key that future backups will use.
         warn("some backups are archived, so the history of the backup keys is incomplete")
         future_key = current_key or _choose_key(known_keys, history.replaced)
         if future_key not in history.current:

@@ -46,7 +46,8 @@ def add_node(
     check_authority(cluster, authority)
     host = target_of(cluster).parse(text)
     replaced_id = {each: node_id for node_id, each in cluster.hosts.items()}.get(host)
-    # This moves edits that all nodes have into the shared options, while the replaced node still counts.
+    # Saving moves manual edits that all nodes have in common into the shared options, so the new node gets them too.
+    # That must happen while the replaced node is still listed.
     draft = save(cluster, {})
     if replaced_id:
         observes = observes or bool(cluster.observes(replaced_id))
@@ -55,6 +56,7 @@ def add_node(
     node_id, files = make_node(cluster, authority, host, zone)
     if observes:
         cluster.choices = replace_field(cluster.choices, observers=[*(cluster.choices.observers or ()), node_id])
+        # This rewrites cluster.toml, and the variables in admin.env that have "URL" in their names.
         files |= cluster.record_choices("URL")
     save(cluster, files | cluster.record_hosts(), [node_id])
     typer.echo(f"Wrote {node_id} on {host} to {cluster.folder}. {validity(authority)}")

@@ -84,7 +84,7 @@ class DirectReads(InProcessTransport):
             # This node's data is corrupt.
             return None
 
-        # Ctrl-C can strike after any call, so the lock is taken inside the `try` block.
+        # Ctrl-C can strike after any call, so the lock is taken inside the `try` block. Otherwise it might stay held.
         lock = self._view_lock
         try:
             if not lock.acquire(False):

@@ -46,24 +46,27 @@ def find_python() -> str | None:
 
 
 def is_closed_to_owner(python: str, folder: StoreFolder) -> bool:
-    """When running as root, return whether the store's owner could not reach Python, this package or the store.
+    """Return whether root cannot start a server as the store's owner, because that user cannot enter a directory.
 
-    The owner's own directories are ignored, so that the owner cannot force this result.
+    The server needs the directories above the Python executable, this package and the store.
     """
     account = _owner_popen_arguments(folder)
-    if not account:
-        # This is not root, or the store belongs to root.
+    is_root_using_other_users_store = bool(account)
+    if not is_root_using_other_users_store:
         return False
 
     owner_uids = {account["user"], folder.path.stat().st_uid} - {_ROOT_UID}
-    groups = {account["group"], *account["extra_groups"]}
+    owner_gids = {account["group"], *account["extra_groups"]}
     paths = (Path(python), Path(__file__), folder.node)
     parents = {parent for path in paths for parent in (*path.absolute().parents, *path.resolve().parents)}
     # Not every parent is a directory, because the package may lie in a zip file.
     for directory in filter(Path.is_dir, parents):
         status = directory.stat()
-        search_permission = stat.S_IXGRP if status.st_gid in groups else stat.S_IXOTH
-        if status.st_uid not in owner_uids and not status.st_mode & search_permission:
+        if status.st_uid in owner_uids:
+            # Otherwise the owner could lock a directory on purpose, to make root open the store with root's rights.
+            continue
+        search_permission = stat.S_IXGRP if status.st_gid in owner_gids else stat.S_IXOTH
+        if not status.st_mode & search_permission:
             return True
 
     return False

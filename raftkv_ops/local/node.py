@@ -139,7 +139,10 @@ class NodeThread:
         self._stopping: Future[None] = Future()
         """Cancelling this future tells the node to stop."""
         load_selected(config, registry)
-        thread = StoreThread(lambda: self._run(config, registry, listens), "raftkv-node")
+        self._start(StoreThread(lambda: self._run(config, registry, listens), "raftkv-node"))
+
+    def _start(self, thread: StoreThread) -> None:
+        """Start the node's thread, and wait until the node serves. Raises the node's error if it fails to start."""
         try:
             thread.start()
             self._started.wait()

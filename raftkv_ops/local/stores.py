@@ -72,7 +72,8 @@ class FileStore:
 
     def connect(self, timeout_s: float) -> socket.socket:
         """Open the store if necessary, and return a new connection, retrying until the timeout. Raises OSError."""
-        # This stops background tasks first, so that the program's own next call is the one to get the error below.
+        # If the store's directory was removed, a background task such as a view's watch fails here. The error below
+        # is raised only once, and must reach a call of the program itself.
         self._folder.check_may_open()
         if self.is_removed():
             self.release()
@@ -180,6 +181,7 @@ class FileStore:
             raise cannot_share(
                 folder, f"process {holder} has the store open; a frozen program (PyInstaller) cannot share it"
             )
+        # Another process has the store open, so the two must share it through a server.
         if boottime() < until:
             self._launch_or_wait_for_server(python, until)
 

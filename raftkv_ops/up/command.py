@@ -225,11 +225,13 @@ def _create_members(
     if has_several_nodes:
         nodes = [with_one_worker(node, registry) for node in nodes]
     if restart is None:
+        # In a cluster, a killed node comes back by default, so that its recovery can be watched.
         restart = has_several_nodes
     members = [held.enter_context(closing(LocalMember(node, registry, restart=restart))) for node in nodes]
     ports.check(nodes, registry)
 
     # Forking from this process, with the nodes' modules already imported, is faster than starting new interpreters.
+    # Forking is unsafe if any descriptors are open apart from these, which this command has opened itself.
     own_fds = [*lock.descriptors, *(descriptor for member in members for descriptor in member.own_fds)]
     if all(preload(node.config, own_fds) for node in nodes) and not is_fork_unsafe(own_fds):
         for member in members:
@@ -388,6 +390,7 @@ def _supervise(members: Sequence[LocalMember], view: Plain | Table, signals: Sig
         now = time.monotonic()
         stop_signal_count = signals.stops
         for member in members:
+            # The first Ctrl-C stops the nodes gracefully, and the second kills them.
             if stop_signal_count == 1:
                 member.stop()
             elif stop_signal_count > 1:

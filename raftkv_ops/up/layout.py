@@ -458,6 +458,7 @@ def _added_addresses(directories: list[Path], registry: Registry, environ: Mappi
     cluster_offset = Address.parse(first.node.raft_bind).port - Address.parse(_DEFAULT_RAFT_BIND).port
 
     addresses = {}
+    # Each transport has one or more options with an address to bind, such as `transport.etcd.bind`.
     for name in added_transports:
         for key, default in _default_binds(registry.transport(name).settings, ("transport", name)):
             variable_name = variable(tuple(key.split(".")))
@@ -468,6 +469,7 @@ def _added_addresses(directories: list[Path], registry: Registry, environ: Mappi
                 # Like the files' ports, a default moves with the cluster. etcd's clients expect their own.
                 address = _shifted(address, 0 if key == _ETCD_BIND_KEY else cluster_offset)
                 address = _skip_taken_ports(address, node_count, taken_ports)
+            # The other nodes will use the ports that follow the first node's.
             taken_ports.update(_ports_from(address, node_count))
             addresses[variable_name] = address
 

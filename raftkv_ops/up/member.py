@@ -135,6 +135,7 @@ class LocalMember:
     def step(self, now: float) -> None:
         """Advance the supervision of this local node: notice its exit, restart it when due, and poll its status."""
         if self._ended_at is not None:
+            # The node's processes have exited.
             if self._will_restart and now >= self._ended_at + RESTART_S:
                 self.start()
             return
@@ -153,6 +154,7 @@ class LocalMember:
         if supervisor.state is Phase.ENDED:
             self._ended_at = now
             if self.down and not self._stopping:
+                # Show the user why the node failed.
                 self.failures += _last_log_lines(self.node)
 
     def _poll(self, now: float) -> None:

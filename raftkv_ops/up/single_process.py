@@ -66,6 +66,7 @@ def _refuse_features_of_workers(config: Config) -> None:
     for key in ("tls_cert_file", "gunicorn_config_file"):
         if config.transports[0].settings[key]:
             _refuse(f"transport.http.{key}")
+    # Write checks are the only extension plugins that can run in this process.
     for kind in config.extensions.keys() - {"write_check"}:
         _refuse(f"{kind}.use")
 

@@ -30,24 +30,31 @@ def with_one_worker(node: Node, registry: Registry) -> Node:
 
 
 def _merge_workers(transport: Selected, registry: Registry) -> Selected:
-    """Return the transport's settings for one worker with the limits of all its workers, or else unchanged."""
+    """Return the transport's settings for one worker instead of several, as the local nodes share this machine.
+
+    That worker gets the sum of the others' limits, so the node serves as many clients. If that is impossible, or the
+    user has set `workers`, the settings are returned unchanged.
+    """
     plugin = registry.transport(transport.name)
     settings = registry.settings(plugin, transport.settings)
     if not isinstance(settings, ListenerSettings):
+        # This transport has no option `workers`.
         return transport
     has_user_chosen_workers = bool(settings.workers)
     if has_user_chosen_workers:
         return transport
 
-    # This sets `workers` to the number that the transport would start by default.
+    # This replaces the 0 in `settings.workers` by the default, which depends on the number of CPUs.
     settings.fit_to_cpu_limit()
-    if not _fits_file_limit(settings.connections_max * settings.workers):
+    worker_count = settings.workers
+    if not _fits_file_limit(settings.connections_max * worker_count):
+        # Each connection takes a file descriptor, and one process may not open that many.
         return transport
 
     merged = {**transport.settings, "workers": 1}
     for limit_name in (*settings.scaled_limits, *_MEMORY_LIMITS):
         if hasattr(settings, limit_name):
-            merged[limit_name] = getattr(settings, limit_name) * settings.workers
+            merged[limit_name] = getattr(settings, limit_name) * worker_count
 
     try:
         registry.settings(plugin, merged)

@@ -42,7 +42,7 @@ def plan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
                 del host.files["install.sh"], host.files[".written"]
                 host.recorded, host.options = host.files | recorded, parse(host.files["raftkv.toml"], "")
                 host.deployment = host.recorded.pop("deployment", b"")
-                host.running, host.has_data = host.id, True
+                host.running_id, host.has_data = host.id, True
                 members = [{"node_id": each, "role": "follower"} for each in NODES]
                 host.status = {"leader": "node1" if count > 1 else None, "members": members, "format": 7}
 
@@ -190,7 +190,7 @@ def test_broken_host_blocks_a_deployment_only_if_it_runs_a_voter(
     def inspect(host: Host, _data_dir: str) -> None:
         if (step, host.id) == ("inspect", broken):
             raise CommandFailed("Input/output error")
-        host.processor, host.running, host.has_data = "x86_64", host.id, True
+        host.processor, host.running_id, host.has_data = "x86_64", host.id, True
         host.files = contents(tmp_path / host.id)
         host.status = {"leader": "node1", "ready": True, "members": members}
 

@@ -20,7 +20,7 @@ class Member(Node):
     def __init__(self, node_id: str, peers: list[Member], events: list[str], *, is_up: bool) -> None:
         super().__init__(node_id, node_id, node_id)
         self.peers, self.events, self.is_up, self.changes = peers, events, is_up, ["an option"]
-        self.running, self.entries, self.applied, self.is_broken = node_id * is_up, 0, 1_000, False
+        self.running_id, self.entries, self.applied, self.is_broken = node_id * is_up, 0, 1_000, False
 
     def read_status(self) -> bytes:
         if not self.is_up:
@@ -185,7 +185,7 @@ def test_rollout_records_a_member_as_removed_even_if_nodes_still_list_it() -> No
     nodes, events = two_sites()
     for node in nodes:
         node.status, node.changes = {}, []
-    nodes[0].running, nodes[0].changes, nodes[0].is_up = "", ["it does not run"], False
+    nodes[0].running_id, nodes[0].changes, nodes[0].is_up = "", ["it does not run"], False
     (plan := Rollout("c", nodes[:5], ["node6"])).carry_out()
     assert (events, plan.removed, plan.leaving) == (["node1", "remove node6"], {"node6": "node6"}, [])
 
