@@ -515,7 +515,7 @@ class StateMachine(Applier):
             for table, rows in layer.tables.items():
                 if not rows:
                     continue
-                # History that is already compacted can never be read, so its old values need not be written.
+                # The old values in history that is already compacted are never read, so they need not be written.
                 needed_rows = without_forgotten_preimages(rows, state.compacted) if table == "changes" else rows
                 written_rows += len(needed_rows)
                 _write_rows(txn, table, needed_rows)

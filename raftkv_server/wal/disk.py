@@ -144,6 +144,8 @@ class _RealFile:
                 descriptor = self._descriptor
 
         if sync:
+            # RWF_DSYNC would write and sync in one call. It was not faster when measured, even with a busy event
+            # loop, and not every file system honours it.
             system.sync_data(self._descriptor)
 
     def allocate(self, size: int) -> None:

@@ -195,7 +195,7 @@ class Writer:
     def _step(self) -> None:
         """In the log's thread, do one piece of work, and schedule the next step if any work is left.
 
-        In order of urgency: write queued entries, run a queued trim or reset of the log, or prepare the next file.
+        In order of urgency: run a queued trim or reset of the log, write queued entries, or prepare the next file.
         """
         if self._stopped:
             return

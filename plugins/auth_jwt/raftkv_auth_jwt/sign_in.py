@@ -127,7 +127,7 @@ class _Issuer:
                     token,
                     key.public,
                     key.algorithms,
-                    # The caller checks the expiry, because a token from an exchange may outlive the JWT.
+                    # RaftKV checks the expiry itself, because a token from an exchange may outlive the JWT.
                     {"require": ["exp", "iss", "aud"], "verify_exp": False},
                     audience=settings.audience,
                     issuer=settings.issuer,

@@ -122,7 +122,7 @@ class Http1:
             else:
                 self._pipelined_bytes = 0
 
-            # The count may include the end of the previous request, which is less than one chunk.
+            # The parser's callbacks reset this count at the end of the headers, and at each part of the body.
             if self._header_bytes > HEAD_BYTES_MAX + STEP_BYTES:
                 self._reject(431, f"headers have more than {HEAD_BYTES_MAX} bytes")
             elif self._pipelined_bytes > PIPELINED_BYTES_MAX or self._discarded_bytes > UNUSED_BYTES_MAX:

@@ -52,7 +52,10 @@ class Leases:
         return pb.LeaseRevokeResponse(header=self._node.header(outcome.revision))
 
     async def keep_alive(self, store: LimitedStore, call: Call[pb.LeaseKeepAliveRequest]) -> None:
-        """Serve etcd's LeaseKeepAlive stream: renew the lease of each request, and respond with its TTL."""
+        """Serve etcd's LeaseKeepAlive stream: renew the lease of each request, and respond with its TTL.
+
+        Requests that arrive together share one command, because Go's client renews all its leases on one stream.
+        """
         stream_renewals = ClientRenewals(self._renewal_window)
         requests = await call.receive()
         while requests:

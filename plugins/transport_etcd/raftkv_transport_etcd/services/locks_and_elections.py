@@ -95,6 +95,7 @@ class Locks:
 
         send_leader_if_changed(read_revision)
         # The stream takes one of the user's limited watch slots. The guard ends it if an admin lowers that limit.
+        # `store.watch` would instead queue the stream like a long poll.
         watch_slot = await store.open_watch()
         try:
             with watch_slot.guard():

@@ -202,7 +202,7 @@ class _WatchStream:
             with self._slot_releasers[watch_id].guard():
                 while True:
                     await self._catch_up(watch, revision)
-                    # This call returns only when the watch has fallen behind its group.
+                    # This returns when the watch leaves its group: it has fallen behind, or met a compaction.
                     await self._shared.groups.join(self._store.common, watch, revision)
                     revision = await self._node.local_revision()
         except Compacted as error:
