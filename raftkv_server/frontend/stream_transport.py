@@ -270,7 +270,7 @@ class StreamTransport(SecuredTransport):
                 await client.send(response)
                 return
             if client.has_left:
-                # Only a disconnect ends a watch, and this client's disconnect has already happened.
+                # A disconnect ends a running watch, but this client left before its watch began.
                 return
 
             # A stop waits for busy connections, but cancels watches.

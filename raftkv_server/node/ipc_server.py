@@ -564,6 +564,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         if isinstance(error, RequestError):
             return error
         if isinstance(error, StorageDamaged):
+            # Storage has already reported the damage to the scrubber.
             return damaged_store()
 
         may_have_changed_state = call.method in CHANGES

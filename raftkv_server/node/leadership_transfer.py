@@ -264,7 +264,10 @@ class LeadershipTransfers:
         is_sending_snapshot: Callable[[], bool],
         record_finding: Callable[[Finding], None],
     ) -> None:
-        """Give up leadership, with backoff, whenever this leader is impaired and other voters would do better."""
+        """Give up leadership, with backoff, whenever this leader is impaired and other voters would do better.
+
+        `is_sending_snapshot` includes backups. `record_finding` keeps a finding for `raftkv doctor`.
+        """
         backoff = _Backoff()
         recent_reports = _RecentReports()
         last_snapshot_at = -inf

@@ -28,10 +28,10 @@ DATE_MAX_S: Final = 1 << 37
 
 
 def check_revisions(revision: int, made_s: int = 0, *, min_revision: int | None, short: bool) -> None:
-    """Raise ConfigError if a restore of data at `revision`, copied at the time `made_s`, could reuse revisions.
+    """Raise ConfigError if a restore or recovery could reuse revisions of another cluster that had this data.
 
-    New revisions begin above `min_revision`, or are derived from the clock if that is None. With `short`, they must
-    also stay below 10^14.
+    The data is at `revision`, and was copied at the time `made_s`. New revisions begin above `min_revision`, or are
+    derived from the clock if that is None. With `short`, they must also stay below 10^14.
     """
     reached = max(revision, min_revision or 0)
     if short and reached + REVISIONS_SKIPPED > SHORT_BASE_MAX:

@@ -241,7 +241,7 @@ class DeleteSpaceGate:
         await self._wait_for_space(batch.deadline)
         budget = self._budget
         can_split = isinstance(operation, Expire) and self._machine.state.format_version >= ExpirePart.format_version
-        # On a disk that is already full, a wrong estimate would stop the node, so an expiry takes smaller steps.
+        # On a disk that is already full, the budget may overstate the free space, so an expiry takes smaller steps.
         needs_safety_margin = can_split and self._space.is_exhausted()
         bytes_max = budget // _EXHAUSTED_SHARE if needs_safety_margin else budget
         fit = await self._measure(operation, bytes_max, WIDE_KEYS_MAX)

@@ -55,10 +55,11 @@ def cost_of(
 ) -> int:
     """Return how many rows a valid operation may examine; 0 if they are too few to throttle it.
 
-    `count_few` returns the number of keys in a range, or None if they are many. The result may exceed `COST_MAX`.
+    `count_few` returns the number of keys in a range, or None if they are many. The result may exceed `COST_MAX`,
+    so that in a large store, transactions with one range and with a hundred ranges still get different queues.
     """
     if not isinstance(operation, WideTxn):
-        # Other operations touch only a small, fixed number of keys.
+        # Other operations touch at most `COMMAND_KEYS_MAX` keys.
         return 0
     if isinstance(operation, StrictTxn):
         # This kind of transaction may step over any number of deleted keys.

@@ -140,6 +140,7 @@ class RangeResource(Resource):
         if is_whole_store and not query.flag("all"):
             raise Problem(400, "whole_store", "this would remove every key; add all=true if you mean that")
 
+        # The permission must cover the whole range, not only the part within `limit`.
         req.store.require_range("write", start, end)
         timeout_s = query.seconds("timeout_s")
         rows_max = min(self._service.settings.page_rows_max, COMMAND_KEYS_MAX)

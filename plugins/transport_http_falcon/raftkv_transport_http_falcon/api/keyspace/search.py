@@ -47,6 +47,7 @@ class SearchResource(Resource):
         query = req.query()
         binary = wants_msgpack(req)
         start, end = read_range(query)
+        # The permission must cover the whole range, not only the part that follows `after`.
         req.store.require_range("read", start, end)
         search = _Search(query, start, end)
         await search.run(req.store)

@@ -129,6 +129,7 @@ class ChangesResource(Resource):
             req.scope[WATCHING] = True
             await req.scope[CONNECTION].require_room_to_wait()
             if store.is_limited:
+                # An excess watch is refused now, before its reads force an early storage commit.
                 await _check_watch_limit(store)
 
         if after_revision is None:

@@ -100,7 +100,8 @@ class MembersAdminResource(MembersResource):
     ) -> None:
         """Add the member `new_id`, then remove `old_id`, so that the data is never on fewer members than before.
 
-        An empty `address` or `role` is inherited. An interrupted request can be repeated, so either step may be done.
+        An empty `address` or `role` is inherited. An interrupted request can be repeated, because the list of members
+        shows which steps are left.
         """
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
