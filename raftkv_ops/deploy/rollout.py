@@ -421,7 +421,8 @@ class Rollout:
             ]
             reasons += [f"; {each} does not count, as it is leaving" for each in self.leaving if each in voters]
             raise RaftkvError(
-                f"{node.running_id} was not stopped, as the other members are not a healthy majority{''.join(reasons)}"
+                f"{node.running_id} was not stopped, as the other members are not a healthy majority"
+                + "".join(reasons)
             )
 
     def _await_leader(self) -> bool:

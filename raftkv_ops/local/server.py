@@ -90,7 +90,8 @@ class _Server:
         threading.Thread(target=self._accept, daemon=True).start()
         try:
             self._serve()
-        except Exception as error:  # a plugin may raise anything, and this process has no other output
+        except Exception as error:
+            # A plugin may raise anything, and this process has no other output.
             _logger.exception("the local store failed with an unexpected error")
             if not self._host.done():
                 self._host.set_exception(error)

@@ -41,7 +41,8 @@ def download(etcd: Server) -> Iterator[Snapshot]:
     """Download a snapshot with all acknowledged writes to a temporary directory, and yield it."""
 
     def save(path: Path) -> None:
-        etcd.header()  # a linearizable read makes this member catch up
+        # This linearizable read makes the member catch up, so that its snapshot is current.
+        etcd.header()
         with path.open("wb") as file:
             responses = etcd.stream("Maintenance/Snapshot", iter([pb.SnapshotRequest()]), pb.SnapshotResponse)
             file.writelines(each.blob for each in responses)
