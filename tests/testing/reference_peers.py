@@ -34,7 +34,7 @@ class Peers(RaftState):
                     continue
                 if now >= self.heartbeat_at:
                     self._broadcast()
-                if self._agreed_round() > 0 and self._sent_s_ago() > ELECTION_S[1]:
+                if self._sent_s_ago() > ELECTION_S[1]:
                     self._become("follower", None)
                     self._rest()
             elif now >= self.election_at and self.me in self.members_now and self.may_lead:

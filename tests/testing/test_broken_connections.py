@@ -72,6 +72,23 @@ def test_correct_engine_passes(test):
     assert run(ReferenceRaft, test) == ""
 
 
+@pytest.mark.long
+def test_correct_engine_passes_if_it_is_cut_off_before_its_first_acknowledgement():
+    """The suite may cut a leader off at the moment of its election, and the reference engine still steps down."""
+    leaders = []
+
+    class FirstLeaderIsNeverAcknowledged(ReferenceRaft):
+        def _become(self, role, leader):
+            if role == "leader":
+                leaders.append(self)
+            super()._become(role, leader)
+
+        def _agreed_round(self):
+            return 0 if leaders[:1] == [self] else super()._agreed_round()
+
+    assert run(FirstLeaderIsNeverAcknowledged, CUT_OFF) == ""
+
+
 @pytest.mark.parametrize(
     ("engine", "test", "message"),
     [
