@@ -28,14 +28,13 @@ SETTINGS: Final[Mapping[str, Setting]] = MappingProxyType(
             100_000,
             0,
             1 << 62,
-            "How many of the newest revisions are kept, for watches and for reads of older states.",
+            "How many of the newest revisions are kept for watches and older reads.",
         ),
         "history_bytes": Setting(
             128 << 20,
             0,
             1 << 62,
-            "How many bytes of changes are kept. Of this limit and history_revisions, the one that "
-            "is reached first applies.",
+            "How many bytes of changes are kept. The stricter of the two limits applies.",
         ),
         "dedupe_ttl_ms": Setting(
             600_000, 1_000, 86_400_000, "How many milliseconds an idempotency key is remembered."
@@ -44,25 +43,21 @@ SETTINGS: Final[Mapping[str, Setting]] = MappingProxyType(
             100_000,
             0,
             100_000_000,
-            "How many idempotency keys are remembered at once. Writes with further keys get status 429.",
+            "How many idempotency keys are remembered. New keys beyond that get 429.",
         ),
         "dedupe_bytes": Setting(
             64 << 20,
             0,
             1 << 40,
-            "How many bytes the remembered idempotency keys and their responses may take. Writes "
-            "with further keys get status 429.",
+            "How many bytes those keys and their results may take before new keys get 429.",
         ),
         "dedupe_outcome_bytes": Setting(
             4_096,
             0,
             65_536,
-            "The largest result that is remembered for a retry. Of a larger result, only the fact "
-            "that the write was applied is remembered.",
+            "A larger result is not kept, so a retry learns only that it was applied.",
         ),
-        "tick_ms": Setting(
-            1_000, 100, 60_000, "How many milliseconds the cluster's replicated clock advances in one step."
-        ),
+        "tick_ms": Setting(1_000, 100, 60_000, "How many milliseconds the cluster's clock advances in one step."),
     }
 )
 

@@ -282,7 +282,7 @@ def test_settings_are_listed_and_changed(served: Any) -> None:
     """Settings are shown with their meaning and changed by name. With an unknown name, nothing is changed."""
     url = f"http://127.0.0.1:{served.management.port}"
     result = run_at(url, "settings", "history_revisions=500", "tick_ms=200", "--url", url)
-    assert re.search(rb"^history_revisions +500 +newest revisions kept", result.stdout, re.MULTILINE)
+    assert re.search(rb"^history_revisions +500 +How many of the newest revisions", result.stdout, re.MULTILINE)
     assert b"format" not in result.stdout, "it has no effect"
     result = run_at(url, "settings", "history_bytes=unlimited", "--url", url)
     assert re.search(rb"^history_bytes +unlimited ", result.stdout, re.MULTILINE)

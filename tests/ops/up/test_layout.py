@@ -257,7 +257,7 @@ def test_generated_config_file_loads_to_the_configuration_that_up_uses(tmp_path:
     assert Path(alike.node.data_dir) == tmp_path / "node1" / "data"
     text = node.config_file.read_text()
     assert "`raftkv serve` with this file starts this node alone" in text
-    assert "# Where peers connect" in text
+    assert "# The address (host:port) on which the node listens for other members" in text
 
 
 def test_http_port_option_shifts_all_ports(tmp_path: Path, replicated: Registry) -> None:
