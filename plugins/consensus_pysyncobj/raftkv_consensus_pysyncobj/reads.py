@@ -82,6 +82,7 @@ async def _confirm_index(engine: RaftNode, level: Level, deadline: float, confir
         return index
 
     # Otherwise a majority must acknowledge a round of heartbeats that was sent after the read began.
+    # The round begins at once, because waiting for the next event loop iteration would delay the read.
     engine.replicator.begin_read_round()
     read_round = raft.round
     await engine.until(lambda: not engine.leads_in(term) or rounds.quorum_round() >= read_round, deadline)

@@ -237,9 +237,9 @@ func (e *Engine) Bootstrap(members []*pb.Member, base *pb.Position) error {
 	return e.writeInitialBase(servers, base)
 }
 
-// initialServers makes all members voters, in place, and converts them for Raft. Only a new store's members get the
-// ids of their data directories. After a change of engine, each member writes the membership itself, so it must hold
-// only what all of them were given.
+// initialServers makes all members voters, in place, and converts them for Raft. For a new store, it fills in the
+// ids of their data directories. After a change of engine, each member writes the membership itself, so the ids stay
+// as all of them were given.
 func (e *Engine) initialServers(members []*pb.Member, isNewStore bool) []raft.Server {
 	e.bootstrap.mu.Lock()
 	for _, member := range members {

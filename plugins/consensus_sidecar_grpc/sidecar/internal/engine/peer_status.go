@@ -183,8 +183,9 @@ func (e *Engine) probeMember(ctx context.Context, address peers.Address) *peerpb
 	return response
 }
 
-// closeUnusedConnections closes the spare Raft connections and the gRPC clients for all addresses but those in keep,
-// to which it adds the leader's. The clients stay open until the membership is known.
+// closeUnusedConnections closes the spare Raft connections and the gRPC clients for all addresses but those in keep.
+// The leader's client stays open too, and its address is added to keep. No client is closed until the membership is
+// known.
 func (e *Engine) closeUnusedConnections(keep map[peers.Address]bool, isMembershipKnown bool) {
 	e.mux.PrunePool(keep)
 	if running, err := e.requireRunning(); err == nil {

@@ -64,8 +64,8 @@ func Membership(servers []raft.Server) *pb.Membership {
 	return membership
 }
 
-// Servers converts members to Raft's servers, sorted by node id. A learner has no vote yet. An observer never gets one,
-// which is recorded in its address because Raft has no field for it.
+// Servers converts members to Raft's servers, sorted by node id. A learner has no vote yet. An observer is meant to
+// stay without one, which is recorded in its address because Raft has no field for it.
 func Servers(members []*pb.Member) []raft.Server {
 	var servers []raft.Server
 	for _, member := range members {

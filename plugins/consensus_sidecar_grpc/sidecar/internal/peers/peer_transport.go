@@ -216,7 +216,7 @@ func (t *Transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 ) error {
 	if !t.leads(request.Term) {
 		// Raft reads the log outside its main thread. Once deposed, it may have read entries of the next leader, which
-		// must not be sent in the old term.
+		// must not be sent in the old term. If it still leads now, it has read only its own.
 		return raft.ErrNotLeader
 	}
 	if isHeartbeat(request) {
@@ -277,7 +277,8 @@ func (t *Transport) sendEntries(id raft.ServerID, target raft.ServerAddress, req
 const messageBytes = 4 << 20
 
 // appendInParts sends a request's entries in messages of limited size. If it stops after some were accepted, it cuts
-// request.Entries down to those and reports success, so that Raft continues after them.
+// request.Entries down to those and reports success, so that Raft continues after them. Sending all parts in one
+// call saves Raft from reading the log again for each.
 func (t *Transport) appendInParts(id raft.ServerID, target raft.ServerAddress, request *raft.AppendEntriesRequest,
 	response *raft.AppendEntriesResponse,
 ) error {
