@@ -171,7 +171,8 @@ class Hold:
     def release(self, timeout: float | None = None) -> Steps[bool]:
         """Revoke the lease on the server. Returns False only if another client had revoked it while it was held.
 
-        If no node can be reached, `needs_release` stays true, and calling this method again resumes the release.
+        If no node can be reached, or after a cancellation or an interrupt, `needs_release` stays true, and calling
+        this method again resumes the release.
         """
         self.end()
         if not self._unreleased_lease:

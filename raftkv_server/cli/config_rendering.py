@@ -57,8 +57,9 @@ def fresh_cluster_id() -> str:
 
 
 def render(registry: Registry, values: Mapping[str, Any], *, title: str = "") -> str:
-    """Render a complete TOML configuration, with `values` (by dotted key) set and all other keys commented out.
+    """Render a complete TOML configuration that sets `values` (by dotted key), and selects default plugins as needed.
 
+    All other keys are commented out.
     Raises ConfigError for an unknown key or an invalid value, PluginError for an unusable plugin.
     """
     writer = _Writer(values)

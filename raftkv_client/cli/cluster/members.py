@@ -215,7 +215,8 @@ def _add_with_retries(
 ) -> None:
     """Repeat the idempotent request to add a member until it succeeds, as the new node may still be starting.
 
-    Gives up after `timeout_s`; if that is None, when the node has made no progress for `ADD_S` seconds.
+    A snapshot transfer continues between the requests. Gives up after `timeout_s`; if that is None, when the node has
+    made no progress for `ADD_S` seconds.
     """
     request_timeout_s = timeout_s or ADD_S
     while True:

@@ -188,7 +188,8 @@ def _count(db: CliClient, prefix: str) -> int:
 def _iterate_across_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]) -> Iterator[Entry]:
     """Iterate over `keys`, a listing of `prefix`, and resume with a newer listing if its revision is compacted.
 
-    Keys created after the first listing are skipped: a steady writer would otherwise keep this running for ever.
+    A large deletion can cause that compaction itself, as the deleted values fill the history. Keys created after the
+    first listing are skipped: a steady writer would otherwise keep this running for ever.
     """
     first_revision = keys.revision
     last_key = None

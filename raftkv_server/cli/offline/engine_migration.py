@@ -77,7 +77,8 @@ def migrate(
 
     The store must be sealed, which means closed to writes by `raftkv seal`. Returns False if it is not, and already
     uses `to`. `config_for` returns the node's configuration for an engine. `confirm` is called before a new migration
-    changes anything, and raises to refuse. `erase` rewrites the store, so that no file holds a compacted value.
+    changes anything, and raises to refuse. The log always begins anew; `erase` rewrites the store too, so that no
+    file holds a compacted value.
 
     Raises ConfigError, DataDirectoryError or StorageError.
     """
