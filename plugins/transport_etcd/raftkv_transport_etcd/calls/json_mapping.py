@@ -160,6 +160,7 @@ def _to_field_value(field: Any, value: Any, depth: int) -> Any:
     else:
         # All other fields of etcd's API are integers, which protobuf's JSON may write as strings.
         if is_text and _NUMBER.fullmatch(value):
+            # `parse_float` turns a whole number such as "30.0" into an int.
             value = int(value) if value.isdecimal() else parse_float(value)
         is_valid = type(value) is int
         expected = "a whole number"

@@ -120,27 +120,7 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
         HistogramMetricFamily,
     )
 
-    proposer = status["figures"].get("proposer", {})
-    failed_count = proposer.get("refused", 0) + proposer.get("unknown", 0)
-    for name, help_text, value in (
-        ("server_has_leader", "Whether this node knows a leader", bool(status["leader"])),
-        ("server_is_leader", "Whether this node leads", status["role"] == "leader"),
-        ("server_is_learner", "Whether this node is a learner", status["role"] in ("learner", "observer")),
-        ("server_proposals_committed_total", "Index of the last committed entry", status["commit_index"]),
-        ("server_proposals_applied_total", "Index of the last applied entry", status["applied_index"]),
-        (
-            "server_proposals_failed_total",
-            "Commands that were refused at once, or whose outcome is unknown",
-            failed_count,
-        ),
-        ("server_proposals_pending", "Commands under way", proposer.get("waiting", 0)),
-        ("server_leader_changes_seen_total", "Leaders that this node has seen", status["leader_changes"]),
-        ("server_quota_backend_bytes", "Used and free space of the store", quota_of(status)),
-        ("mvcc_db_total_size_in_bytes", "Size of the store's file", status["space"]["file_bytes"]),
-        ("mvcc_db_total_size_in_use_in_bytes", "Used space of the store", status["space"]["used_bytes"]),
-        ("debugging_mvcc_current_revision", "The newest revision", status["revision"]),
-        ("debugging_mvcc_compact_revision", "The compacted revision", status["compacted_revision"]),
-    ):
+    for name, help_text, value in _plain_gauges(status):
         yield GaugeMetricFamily(f"etcd_{name}", help_text, value)
 
     version = GaugeMetricFamily("etcd_server_version", "The version reported to clients", labels=["server_version"])
@@ -161,6 +141,31 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
         name = _HISTOGRAMS[histogram["of"]]
         help_text = "Each counts at the average of its second"
         yield HistogramMetricFamily(name, help_text, histogram["buckets"], histogram["sum_s"])
+
+
+def _plain_gauges(status: Mapping[str, Any]) -> tuple[tuple[str, str, float], ...]:
+    """Return the name, help text and value of each of etcd's gauges that comes straight from a node's `status`."""
+    proposer = status["figures"].get("proposer", {})
+    failed_count = proposer.get("refused", 0) + proposer.get("unknown", 0)
+    return (
+        ("server_has_leader", "Whether this node knows a leader", bool(status["leader"])),
+        ("server_is_leader", "Whether this node leads", status["role"] == "leader"),
+        ("server_is_learner", "Whether this node is a learner", status["role"] in ("learner", "observer")),
+        ("server_proposals_committed_total", "Index of the last committed entry", status["commit_index"]),
+        ("server_proposals_applied_total", "Index of the last applied entry", status["applied_index"]),
+        (
+            "server_proposals_failed_total",
+            "Commands that were refused at once, or whose outcome is unknown",
+            failed_count,
+        ),
+        ("server_proposals_pending", "Commands under way", proposer.get("waiting", 0)),
+        ("server_leader_changes_seen_total", "Leaders that this node has seen", status["leader_changes"]),
+        ("server_quota_backend_bytes", "Used and free space of the store", quota_of(status)),
+        ("mvcc_db_total_size_in_bytes", "Size of the store's file", status["space"]["file_bytes"]),
+        ("mvcc_db_total_size_in_use_in_bytes", "Used space of the store", status["space"]["used_bytes"]),
+        ("debugging_mvcc_current_revision", "The newest revision", status["revision"]),
+        ("debugging_mvcc_compact_revision", "The compacted revision", status["compacted_revision"]),
+    )
 
 
 def _grpc_call_metrics(metrics: SharedMetrics) -> Iterator[Any]:

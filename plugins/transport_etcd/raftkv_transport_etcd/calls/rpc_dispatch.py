@@ -138,9 +138,10 @@ class UnaryRoute(BaseRoute):
         """
         method = self._method
         codec = self.codec
-        # The user's store is None until the handler starts. The `except` clauses rely on that.
+        # This is set only when an authenticated handler starts, so None means that the request has had no effect.
         store = None
         began = perf_counter()
+        # The log of slow calls shows this for a call that ends without a result, including one that will run again.
         outcome = "cancelled"
 
         try:
@@ -191,13 +192,7 @@ class UnaryRoute(BaseRoute):
         finally:
             duration_s = perf_counter() - began
             if duration_s >= slow_requests.threshold_s and not self.waits:
-                slow_requests.log(
-                    operation=exchange.head.path.decode("latin-1"),
-                    user="" if store is None else store.name,
-                    client=exchange.connection.address,
-                    duration_s=round(duration_s, 3),
-                    outcome=outcome,
-                )
+                _log_slow_call(exchange, store, duration_s, outcome)
 
     def _count_failure_before_store(self, error: Unavailable) -> None:
         """Report to `raftkv doctor` that a request has failed before it reached the store, as in a sign-in."""
@@ -215,6 +210,16 @@ class UnaryRoute(BaseRoute):
         except Unauthorized:
             return False
         return True
+
+
+def _log_slow_call(exchange: Exchange, store: LimitedStore | None, duration_s: float, outcome: str) -> None:
+    slow_requests.log(
+        operation=exchange.head.path.decode("latin-1"),
+        user="" if store is None else store.name,
+        client=exchange.connection.address,
+        duration_s=round(duration_s, 3),
+        outcome=outcome,
+    )
 
 
 class ServerStreamRoute(BaseRoute):

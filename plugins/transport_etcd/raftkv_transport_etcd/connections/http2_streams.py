@@ -183,30 +183,35 @@ class Stream(Exchange):
     def flush(self) -> None:
         """Send as much of the backlog as HTTP/2's flow control allows, and end the stream once all is sent."""
         sender = self._sender
-        connection = self.connection
         backlog = self._backlog
         while backlog is not None and backlog.size and self.window > 0:
-            is_connection_blocked = connection.output.is_full or sender.window <= 0
+            is_connection_blocked = self.connection.output.is_full or sender.window <= 0
             if is_connection_blocked:
                 # The queue is an ordered set. The sender flushes its streams when the connection has room again.
                 sender.queue[self] = None
                 break
-            data = backlog.take(min(self.window, sender.window, WRITE_BYTES_MAX))
-            length = len(data)
-            self.window -= length
-            sender.window -= length
-            # Clients reply to large frames with pings and window updates, which must not count as a flood.
-            large_frame_count = (length + FRAME_BYTES_MAX - REWARDED_BYTES) // FRAME_BYTES_MAX
-            sender.credit += REWARD * large_frame_count
-            self._stalled_since = None
-            connection.write(data_frames(self.id, data))
+            self._write_data(backlog.take(min(self.window, sender.window, WRITE_BYTES_MAX)))
 
         self.notify_drained()
-        if self.is_answered and not self.is_closed and not self.unread_bytes:
+        is_backlog_empty = not self.unread_bytes
+        if self.is_answered and not self.is_closed and is_backlog_empty:
             if self._trailers is None:
                 self._finish(frame(DATA, END_STREAM, self.id))
             else:
                 self._finish(frame(HEADERS, END_HEADERS | END_STREAM, self.id, self._trailers.block))
+
+    def _write_data(self, data: bytes) -> None:
+        """Write `data` as DATA frames, and charge it to the flow-control windows of the stream and the connection."""
+        sender = self._sender
+        length = len(data)
+        self.window -= length
+        sender.window -= length
+        # Clients reply to large frames with pings and window updates, which must not count as a flood. Every frame is
+        # full except the last, which counts if it has at least `REWARDED_BYTES`.
+        large_frame_count = (length + FRAME_BYTES_MAX - REWARDED_BYTES) // FRAME_BYTES_MAX
+        sender.credit += REWARD * large_frame_count
+        self._stalled_since = None
+        self.connection.write(data_frames(self.id, data))
 
     def expire(self, now: float) -> None:
         """Fail a request that arrives too slowly, and reset a stream that is not read for `write_timeout_s`."""

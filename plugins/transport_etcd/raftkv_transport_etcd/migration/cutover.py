@@ -34,13 +34,26 @@ _REMEDY: Final = (
 
 
 def compare(etcd: Server, raftkv: Server, mirror: EtcdMirror) -> None:
-    """Compare all keys of etcd and RaftKV page by page, and raise RaftkvError at the first difference.
-
-    `mirror` keeps copying etcd's changes meanwhile, so each page is read at the revision that it has reached.
-    """
+    """Compare all keys of etcd and RaftKV page by page, and raise RaftkvError at the first difference."""
     start = ALL_KEYS["key"]
     limit = _FIRST_PAGE_KEYS
     key_count = 0
+    while True:
+        page = _compare_page(etcd, raftkv, mirror, start, limit)
+        key_count += len(page.kvs)
+        if not page.more:
+            say(f"compared {key_count:,} keys: both stores agree")
+            return
+
+        start = page.kvs[-1].key + b"\0"
+        limit = _next_page_limit(limit, page.ByteSize())
+
+
+def _compare_page(etcd: Server, raftkv: Server, mirror: EtcdMirror, start: bytes, limit: int) -> pb.RangeResponse:
+    """Compare up to `limit` keys from `start` in both stores, and return etcd's page. Raises RaftkvError.
+
+    `mirror` keeps copying etcd's changes meanwhile, so the page is read at the revision that it has reached.
+    """
     while True:
         mirror.step(wait_s=0)
         revision = mirror.revision
@@ -53,16 +66,9 @@ def compare(etcd: Server, raftkv: Server, mirror: EtcdMirror) -> None:
                 raise
             # The revision is gone, so advance to a newer one and read the same page again.
             mirror.step(wait_s=0.1)
-            continue
-
-        _require_same_keys(etcd_page, raftkv_page, revision)
-        key_count += len(etcd_page.kvs)
-        if not etcd_page.more:
-            say(f"compared {key_count:,} keys: both stores agree")
-            return
-
-        start = etcd_page.kvs[-1].key + b"\0"
-        limit = _next_page_limit(limit, etcd_page.ByteSize())
+        else:
+            _require_same_keys(etcd_page, raftkv_page, revision)
+            return etcd_page
 
 
 def _require_same_keys(etcd_page: pb.RangeResponse, raftkv_page: pb.RangeResponse, revision: int) -> None:

@@ -43,6 +43,11 @@ __all__ = ["Move"]
 _LAG_MAX_S: Final = 1.0
 
 
+def _has_complete_copy(state: pb.MoveResponse) -> bool:
+    """Return whether an earlier run has copied all keys, so that RaftKV only has to follow etcd's changes."""
+    return state.phase == "following"
+
+
 @dataclass
 class Move:
     """One run of a live migration from etcd. The fields are the command-line options."""
@@ -88,39 +93,51 @@ class Move:
 
     def _copy_and_cut_over(self, source: str, state: pb.MoveResponse) -> None:
         """Check and copy etcd's data, mirror its changes until its clients are cut off, and let RaftKV take over."""
-        has_complete_copy = state.phase == "following"
-        copied_revision = state.header.revision if has_complete_copy else 0
+        copied_revision = state.header.revision if _has_complete_copy(state) else 0
         mirror = EtcdMirror(self.etcd, self.raftkv, source, copied_revision, self.history)
         with closing(mirror):
             with download(self.etcd) as snapshot:
                 findings = self._check(snapshot, state)
                 if self.only_checks:
                     return
-
-                findings.confirm(accept=self.accept)
-                if not copied_revision:
-                    mirror.copy(snapshot)
-
-                self._send_users(mirror, findings.users)
-                sync_users = partial(
-                    self._sync_users,
-                    mirror,
-                    findings,
-                    snapshot.has_auth,
-                    snapshot.auth_revision,
-                    with_roles=state.takes_roles,
-                )
+                sync_users = self._copy(snapshot, mirror, findings, state)
 
             self._mirror_until_cut(mirror)
             began = time.monotonic()
             cut_over(self.etcd, self.raftkv, mirror, sync_users, self.quiet_s, ignores_streams=self.ignores_streams)
 
         say(f"RaftKV takes writes since revision {mirror.revision}, {time.monotonic() - began:.1f} s after the cut")
+        self._switch_clients()
+        self._watch_for_remaining_clients(mirror.revision)
+
+    def _copy(
+        self, snapshot: Snapshot, mirror: EtcdMirror, findings: Findings, state: pb.MoveResponse
+    ) -> Callable[[], None]:
+        """Once the operator accepts the `findings`, copy the users, and the keys unless an earlier run has.
+
+        Returns a function that copies the users again if they have changed since this snapshot.
+        """
+        findings.confirm(accept=self.accept)
+        has_copied_keys = mirror.revision != 0
+        if not has_copied_keys:
+            mirror.copy(snapshot)
+
+        self._send_users(mirror, findings.users)
+        return partial(
+            self._sync_users,
+            mirror,
+            findings,
+            snapshot.has_auth,
+            snapshot.auth_revision,
+            with_roles=state.takes_roles,
+        )
+
+    def _switch_clients(self) -> None:
+        """Run the operator's command that sends the clients to RaftKV, or else ask the operator to do that."""
         if self.switch:
             _run_operator_command("--switch", self.switch)
         else:
             say("Send the clients to RaftKV now.")
-        self._watch_for_remaining_clients(mirror.revision)
 
     def _watch_for_remaining_clients(self, revision: int) -> None:
         """Watch etcd for `linger_s` after the cutover. Raises RaftkvError if clients still write or renew leases."""
@@ -154,8 +171,8 @@ class Move:
             with_roles=state.takes_roles,
             value_bytes_max=state.value_bytes_max,
         )
-        has_complete_copy = state.phase == "following"
-        if not has_complete_copy:
+        if not _has_complete_copy(state):
+            # Quotas and write checks can refuse only keys that are still to be copied.
             findings.obstacles += check_quotas(snapshot, state.quotas)
             if state.has_write_checks:
                 findings.obstacles += ask_write_checks(snapshot, self.raftkv)

@@ -65,22 +65,29 @@ def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_
             read, write = _plan_rules(quoted(etcd_user.name), permissions, accept)
             user = user._replace(read=read, write=write)
 
-        migrated_roles = [role for role in etcd_user.roles if role in roles]
-        obstacle = _find_obstacle(user, [roles[role] for role in migrated_roles])
-        if obstacle:
-            accept(f"the user {quoted(etcd_user.name)} is left out: {obstacle}")
-            continue
-
-        if not user.password_hash and not with_subjects:
-            accept(f"the user {quoted(etcd_user.name)} has no password, and cannot log in without --certificates")
-        users.append(user)
-        for role in migrated_roles:
-            user_names_by_role[role].append(user.name)
+        role_names = [role for role in etcd_user.roles if role in roles]
+        if _can_migrate(etcd_user, user, [roles[role] for role in role_names], accept, with_subjects=with_subjects):
+            users.append(user)
+            for role in role_names:
+                user_names_by_role[role].append(user.name)
 
     plan = MovedUsers(users, [role._replace(holders=user_names_by_role[name]) for name, role in roles.items()])
     if plan.estimate_bytes() > VALUE_BYTES_MAX:
         accept("users, roles and logins need over 1 MiB, so the move or later logins will fail; remove some in etcd")
     return plan
+
+
+def _can_migrate(
+    etcd_user: pb.StoredUser, user: MovedName, roles: list[MovedRole], accept: Accept, *, with_subjects: bool
+) -> bool:
+    """Return whether RaftKV accepts a converted user with these roles. Any problem is reported to `accept`."""
+    obstacle = _find_obstacle(user, roles)
+    if obstacle:
+        accept(f"the user {quoted(etcd_user.name)} is left out: {obstacle}")
+        return False
+    if not user.password_hash and not with_subjects:
+        accept(f"the user {quoted(etcd_user.name)} has no password, and cannot log in without --certificates")
+    return True
 
 
 def _as_moved(user: pb.StoredUser, *, with_subjects: bool) -> MovedName:

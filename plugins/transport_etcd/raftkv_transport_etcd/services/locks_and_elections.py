@@ -8,8 +8,8 @@ alive.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import groupby
 from typing import Final
@@ -19,7 +19,7 @@ from raftkv_core.commands import Operation, Operator, Target, decode_record
 from raftkv_core.errors import Compacted, InvalidRequest, Overloaded, Refused, RequestError
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import WIDE_BYTES_MAX
-from raftkv_core.values import Change, Outcome, Record, raise_for_status
+from raftkv_core.values import Change, ChangesPage, Outcome, Record, raise_for_status
 from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.paging import QUICK_ROWS
 from raftkv_server.locks import CLAIMS_MAX, listed_claims, put_and_list
@@ -94,21 +94,12 @@ class Locks:
                 call.send(response.SerializeToString())
 
         send_leader_if_changed(read_revision)
-        # The stream takes one of the user's limited watch slots. The guard ends it if an admin lowers that limit.
-        # `store.watch` would instead queue the stream like a long poll.
-        watch_slot = await store.open_watch()
-        try:
-            with watch_slot.guard():
-                start, end = _range_of_claims(name)
-                # Without `is_patient`, the stream fails while this node is down, so that the client uses another.
-                async for page in store.follow(read_revision, start=start, end=end, is_patient=False):
-                    for revision, changes in groupby(page.changes, lambda change: change.revision):
-                        _apply_changes(claims, changes)
-                        send_leader_if_changed(revision)
-                        await call.drained()
-        finally:
-            # Calling the slot releases it.
-            watch_slot()
+        async with _counted_as_watch(store):
+            async for page in _follow_claims(store, name, after=read_revision):
+                for revision, changes in groupby(page.changes, lambda change: change.revision):
+                    _apply_changes(claims, changes)
+                    send_leader_if_changed(revision)
+                    await call.drained()
 
     def _leader_response(self, claims: dict[bytes, Record], revision: int) -> pb.LeaderResponse:
         key = min(claims, key=lambda key: claims[key].create_revision)
@@ -187,6 +178,26 @@ def _previous_create_revision(outcome: Outcome) -> int:
     """Return the create revision of the lock key that the put overwrote; 0 if the key is new."""
     _succeeded, (previous, _rows) = outcome.payload
     return 0 if previous is None else decode_record(previous).create_revision
+
+
+@asynccontextmanager
+async def _counted_as_watch(store: LimitedStore) -> AsyncIterator[None]:
+    """Count a stream towards the user's limit on watches. If an admin lowers that limit, the stream fails.
+
+    `store.watch` is not used, because it would queue the stream like a long poll.
+    """
+    release_slot = await store.open_watch()
+    try:
+        with release_slot.guard():
+            yield
+    finally:
+        release_slot()
+
+
+def _follow_claims(store: LimitedStore, name: bytes, *, after: int) -> AsyncIterator[ChangesPage]:
+    """Follow the changes of an election's claims. This fails while the node is down, so that clients use another."""
+    start, end = _range_of_claims(name)
+    return store.follow(after, start=start, end=end, is_patient=False)
 
 
 async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], int]:
