@@ -45,10 +45,10 @@ class Applier(ApplyContext):
     def execute_all(
         self, commands: Sequence[bytes], at: Position, format_version: int, outcomes: list[Outcome]
     ) -> Steps[Outcome] | None:
-        """Execute those commands of the log entry at position `at` that have no result in `outcomes`, and append it.
+        """Execute the commands of the log entry at position `at`, and append the result of each to `outcomes`.
 
         Returns None when all are done. If a command must pause for the event loop, returns its generator instead: the
-        caller runs that, appends its result and calls again. `format_version` is the entry's data format version.
+        caller runs that, appends its result and calls again, which continues with the first command that has none.
         """
         self.entry_format = format_version
         # An old entry is replayed by the rules of its own format, which may predate sequence numbers or users.
@@ -89,21 +89,21 @@ class Applier(ApplyContext):
     def execute(self, data: bytes, at: Position) -> Outcome | Steps[Outcome]:
         """Decode and execute one command of the log entry at `at`. A long-running command returns a generator.
 
-        The sender (principal) is identified by user name and permissions version. A command may have no sender.
+        A command may name its sender (principal), by user name and the version of that user's permissions.
         """
         state = self.state
-        self.idempotency.write_sequences()
+        # The fast path for puts buffers its records for detecting retries, and this command may need them.
+        self.idempotency.flush_sequence_numbers()
         self.keys.begin_command()
-        principal_id = b""
-        if self.entry_format >= _USERS_FORMAT:
-            split_sender = split_user if state.format_version >= LABELS_FORMAT else split_principal
-            principal_id, data = split_sender(data)
+        principal_id, data = self._split_sender(data)
         try:
+            # Commands that the first release wrote are converted to today's form.
             command = decode_command(data, self._upgrade if self.is_format_1 else None)
             check_size_limits(command, state.sizes)
         except BadCommand as error:
             return Outcome(Status.INVALID, state.revision, error.reason)
 
+        # The work done decides when to pause for the event loop.
         self.work += self._estimate_work_rows(command)
         is_bootstrapped = bool(self.history_id)
         if not is_bootstrapped and command.operation.op != Op.GENESIS:
@@ -111,13 +111,20 @@ class Applier(ApplyContext):
 
         principal = self.users.principals.get(principal_id)
         self.keys.principal = principal
-        self.leases.begin(principal)
+        self.leases.begin_command(principal)
         if principal_id and principal is None:
+            # The command was authorized under a version of the user's permissions that no longer exists.
             return Outcome(
                 Status.RIGHTS_CHANGED, state.revision, f"the permissions of {user_of(principal_id)} have changed"
             )
 
         return self._execute_at_most_once(command, principal, at)
+
+    def _split_sender(self, data: bytes) -> tuple[bytes, bytes]:
+        """Split an encoded command into its sender's id (b"" if it has none) and the command itself."""
+        if self.entry_format < _USERS_FORMAT:
+            return b"", data
+        return split_user(data) if self.state.format_version >= LABELS_FORMAT else split_principal(data)
 
     def _estimate_work_rows(self, command: DecodedCommand) -> int:
         """Return the cost of a command's size, in rows. It counts towards the next pause for the event loop."""
@@ -133,6 +140,7 @@ class Applier(ApplyContext):
             if principal is not None:
                 # Without this prefix, one user could receive the stored result of another.
                 command.idempotency_key = principal.scope + command.idempotency_key
+            # A client that numbers its writes may have sent this one's number only as part of the key.
             command.sequence = command.sequence or self.idempotency.sequence_of(command.idempotency_key)
 
         if self.is_sealed:
@@ -151,37 +159,43 @@ class Applier(ApplyContext):
         return self._execute_atomically(command, at)
 
     def _execute_atomically(self, command: DecodedCommand, at: Position) -> Outcome | Steps[Outcome]:
-        """Call the command's handler, and roll back all its changes if the command is refused.
+        """Call the handler of a command from the log entry at `at`, and undo all its changes if it is refused.
 
-        A command whose handler may pause for the event loop returns a generator that does the same.
+        For a long-running command, returns a generator instead, which calls the handler and does its own rollback.
         """
-        state = self.state
         operation = command.operation
-        op = operation.op
         self.buffer.begin_command()
-        quotas = self.quotas
-        state_before = state.copy()
+        state_before = self.state.copy()
         self.at = at
 
         try:
-            if command.format_version > max(_ALWAYS_ALLOWED_FORMAT, self.entry_format):
-                raise CommandRefused(Status.UNSUPPORTED, f"log format {self.entry_format} does not allow {op.name}")
-            if self.is_moving and conflicts_with_move(operation):
-                # While the store mirrors an etcd cluster, its keys and revisions must stay equal to etcd's.
-                raise CommandRefused(Status.MOVING, MOVING)
-            if op in PAUSING:
+            self._check_allowed(command)
+            if operation.op in PAUSING:
                 return self._execute_in_steps(command)
-            payload = HANDLERS[op](self, operation)
+            payload = HANDLERS[operation.op](self, operation)
+            # Limits on leases and quotas apply to the command's net effect, so they can refuse it only now.
             self.leases.check_limit()
-            quotas.commit_usage()
+            self.quotas.commit_usage()
         except CommandRefused as refusal:
-            self.leases.forget()
-            quotas.forget()
+            self.leases.roll_back_counts()
+            self.quotas.discard_pending_usage()
             self.buffer.roll_back()
-            state.copy_from(state_before)
+            self.state.copy_from(state_before)
             return Outcome(refusal.status, self.state.revision, str(refusal))
 
         return self._succeed(command, payload)
+
+    def _check_allowed(self, command: DecodedCommand) -> None:
+        """Raise CommandRefused if the command is too new for its log entry's format, or would disturb a migration."""
+        operation = command.operation
+        newest_allowed_format = max(_ALWAYS_ALLOWED_FORMAT, self.entry_format)
+        if command.format_version > newest_allowed_format:
+            raise CommandRefused(
+                Status.UNSUPPORTED, f"log format {self.entry_format} does not allow {operation.op.name}"
+            )
+        if self.is_moving and conflicts_with_move(operation):
+            # While the store mirrors an etcd cluster, its keys and revisions must stay equal to etcd's.
+            raise CommandRefused(Status.MOVING, MOVING)
 
     def _execute_in_steps(self, command: DecodedCommand) -> Steps[Outcome]:
         """Run a command whose handler may pause, and roll it back, also in steps, if it is refused."""
@@ -191,8 +205,8 @@ class Applier(ApplyContext):
             self.leases.check_limit()
             self.quotas.commit_usage()
         except CommandRefused as refusal:
-            self.leases.forget()
-            self.quotas.forget()
+            self.leases.roll_back_counts()
+            self.quotas.discard_pending_usage()
             yield from self.wide.roll_back()
             self.state.copy_from(saved)
             return Outcome(refusal.status, saved.revision, str(refusal))
@@ -214,10 +228,12 @@ class Applier(ApplyContext):
             self.non_key_commands += 1
 
         if command.format_version > state.format_version:
-            self._raise_format_version(command)
+            # The first use of a newer feature upgrades the store's data format.
+            self._upgrade_data_format(command)
 
         may_need_compaction = has_changed_keys or command.operation.op in (Op.SETTINGS, Op.COMPACT)
         if may_need_compaction:
+            # Advance the compacted revision as far as the limits on the history's size require.
             state.compacted = self.history_bound.compacted(state, self.settings)
 
         outcome = Outcome(Status.OK, state.revision, payload)
@@ -226,7 +242,7 @@ class Applier(ApplyContext):
             self.idempotency.remember(key, command.data, outcome, self.settings, sequence=command.sequence)
         return outcome
 
-    def _raise_format_version(self, command: DecodedCommand) -> None:
+    def _upgrade_data_format(self, command: DecodedCommand) -> None:
         """Raise the store's data format version to the one that `command` needs, and record who caused that."""
         state = self.state
         user_name = self.keys.principal.name if self.keys.principal else ""

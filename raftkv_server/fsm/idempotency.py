@@ -56,7 +56,7 @@ class IdempotencyTable:
         self._aux = aux
         self._expiries = Expiries(buffer, "dedupe_expiry")
         self.sequences: dict[bytes, _LastWrite] = {}
-        """The last writes, by client id, that `write_sequences` has yet to write."""
+        """The last writes, by client id, that `flush_sequence_numbers` has yet to write."""
         self._keys_of: Counter[bytes] = Counter()
         self._bytes_of: Counter[bytes] = Counter()
         """Number and size of the stored idempotency keys, per user scope."""
@@ -138,7 +138,10 @@ class IdempotencyTable:
         under the client id in the idempotency `key`. `is_format_1` marks a command of the first release.
         """
         revision = self._state.revision
-        row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if sequence else None
+        row = None
+        if sequence:
+            client_id, _sequence_in_key = split_sequence_number(key)
+            row = self._buffer.get("dedupe", client_id)
         last_sequence = 0 if row is None else _last_sequence(row)
         is_next_write_of_known_client = 0 < last_sequence < sequence
         if is_next_write_of_known_client:
@@ -151,9 +154,11 @@ class IdempotencyTable:
         is_superseded = last_sequence > sequence
         has_client_expired = row is None and sequence > 1
         if is_superseded or has_client_expired:
+            # No result is stored any more, so executing the write could apply it twice. It is rejected.
             return _sequence_passed(last_sequence, revision)
 
         if row is None:
+            # The command is new. It may run only if the table has space for its result.
             why_full = self._why_full(settings, principal, is_format_1=is_format_1)
             return Outcome(Status.DEDUPE_FULL, revision, why_full) if why_full else None
         return _replay_outcome(row, data, revision)
@@ -189,7 +194,7 @@ class IdempotencyTable:
             return None
         return last, 0, b"", row[_EXPIRY]
 
-    def write_sequences(self) -> None:
+    def flush_sequence_numbers(self) -> None:
         """Flush the pending client sequence numbers from `next_put` to the `dedupe` table.
 
         Call this before reading these rows or their counters. They are written late because most would be replaced at

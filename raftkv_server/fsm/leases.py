@@ -105,8 +105,8 @@ class Leases:
         for principal_id, count in Counter(row[_ROW.size :] for _key, row in rows).items():
             self._count(principal_id, count)
 
-    def begin(self, principal: Principal | None) -> None:
-        """Start a command sent by `principal`. Afterwards call `check_limit`, or `forget` if it is rejected."""
+    def begin_command(self, principal: Principal | None) -> None:
+        """Start a command sent by `principal`. Then call `check_limit`, or `roll_back_counts` if it is refused."""
         self.principal = principal
         self._added.clear()
 
@@ -125,7 +125,7 @@ class Leases:
                 "live; revoke some, or ask an admin to raise the limit",
             )
 
-    def forget(self) -> None:
+    def roll_back_counts(self) -> None:
         """Roll back the per-user lease counts after a rejected command."""
         if self._added:
             self.counts.subtract(self._added)
@@ -162,6 +162,7 @@ class Leases:
         permission or a reached lease limit raises only if `leases` has a single id.
         """
         if self.principal is None:
+            # The command was not sent by a user, so there are no permissions to check.
             return [self._keep_alive(lease, tick_ms) for lease in leases]
 
         is_batch = len(leases) > 1
@@ -171,6 +172,7 @@ class Leases:
                 denied.add(lease)
 
         if denied and not is_batch:
+            # This raises the error for the lost permission, which a batch reports only as a time to live of 0.
             self._check_permissions(*leases)
         return [0 if lease in denied else self._keep_alive(lease, tick_ms) for lease in leases]
 
@@ -214,13 +216,14 @@ class Leases:
             )
 
     def needs_format_5(self, lease: int, principal: Principal | None = None) -> bool:
-        """Return whether upgrading to data format version 5 would change the result of `principal` removing `lease`.
+        """Return whether removing `lease` would have a different result in data format 5 than in older formats.
 
-        That version refuses a revoke if the user may not write one of the keys, and removes more keys in one
-        revision. May be called while an entry is partly applied.
+        Format 5 differs in two ways: it always refuses a user (`principal`) who may not write all the lease's keys,
+        and it removes more keys in one revision. May be called while a log entry is partly applied.
         """
         row = self._row(lease)
         if row is None or not row.expiry_ms:
+            # The lease is gone, or is already being removed.
             return False
 
         if principal is not None and not principal.is_admin:
@@ -228,8 +231,9 @@ class Leases:
             if not is_owner:
                 return False
             if self._has_unwritable_key(lease, principal):
-                # Older formats refuse this revoke too, but only if the owner's permissions have changed.
-                return row.principal_id == principal.encoded
+                # Older formats refuse only if the owner's permissions have changed since the lease recorded them.
+                older_formats_refuse = row.principal_id != principal.encoded
+                return not older_formats_refuse
 
         return self._exceeds_command_limits(lease)
 
@@ -338,7 +342,7 @@ class Leases:
         else:
             self._check_owner(lease, row)
 
-    def own(self, lease: int, key: bytes, ttl_ms: int, tick_ms: int) -> None:
+    def grant_for_key(self, lease: int, key: bytes, ttl_ms: int, tick_ms: int) -> None:
         """Create a lease dedicated to one key, for a put with a TTL."""
         self.grant(lease, ttl_ms, tick_ms, own=True)
         self._aux.put("lease_keys", lease_key(lease) + key, _EMPTY_ROW)
@@ -363,10 +367,10 @@ class Leases:
         start = b""
         while True:
             page = [*islice(self.keys(lease, start), _PAGE_KEYS)]
-            for tkey in map(table_key, page):
-                record = self._buffer.get("kv", tkey)
+            for storage_key in map(table_key, page):
+                record = self._buffer.get("kv", storage_key)
                 assert record is not None, "a lease names the keys that name it"
-                yield tkey, record
+                yield storage_key, record
             if len(page) < _PAGE_KEYS:
                 return
             start = page[-1] + b"\0"
@@ -402,7 +406,7 @@ class Leases:
             self._count(row.principal_id, -1)
             self._state.leases -= 1
 
-    def end(self, lease: int) -> None:
+    def mark_expired(self, lease: int) -> None:
         """Mark the lease as expired. Later commands remove its remaining keys."""
         row = self._row(lease)
         if row is not None:

@@ -74,7 +74,7 @@ class Quotas:
         self._bounds: list[bytes] = []
         self._slots: list[tuple[int, ...]] = [()]
         """The first slots of the quotas between two bounds, outermost first."""
-        self._innermost: dict[bytes, tuple[int, ...]] = {}
+        self._slots_by_innermost_prefix: dict[bytes, tuple[int, ...]] = {}
         """Like `_slots`, but keyed by prefix, for each quota that has no other quota below it."""
 
         enclosing_ends: list[bytes | None] = []
@@ -88,11 +88,11 @@ class Quotas:
             self._enforce(first_slot, self._definitions[prefix])
             if enclosing_slots:
                 parent_prefix = self.prefixes[enclosing_slots[-1] // 2]
-                self._innermost.pop(parent_prefix, None)
-            self._innermost[prefix] = self._slots[-1]
+                self._slots_by_innermost_prefix.pop(parent_prefix, None)
+            self._slots_by_innermost_prefix[prefix] = self._slots[-1]
         self._close_ranges(enclosing_ends, before=None)
 
-        self._slash_min = min(map(len, self._innermost), default=1) - 1
+        self._first_slash_offset = min(map(len, self._slots_by_innermost_prefix), default=1) - 1
         """Most quotas are on prefixes of the same path depth.
 
         Then a key's first slash from here on ends the prefix of its quota, and one lookup replaces the search.
@@ -129,12 +129,13 @@ class Quotas:
         """Charge a put to all quotas that cover `key`; return False, and charge nothing, if one would be exceeded.
 
         `old` is the encoded record that the put replaces, if any. A quota counts its keys at index `slot` and its
-        bytes at `slot + 1`. This runs for each plain put, so it inlines `note` and `commit_usage`.
+        bytes at `slot + 1`. This runs for each plain put, so it inlines `add_pending_usage` and `commit_usage`.
         """
         is_new_key = old is None
         if old is None:
             added_bytes = len(key) + value_bytes
         else:
+            # Only the value's size changes. The value follows a header, and attributes if the header's byte 1 is set.
             has_attributes = old[1]
             old_value_start = value_start(old) if has_attributes else _RECORD_HEAD_BYTES
             added_bytes = value_bytes - (len(old) - old_value_start)
@@ -146,13 +147,15 @@ class Quotas:
             # A new quota is still counting existing keys, so it may not apply to this key yet.
             slots = self._slots_for_key(key)
         else:
-            # Guessing the quota's prefix from the key's path usually saves the binary search.
-            likely_prefix = key[: key.find(_SLASH, self._slash_min) + 1]
-            slots = self._innermost.get(likely_prefix)
+            # Most quotas are on a prefix such as b"team/". So first look up the key up to a slash, and do the binary
+            # search over all quotas' key ranges only if that fails.
+            likely_prefix = key[: key.find(_SLASH, self._first_slash_offset) + 1]
+            slots = self._slots_by_innermost_prefix.get(likely_prefix)
             if slots is None:
                 slots = self._slots[bisect_right(self._bounds, key)]
 
         used = self._used
+        # A put that frees space is always allowed. All limits are checked before any counter changes.
         if added_bytes > 0:
             limits = self._limits
             for slot in slots:
@@ -165,7 +168,7 @@ class Quotas:
                 used[slot] += 1
         return True
 
-    def note(self, key: bytes, old: bytes | None, value: bytes | None) -> None:
+    def add_pending_usage(self, key: bytes, old: bytes | None, value: bytes | None) -> None:
         """Record how a write changes the usage of the quotas that cover `key`, for `commit_usage` to check later.
 
         `old` is the encoded record, or None for a new key. `value` is the new value, or None for a delete.
@@ -217,9 +220,9 @@ class Quotas:
 
         for slot, added in self._pending_usage.items():
             self._used[slot] += added
-        self.forget()
+        self.discard_pending_usage()
 
-    def forget(self) -> None:
+    def discard_pending_usage(self) -> None:
         """Discard the changes of quota usage that the current command has recorded but not committed."""
         self._pending_usage.clear()
 
@@ -244,6 +247,7 @@ class Quotas:
         if definition is None:
             if len(self.prefixes) >= QUOTAS_MAX:
                 raise CommandRefused(Status.TOO_LARGE, f"a store may have at most {QUOTAS_MAX} quotas; remove some")
+            # `uncounted` is the key from which existing keys have yet to be counted: at first, all under the prefix.
             definition = _Definition(uncounted=prefix)
             # Insert the new quota's two usage counters, for keys and bytes, in the order of the prefixes.
             first_slot = self._first_slot(prefix)
@@ -255,7 +259,10 @@ class Quotas:
             definition = definition._replace(bytes_max=bytes_max)
         self._define(prefix, definition)
         self._rebuild_index()
-        return len(self.prefixes) + self.count(prefix)
+        # Rebuilding the index costs about one row per quota.
+        rebuild_rows = len(self.prefixes)
+        counted_rows = self.count(prefix)
+        return rebuild_rows + counted_rows
 
     def remove(self, prefix: bytes) -> int:
         """Remove a quota. Raises CommandRefused if there is none. Returns the rows handled."""
@@ -282,12 +289,12 @@ class Quotas:
         keys = 0
         size = 0
         uncounted = None
-        for tkey, row in self._buffer.scan("kv", KEY_PREFIX + definition.uncounted, range_of(prefix)[1]):
+        for storage_key, row in self._buffer.scan("kv", KEY_PREFIX + definition.uncounted, range_of(prefix)[1]):
             if keys == STEP_KEYS or size >= STEP_BYTES:
-                uncounted = user_key(tkey)
+                uncounted = user_key(storage_key)
                 break
             keys += 1
-            size += len(tkey) - len(KEY_PREFIX) + len(row) - value_start(row)
+            size += len(storage_key) - len(KEY_PREFIX) + len(row) - value_start(row)
 
         first = self._first_slot(prefix)
         self._used[first] += keys

@@ -164,7 +164,7 @@ class StateMachine(Applier):
 
     def remembers(self, idempotency_key: bytes, sequence: int) -> bool:
         """Return whether the command with this idempotency key was applied, so a retry only replays it."""
-        self.idempotency.write_sequences()
+        self.idempotency.flush_sequence_numbers()
         return self.idempotency.was_applied(idempotency_key, sequence)
 
     @property
@@ -289,7 +289,7 @@ class StateMachine(Applier):
         }
 
     def _meta(self) -> Meta:
-        self.idempotency.write_sequences()
+        self.idempotency.flush_sequence_numbers()
         return Meta(self._completed_state, self.identity, self.settings, self._engine_state, self.next_history_id)
 
     # ---------------------------------------------------------------- apply
@@ -326,12 +326,13 @@ class StateMachine(Applier):
                     # Only an entry that bootstraps the cluster may carry the id of another Raft log.
                     self._check_epoch(history_id, commands)
 
-                # The `on_executed` hook gets format upgrades, and the entries that it has asked for.
+                # The `on_executed` hook must see an entry that may upgrade the data format, or that it has asked for.
                 needs_hook = format_version > self.state.format_version or (
                     self.on_executed is not None and self.is_reported(commands)
                 )
                 if needs_hook or not _PLAIN_PUT_SIGNATURES.issuperset(map(_command_signature, commands)):
-                    # The general path runs the entry as a generator, which can pause. `resume` advances it.
+                    # The general path runs the entry as a generator. `resume` advances it, and returns None at each
+                    # pause and the entry's result at the end.
                     self.steps = self._apply_in_steps(decoded, position, needs_hook)
                     while (applied := self.resume()) is None:
                         if may_pause:
@@ -340,7 +341,8 @@ class StateMachine(Applier):
                     applied_index = position.index
                     continue
 
-                # The fast path, for entries of only plain puts, never pauses.
+                # The fast path, for entries of only plain puts, never pauses. If `execute_all` returns a command's
+                # generator because a pause is due, that is run to its end at once.
                 try:
                     while (steps := self.execute_all(commands, position, format_version, outcomes)) is not None:
                         outcomes.append(_run_to_completion(steps))
@@ -378,7 +380,7 @@ class StateMachine(Applier):
         """
         format_version, _history_id, proposal, commands = entry
         # During pauses, readers must see the state from before this entry, with all buffered counters in it.
-        self.idempotency.write_sequences()
+        self.idempotency.flush_sequence_numbers()
         self._completed_state = self.state.copy()
         outcomes: list[Outcome] = []
         try:
@@ -397,7 +399,7 @@ class StateMachine(Applier):
         if self._before_completion is not None:
             yield from self._before_completion()
         if self._is_storage_commit_urgent():
-            # A pause makes the next entry wait for that commit.
+            # Pausing here makes the next entry wait for the storage commit, instead of buffering still more rows.
             yield
 
         self._completed_state = self.state
@@ -494,7 +496,7 @@ class StateMachine(Applier):
         """
         if self.buffer.committing or not self.is_between_entries or not (self.commit_pending or self.trim_pending):
             return None
-        self.idempotency.write_sequences()
+        self.idempotency.flush_sequence_numbers()
         self.quotas.write_usage()
         layer = self.buffer.begin_commit(self.state.copy())
         self._commit_position = self.applied
@@ -536,9 +538,10 @@ class StateMachine(Applier):
         self.visible = layer.state.position
         self.visible_revision = layer.state.revision
         self.visible_compacted = layer.state.compacted
+        # These are the log positions of the commits that a power loss could still undo, oldest first.
         unsynced_commits = self._unsynced_commits
         if not self._storage_durable:
-            # With such storage, only a snapshot file advances the durable position.
+            # This engine does not keep its commits safe on disk, so only a snapshot file advances `durable`.
             unsynced_commits.clear()
             return
 

@@ -311,6 +311,7 @@ class Users:
         refused if it exceeds the size limit. `is_login` lets it use the space that is reserved for login tokens.
         """
         if role_changes:
+            # Changing a role also changes the permissions of every user that holds it.
             changes = {**changes, **self._updated_role_holders(changes, role_changes)}
         users = {name: user for name, user in {**self.by_name, **changes}.items() if user is not None}
         roles = {name: role for name, role in {**self.roles, **role_changes}.items() if role is not None}
@@ -340,9 +341,10 @@ class Users:
         self.row = row
 
     def _update_caches(self, changes: Mapping[str, User | None], roles: Mapping[str, Role]) -> None:
-        """Update the lookup tables of principals, token expiries and limits. None in `changes` removes a user.
+        """Update three lookup tables for the users in `changes`, where None removes a user.
 
-        `by_name` must still hold the old users.
+        `principals` has each user's permissions, by name and permissions version. `_expiring` has the user's token
+        that expires first, and `limits` its limits, if any. `by_name` must still hold the old users.
         """
         for name, new in changes.items():
             if name in self.by_name:

@@ -57,6 +57,7 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     `tag` is the encoded attribute that names the sending user in each record, or b"".
     """
     count = len(keys)
+    # The general path refuses transactions with too many keys or bytes, and orders several puts to the same key.
     if count > COMMAND_KEYS_MAX:
         return False
     has_duplicate_keys = len(set(keys)) < count
@@ -79,14 +80,15 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
         record_flags = HAS_ATTRIBUTES
         values = [tag + value for value in values]
 
-    # Treating every key as new first saves a loop in Python when a store is loaded with new keys.
+    # The batch starts out as if every key were new, and is corrected only if some may exist or have been deleted.
     batch = _Batch(keys, table_keys, state.revision + 1, record_flags)
     may_have_earlier_versions = bool(replaced) or not buffer.is_empty("tombstones")
     if may_have_earlier_versions:
         batch.link_earlier_versions(replaced, buffer, layer, state, leases)
     added_bytes = batch.write(values, layer, state)
 
-    state.live_bytes += added_bytes - sum(map(len, replaced)) - replaced_bytes
+    replaced_key_bytes = sum(map(len, replaced))
+    state.live_bytes += added_bytes - replaced_key_bytes - replaced_bytes
     state.keys += count - len(replaced)
     return True
 
@@ -112,21 +114,23 @@ class _Batch:
     def link_earlier_versions(
         self, replaced: Mapping[bytes, bytes], buffer: WriteBuffer, layer: Layer, state: State, leases: Leases
     ) -> None:
-        """Link each put to its key's previous change: the record that it replaces, or the key's deletion.
+        """Correct a batch of puts, prepared as if all keys were new, for the keys that exist or were deleted.
 
-        `replaced` has the current records by table key. Their hashes and lease attachments are removed.
+        `replaced` has the current records by storage key. A change is identified by its revision and its index in
+        that revision (sub-revision). Each change points to its key's previous one, and table `next` points forward.
         """
         revision = self._revision
-        for sub_revision, tkey in enumerate(self._table_keys):
-            old_record = replaced.get(tkey)
+        for sub_revision, storage_key in enumerate(self._table_keys):
+            old_record = replaced.get(storage_key)
             if old_record is None:
-                old_revision, old_sub = remove_tombstone(buffer, tkey, state.compacted)
+                old_revision, old_sub = remove_tombstone(buffer, storage_key, state.compacted)
             else:
                 key = self._keys[sub_revision]
                 _form, _flags, created, old_revision, version, lease, old_sub = RECORD_HEAD.unpack_from(old_record)
                 self._record_heads[sub_revision] = RECORD_HEAD.pack(
                     FORMAT, self._record_flags, created, revision, version + 1, 0, sub_revision
                 )
+                # The history keeps the replaced record (the preimage), which leaves the store's hash and its lease.
                 self._change_flags[sub_revision] = HAS_PREIMAGE
                 self._change_bodies[sub_revision] = key + old_record
                 state.kv_digest -= row_hash(key, old_record)
@@ -189,5 +193,5 @@ def _charge_quotas(
 ) -> None:
     """Count the puts against their quotas. Raises CommandRefused if one is exceeded."""
     for key, old, value in zip(keys, old_rows, values, strict=True):
-        quotas.note(key, old, value)
+        quotas.add_pending_usage(key, old, value)
     quotas.commit_usage()

@@ -119,7 +119,8 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
                 idempotency_scope = principal.scope
                 writer_attribute = principal.tag
             elif not (state.format_version >= LABELS_FORMAT and is_label(sender)):
-                # The general path handles an unknown user. A label is no user: it names an admin for the audit log.
+                # The sender is an unknown user, whom the general path handles. A sender that is only a label, which
+                # names an admin in the audit log, needs no user record and continues below.
                 return
             data = data[inner_offset:]
 
@@ -143,6 +144,7 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
             return
         key, value, expected_mod_revision = swap
         if _mod_revision_of(buffer, key) != expected_mod_revision:
+            # The condition fails, and the general path produces that result.
             return
         yield key, value, writer_attribute
         swap_revisions.append(state.revision)
@@ -190,6 +192,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
             change_body = key
             record = _pack_record(FORMAT, record_flags, revision, revision, 1, 0, 0) + body
             created_keys.append(table_key)
+            # If the key was deleted earlier, that deletion is its previous change.
             old_revision, old_sub = remove_tombstone(buffer, table_key, state.compacted)
             state.keys += 1
             state.live_bytes += len(table_key) + len(record)
@@ -203,8 +206,12 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
             if old_lease:
                 leases.detach(old_lease, key)
 
+        # The store's digest is the sum of the hashes of all current records.
         state.kv_digest = (state.kv_digest + _hash(hash_prefix + record)) & DIGEST_MASK
         kv[table_key] = record
+
+        # The history row holds the key, the replaced record (preimage) if any, and the position of the key's
+        # previous change. A position is a revision and a sub-revision, which is 0 for a single put.
         change = (
             _pack_change(FORMAT, change_flags, CHANGE_PUT, len(key), old_revision, old_sub, state.history_total)
             + change_body
@@ -228,15 +235,15 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
     buffer.layer_for(created_keys).pending_bytes += pending_bytes
 
 
-def remove_tombstone(buffer: WriteBuffer, tkey: bytes, compacted: int) -> tuple[int, int]:
+def remove_tombstone(buffer: WriteBuffer, storage_key: bytes, compacted: int) -> tuple[int, int]:
     """Remove the tombstone of a deleted key, and return the (revision, sub-revision) of the deletion.
 
-    `tkey` is the key as stored in the table. Returns `NO_CHANGE` if the key has no tombstone, or if the deletion is
-    at or below the revision `compacted`, because its history row may already be gone.
+    Returns `NO_CHANGE` if the key has no tombstone, or if the deletion is at or below the revision `compacted`,
+    because its history row may already be gone.
     """
-    row = buffer.get("tombstones", tkey)
+    row = buffer.get("tombstones", storage_key)
     if row is None:
         return NO_CHANGE
-    buffer.put("tombstones", tkey, None)
+    buffer.put("tombstones", storage_key, None)
     pointer = decode_pointer(row)
     return pointer if pointer[0] > compacted else NO_CHANGE

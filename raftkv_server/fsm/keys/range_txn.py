@@ -94,11 +94,11 @@ class Keys(Protocol):
     Each method may raise CommandRefused.
     """
 
-    def touch(self, size: int) -> None:
+    def count_toward_command_limit(self, size: int) -> None:
         """Count a key and `size` bytes against what one command may touch. Raises CommandRefused."""
 
-    def remove(self, tkey: bytes, old: bytes) -> None:
-        """Delete a key, which the caller has already counted with `touch`."""
+    def remove(self, storage_key: bytes, old: bytes) -> None:
+        """Delete a key, which the caller has already counted with `count_toward_command_limit`."""
 
 
 class WideExecutor:
@@ -135,7 +135,7 @@ class WideExecutor:
         self.work = 0
         return True
 
-    def _count_examined(self, row: bytes) -> None:
+    def _count_toward_scan_limit(self, row: bytes) -> None:
         """Count a row against what one transaction may examine. Raises CommandRefused."""
         self._examined_rows += 1
         self._examined_bytes += len(row)
@@ -177,7 +177,7 @@ class WideExecutor:
             return False
         result: bool | None = None
 
-        def visit(_tkey: bytes, row: bytes) -> bool:
+        def visit(_storage_key: bytes, row: bytes) -> bool:
             nonlocal result
             result = holds(row, compare)
             return result
@@ -189,15 +189,17 @@ class WideExecutor:
         return result
 
     def _deletions_hold(self, compare: TypedCompare) -> Steps[bool]:
-        """Return whether a mod-revision compare holds for the revision of every deletion (tombstone) in its range.
+        """Return whether a compare of modification revisions holds for every deleted key in its range.
 
-        Some members have already removed the tombstones at or below the compacted revision. All members must agree,
-        so the compacted revision stands in for those tombstones. Yields regularly to let the event loop run.
+        A tombstone records when a key was deleted. Members remove those up to the compacted revision at different
+        times, but must all get the same result. So each such deletion counts as made at the compacted revision.
+        Yields regularly to let the event loop run.
         """
         operator = _OPERATORS[compare.operator]
         operand = compare.operand
         compacted = self._state.compacted
         if not operator(compacted, operand):
+            # The range may have had a deletion whose tombstone is gone, so the compare must hold for that too.
             return False
 
         start, stop = _bounds(compare.key, compare.end)
@@ -205,7 +207,7 @@ class WideExecutor:
             tombstones = list(islice(self._buffer.scan("tombstones", start, stop), STEP_ROWS))
             if not tombstones:
                 break
-            deletion_revisions = (decode_pointer(row)[0] for _tkey, row in tombstones)
+            deletion_revisions = (decode_pointer(row)[0] for _storage_key, row in tombstones)
             if not all(operator(max(compacted, revision), operand) for revision in deletion_revisions):
                 return False
             last_key, _row = tombstones[-1]
@@ -231,6 +233,7 @@ class WideExecutor:
             elif isinstance(step, GetRange):
                 payload = yield from self._range(keys, step)
             elif isinstance(step, Get):
+                # A plain get is a range read of the newest data (revision 0) that returns only the rows.
                 read = GetRange(
                     step.key, step.end, revision=0, limit=step.limit or None, keys_only=False, count=False
                 )
@@ -251,25 +254,25 @@ class WideExecutor:
         """
         rows: list[_Row] = []
 
-        def collect(tkey: bytes, row: bytes) -> bool:
-            keys.touch(len(tkey) + len(row))
-            rows.append((tkey, row))
+        def collect(storage_key: bytes, row: bytes) -> bool:
+            keys.count_toward_command_limit(len(storage_key) + len(row))
+            rows.append((storage_key, row))
             return True
 
         # The rows are collected first, because the buffer must not change during a scan.
         yield from self._scan(delete.key, delete.end, revision=0, visit=collect)
         previous: list[list[bytes]] = []
-        for tkey, row in rows:
-            keys.remove(tkey, row)
+        for storage_key, row in rows:
+            keys.remove(storage_key, row)
             if delete.want_previous:
-                previous.append([user_key(tkey), row])
+                previous.append([user_key(storage_key), row])
             if self._should_yield(len(row)):
                 yield
 
         if len(rows) > 1:
             # Later scans can then jump over the range, instead of visiting each deleted key.
             first_key, last_key = rows[0][0], rows[-1][0]
-            self._buffer.emptied(first_key, last_key + b"\0")
+            self._buffer.mark_range_empty(first_key, last_key + b"\0")
         return [len(rows), previous if delete.want_previous else None]
 
     def _range(self, keys: Keys, read: GetRange) -> Steps[Any]:
@@ -288,7 +291,7 @@ class WideExecutor:
         rows: list[list[bytes]] = []
         total = 0
 
-        def visit(tkey: bytes, row: bytes) -> bool:
+        def visit(storage_key: bytes, row: bytes) -> bool:
             nonlocal total
             total += 1
             if limit is not None and total > limit:
@@ -296,8 +299,8 @@ class WideExecutor:
                 return read.count
             if read.keys_only:
                 row = without_value(row)
-            keys.touch(len(tkey) + len(row))
-            rows.append([user_key(tkey), row])
+            keys.count_toward_command_limit(len(storage_key) + len(row))
+            rows.append([user_key(storage_key), row])
             return True
 
         yield from self._scan(read.key, read.end, revision, visit)
@@ -311,29 +314,32 @@ class WideExecutor:
         """Pass the rows of a range at `revision` (0: now) to `visit`, in order, until it returns False.
 
         Yields regularly to let the event loop run. A storage scan must not continue after such a pause, so the outer
-        loop then opens a new one.
+        loop then opens a new one. `newest` is a key's current record if it `is_live`, and otherwise its tombstone.
         """
         start, stop = _bounds(key, end)
         is_past_read = revision > 0
         while start < stop:
-            for tkey, newest, is_live in self._buffer.keys(start, stop, with_deleted=is_past_read):
+            for storage_key, newest, is_live in self._buffer.keys(start, stop, with_deleted=is_past_read):
                 row: bytes | None = newest
                 must_pause = self._should_yield(len(newest))
                 if is_live:
-                    self._count_examined(newest)
+                    self._count_toward_scan_limit(newest)
 
                 if is_past_read:
+                    # The row becomes None if the key did not exist at `revision`.
                     row, has_paused = yield from self._row_at(newest, revision, is_live=is_live)
                     must_pause = must_pause or has_paused
 
-                if row is not None and not visit(tkey, row):
+                if row is not None and not visit(storage_key, row):
                     # This ends the outer loop too, after a pause that may be due.
                     start = stop
                     break
                 if must_pause:
-                    start = tkey + b"\0"
+                    # After the pause, a new scan starts just behind this key.
+                    start = storage_key + b"\0"
                     break
             else:
+                # The scan has reached the end of the range.
                 return
 
             if must_pause:
@@ -352,14 +358,15 @@ class WideExecutor:
         else:
             change_revision, sub_revision = decode_pointer(newest)
             if change_revision > self._state.compacted:
-                # Some members have removed older tombstones, so counting those would make members disagree.
-                self._count_examined(newest)
+                # Only newer tombstones count. Some members have removed the others, and all must hit the limit alike.
+                self._count_toward_scan_limit(newest)
 
+        # Each change holds the record that it replaced (preimage), and the position of the key's previous change.
         has_paused = False
         while change_revision > revision:
             encoded = self._buffer.get("changes", change_key(change_revision, sub_revision))
             assert encoded is not None, "changes above the compacted revision are kept"
-            self._count_examined(encoded)
+            self._count_toward_scan_limit(encoded)
             change = decode_change(encoded)
             record = change.preimage
             change_revision, sub_revision = change.prev

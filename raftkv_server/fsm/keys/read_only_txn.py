@@ -129,7 +129,7 @@ class _ReadLimits:
         if not is_wide:
             self._bytes -= limits.COMMAND_KEYS_MAX * limits.TABLE_KEY_BYTES_MAX
 
-    def touch(self, size: int) -> None:
+    def count_toward_command_limit(self, size: int) -> None:
         self._keys += 1
         self._bytes += size
         if self._keys > self._keys_max or self._bytes > self._bytes_max:

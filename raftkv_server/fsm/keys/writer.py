@@ -87,17 +87,18 @@ class KeyWriter:
         key's present one. A `lifetime` (time to live and tick, in ms) creates that lease for this key alone.
         """
         if lease and lifetime:
-            self._leases.own(lease, key, *lifetime)
+            self._leases.grant_for_key(lease, key, *lifetime)
         elif lease:
             self._leases.attach(lease, key)
         if len(value) > VALUE_BYTES_MAX:
+            # The value exceeds the default limit, but this store may have been given a higher one.
             self._check_raised_value_limit(value)
 
         old_record = self._buffer.get("kv", KEY_PREFIX + key)
         attributes = self._with_writer_attribute(attributes)
-        self.touch(0 if old_record is None else len(old_record))
+        self.count_toward_command_limit(0 if old_record is None else len(old_record))
         if self._quotas.prefixes:
-            self._quotas.note(key, old_record, value)
+            self._quotas.add_pending_usage(key, old_record, value)
         self._write_record(key, value, lease, attributes, old_record)
         return old_record
 
@@ -122,7 +123,7 @@ class KeyWriter:
     ) -> None:
         """Replace the record `old`, and update the history and counters. If `lease` is None, the lease stays."""
         state = self._state
-        tkey = KEY_PREFIX + key
+        storage_key = KEY_PREFIX + key
         revision = self.revision
         sub_revision = self.changes
         if old is not None:
@@ -137,31 +138,31 @@ class KeyWriter:
                 self._leases.detach(old_lease, key)
         else:
             record = encode_record(revision, revision, 1, lease or 0, sub_revision, value, attributes)
-            previous_change = remove_tombstone(self._buffer, tkey, state.compacted)
+            previous_change = remove_tombstone(self._buffer, storage_key, state.compacted)
             state.keys += 1
-            state.live_bytes += len(tkey) + len(record)
+            state.live_bytes += len(storage_key) + len(record)
 
         state.kv_digest = (state.kv_digest + row_hash(key, record)) & DIGEST_MASK
-        self._buffer.put("kv", tkey, record)
+        self._buffer.put("kv", storage_key, record)
         self._record_change(CHANGE_PUT, key, previous_change, old)
 
-    def remove(self, tkey: bytes, old: bytes) -> None:
-        """Delete the key with table key `tkey` and current record `old`. Call `touch` first."""
+    def remove(self, storage_key: bytes, old: bytes) -> None:
+        """Delete a key whose current record is `old`. Call `count_toward_command_limit` first."""
         buffer = self._buffer
         state = self._state
-        key = user_key(tkey)
+        key = user_key(storage_key)
         _form, _flags, _create, mod, _version, lease, old_sub = RECORD_HEAD.unpack_from(old)
         if lease:
             self._leases.detach(lease, key)
 
         state.kv_digest = (state.kv_digest - row_hash(key, old)) & DIGEST_MASK
         if self._quotas.prefixes:
-            self._quotas.note(key, old, None)
+            self._quotas.add_pending_usage(key, old, None)
 
         state.keys -= 1
-        state.live_bytes -= len(tkey) + len(old)
-        buffer.put("kv", tkey, None)
-        buffer.put("tombstones", tkey, encode_pointer(self.revision, self.changes))
+        state.live_bytes -= len(storage_key) + len(old)
+        buffer.put("kv", storage_key, None)
+        buffer.put("tombstones", storage_key, encode_pointer(self.revision, self.changes))
         writer = self.principal.name if self.principal is not None and state.format_version >= TIMES_FORMAT else ""
         self._record_change(CHANGE_DELETE, key, (mod, old_sub), old, writer)
 
@@ -178,7 +179,7 @@ class KeyWriter:
         state.history_total += CHANGE_OVERHEAD + len(row)
         self.changes += 1
 
-    def touch(self, size: int) -> None:
+    def count_toward_command_limit(self, size: int) -> None:
         """Count a key and `size` bytes against what one command may touch. Raises CommandRefused."""
         self.touched += 1
         self.touched_bytes += size

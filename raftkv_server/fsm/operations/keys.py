@@ -65,18 +65,18 @@ def _add(context: ApplyContext, add: keys.Add) -> int:
 @applies(keys.Delete)
 def _delete(context: ApplyContext, delete: keys.Delete) -> Any:
     rows = _read_rows(context, delete.key, delete.end)
-    for tkey, row in rows:
-        context.keys.touch(len(row))
-        context.keys.remove(tkey, row)
-    return [len(rows), [[user_key(tkey), row] for tkey, row in rows] if delete.want_previous else None]
+    for storage_key, row in rows:
+        context.keys.count_toward_command_limit(len(row))
+        context.keys.remove(storage_key, row)
+    return [len(rows), [[user_key(storage_key), row] for storage_key, row in rows] if delete.want_previous else None]
 
 
 @applies(keys.Get)
 def _get(context: ApplyContext, get: keys.Get) -> Any:
     rows = _read_rows(context, get.key, get.end, get.limit or COMMAND_KEYS_MAX + 1)
-    for _tkey, row in rows:
-        context.keys.touch(len(row))
-    return [[user_key(tkey), row] for tkey, row in rows]
+    for _storage_key, row in rows:
+        context.keys.count_toward_command_limit(len(row))
+    return [[user_key(storage_key), row] for storage_key, row in rows]
 
 
 def _read_rows(
@@ -94,10 +94,10 @@ def _read_rows(
     rows: list[tuple[bytes, bytes]] = []
     touched_bytes = context.keys.touched_bytes
     stop = table_key(end) if end else KEYS_END
-    for tkey, row in context.buffer.scan("kv", table_key(start), stop):
+    for storage_key, row in context.buffer.scan("kv", table_key(start), stop):
         if len(rows) >= limit:
             break
-        rows.append((tkey, row))
+        rows.append((storage_key, row))
         touched_bytes += len(row)
         if touched_bytes > COMMAND_REPLACED_BYTES_MAX or len(rows) > COMMAND_KEYS_MAX:
             raise CommandRefused(

@@ -59,18 +59,21 @@ def _remove_lease(context: ApplyContext, lease: int, part_keys: int | None = Non
     bytes_left = WIDE_BYTES_MAX if has_wide_limits else COMMAND_REPLACED_BYTES_MAX
     store_allows_long_keys = context.state.sizes & LONG_KEYS
 
-    for deleted_count, (tkey, row) in enumerate(context.leases.records(lease)):
+    for deleted_count, (storage_key, row) in enumerate(context.leases.records(lease)):
         bytes_left -= len(row)
         if store_allows_long_keys:
-            bytes_left -= len(tkey)
-        is_limit_reached = deleted_count in (keys_max, part_keys) or bytes_left < 0
-        if is_limit_reached:
-            context.leases.end(lease)
+            # Keys count toward the limit only in a store whose limit on their length was raised.
+            bytes_left -= len(storage_key)
+        has_deleted_enough_keys = deleted_count in (keys_max, part_keys)
+        if has_deleted_enough_keys or bytes_left < 0:
+            context.leases.mark_expired(lease)
             return deleted_count
-        context.keys.remove(tkey, row)
+        context.keys.remove(storage_key, row)
+        # The work done, measured in rows, decides when a pause is due.
         context.work += LEASED_KEY_ROWS + len(row) // ROW_BYTES
         if context.is_pause_due():
             yield from context.pause()
 
     context.leases.drop(lease)
+    # The command has changed no keys but the deleted ones.
     return context.keys.changes

@@ -42,31 +42,38 @@ def _plan_users(users: Users, move: migration.MoveNames) -> dict[str, User | Non
     imported = {name: user for name, user in users.by_name.items() if user.is_moved}
     subject_owners = {user.subject: name for name, user in users.by_name.items() if name not in imported}
     roles_of = _roles_by_holder(move)
+    # Every user that was imported earlier is deleted, unless the loop below finds it in `move` again.
     changes: dict[str, User | None] = dict.fromkeys(imported)
-    for each in move.moved_names():
-        is_local_user = each.name in users.by_name and each.name not in imported
+    for etcd_user in move.moved_names():
+        name = etcd_user.name
+        is_local_user = name in users.by_name and name not in imported
         if is_local_user:
-            raise CommandRefused(Status.INVALID, f"the user {each.name} exists here already; remove it first")
-        if each.subject:
-            owner = subject_owners.setdefault(each.subject, each.name)
-            if owner != each.name:
-                message = f"the subject {each.subject!r} belongs to {owner}; remove it there"
-                raise CommandRefused(Status.INVALID, message)
-        if len(each.read) + len(each.write) > RULES_MAX:
-            raise CommandRefused(Status.TOO_LARGE, f"{each.name} would have more than {RULES_MAX} rules")
+            raise CommandRefused(Status.INVALID, f"the user {name} exists here already; remove it first")
+        if etcd_user.subject:
+            _reserve_subject(subject_owners, etcd_user.subject, name)
+        if len(etcd_user.read) + len(etcd_user.write) > RULES_MAX:
+            raise CommandRefused(Status.TOO_LARGE, f"{name} would have more than {RULES_MAX} rules")
 
-        old = imported.get(each.name, User(rights_version=0))
-        new = old.with_password(each.name, each.password_hash, move.created_s)._replace(
-            read=tuple(sorted({*each.read})),
-            write=tuple(sorted({*each.write})),
-            admin=each.admin,
-            subject=each.subject,
-            roles=tuple(sorted(roles_of.get(each.name, ()))),
+        old = imported.get(name, User(rights_version=0))
+        new = old.with_password(name, etcd_user.password_hash, move.created_s)._replace(
+            read=tuple(sorted({*etcd_user.read})),
+            write=tuple(sorted({*etcd_user.write})),
+            admin=etcd_user.admin,
+            subject=etcd_user.subject,
+            roles=tuple(sorted(roles_of.get(name, ()))),
         )
         # A new permissions version invalidates the user's commands in flight, so an unchanged user keeps its own.
-        changes[each.name] = old if new == old else new._replace(rights_version=users.number + 1)
+        next_version = users.number + 1
+        changes[name] = old if new == old else new._replace(rights_version=next_version)
 
     return changes
+
+
+def _reserve_subject(subject_owners: dict[str, str], subject: str, name: str) -> None:
+    """Record that a certificate subject belongs to the user `name`. Raises CommandRefused if another user has it."""
+    owner = subject_owners.setdefault(subject, name)
+    if owner != name:
+        raise CommandRefused(Status.INVALID, f"the subject {subject!r} belongs to {owner}; remove it there")
 
 
 def _roles_by_holder(move: migration.MoveNames) -> dict[str, set[str]]:

@@ -34,43 +34,58 @@ def current_move(context: ApplyContext, command: migration.Move) -> MoveState:
 
 @applies(migration.MoveCopy)
 def _copy(context: ApplyContext, copy: migration.MoveCopy) -> None:
-    """Write one batch of the initial copy from etcd. After the last batch, the store mirrors etcd's changes."""
+    """Write one batch of the initial copy of an etcd cluster, which was read at etcd's revision `copy.revision`.
+
+    A migration (move) is in the phase "copying" until its last batch, and then "following" etcd's changes.
+    """
+    if not _should_apply_batch(context, copy):
+        return
+    for moved_key in copy.moved_keys():
+        _copy_key(context, moved_key)
+    context.quotas.commit_usage()
+
     state = context.state
-    is_first_batch = context.identity.move is None
-    if is_first_batch:
+    # The copied keys have no history, so all earlier revisions count as compacted.
+    state.revision = state.compacted = max(state.revision, copy.newest_change)
+    # The tracker of the history's size caches a total at the compacted revision, so it is created anew.
+    context.history_bound = HistoryBound(context.buffer.get, state)
+    move = MoveState(copy.source, "following" if copy.is_last else "copying", copy.revision)
+    context.set_identity(replace(context.identity, move=move))
+
+
+def _should_apply_batch(context: ApplyContext, copy: migration.MoveCopy) -> bool:
+    """Return whether a batch of keys copied from etcd must be written; False if it repeats a finished copy.
+
+    Raises CommandRefused if the store cannot take it. `copy.revision` is the etcd revision at which it was read.
+    """
+    state = context.state
+    has_migration_begun = context.identity.move is not None
+    if not has_migration_begun:
         if state.keys or state.revision > copy.revision:
             raise CommandRefused(
                 Status.INVALID, "cannot move from etcd into a store with keys or later revisions; use a new one"
             )
-    else:
-        move = current_move(context, copy)
-        is_repeat_of_finished_copy = move.phase == "following" and copy.revision <= state.revision
-        if is_repeat_of_finished_copy:
-            return
-        if copy.revision < move.revision:
-            message = f"etcd is already being copied at the later revision {move.revision}"
-            raise CommandRefused(Status.INVALID, message)
+        return True
 
-    for moved_key in copy.moved_keys():
-        _copy_key(context, moved_key)
-    context.quotas.commit_usage()
-    # The copied keys have no history, so all earlier revisions count as compacted.
-    state.revision = state.compacted = max(state.revision, copy.newest_change)
-    context.history_bound = HistoryBound(context.buffer.get, state)
-    move = MoveState(copy.source, "following" if copy.is_last else "copying", copy.revision)
-    context.set_identity(replace(context.identity, move=move))
+    move = current_move(context, copy)
+    has_finished_copying = move.phase == "following"
+    if has_finished_copying and copy.revision <= state.revision:
+        return False
+    if copy.revision < move.revision:
+        raise CommandRefused(Status.INVALID, f"etcd is already being copied at the later revision {move.revision}")
+    return True
 
 
 def _copy_key(context: ApplyContext, moved: migration.MovedKey) -> None:
     """Write a key from etcd with its original revisions, or delete it if its value is None. Adds no history."""
     state = context.state
     key = moved.key
-    tkey = table_key(key)
-    old_record = context.buffer.get("kv", tkey)
-    context.keys.touch(0 if old_record is None else len(old_record))
+    storage_key = table_key(key)
+    old_record = context.buffer.get("kv", storage_key)
+    context.keys.count_toward_command_limit(0 if old_record is None else len(old_record))
     deletes_missing_key = old_record is None and moved.value is None
     if context.quotas.prefixes and not deletes_missing_key:
-        context.quotas.note(key, old_record, moved.value)
+        context.quotas.add_pending_usage(key, old_record, moved.value)
 
     if old_record is not None:
         _format, _flags, _create, _mod, _version, old_lease, _sub = RECORD_HEAD.unpack_from(old_record)
@@ -81,15 +96,15 @@ def _copy_key(context: ApplyContext, moved: migration.MovedKey) -> None:
     new_record = None
     if moved.value is not None:
         if moved.lease:
-            _adopt_lease(context, moved.lease)
+            _create_lease_if_missing(context, moved.lease)
             context.leases.attach(moved.lease, key)
-        remove_tombstone(context.buffer, tkey, state.compacted)
+        remove_tombstone(context.buffer, storage_key, state.compacted)
         new_record = encode_record(
             moved.create_revision, moved.mod_revision, moved.version, moved.lease, 0, moved.value, None
         )
         _count_record(state, key, new_record, sign=1)
 
-    context.buffer.put("kv", tkey, new_record)
+    context.buffer.put("kv", storage_key, new_record)
 
 
 def _count_record(state: State, key: bytes, record: bytes, *, sign: int) -> None:
@@ -99,7 +114,7 @@ def _count_record(state: State, key: bytes, record: bytes, *, sign: int) -> None
     state.kv_digest = (state.kv_digest + sign * row_hash(key, record)) & DIGEST_MASK
 
 
-def _adopt_lease(context: ApplyContext, lease: int) -> None:
+def _create_lease_if_missing(context: ApplyContext, lease: int) -> None:
     if lease and not context.leases.exists(lease):
         context.leases.adopt(lease, UNKNOWN_TTL_MS, context.settings["tick_ms"])
 
@@ -115,15 +130,16 @@ def _replay(context: ApplyContext, replay: migration.MoveReplay) -> None:
         return
 
     for change in replay.moved_keys():
-        tkey = table_key(change.key)
-        old_record = context.buffer.get("kv", tkey)
+        storage_key = table_key(change.key)
+        old_record = context.buffer.get("kv", storage_key)
         revisions_in_etcd = (change.create_revision, change.mod_revision, change.version)
         if change.value is None and old_record is not None:
-            # A change without a value is a delete.
-            context.keys.touch(len(old_record))
-            context.keys.remove(tkey, old_record)
+            # A change without a value is a delete, and the key exists here as it did in etcd.
+            context.keys.count_toward_command_limit(len(old_record))
+            context.keys.remove(storage_key, old_record)
         elif change.value is not None and _revisions_after_put(old_record, next_revision) == revisions_in_etcd:
-            _adopt_lease(context, change.lease)
+            # The put gives the key the same revisions and version as in etcd, so the stores still agree.
+            _create_lease_if_missing(context, change.lease)
             context.keys.set(change.key, change.value, change.lease, attributes=None)
         else:
             raise CommandRefused(

@@ -35,6 +35,7 @@ def _txn(context: ApplyContext, txn: Txn) -> Any:
             writer_attribute,
         )
         if took_fast_path:
+            # `bulk_put` bypasses the counter of changed keys, which makes the revision advance. Puts return None.
             context.keys.changes = len(branch)
             return [succeeded, [None] * len(branch)]
     return [succeeded, [HANDLERS[operation.op](context, operation) for operation in branch]]

@@ -111,20 +111,24 @@ def contents_of(meta: Meta) -> list[int]:
 def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
     """Read and encode the next `Page` of an incremental backup. May be slow, so run it in a thread.
 
-    A request may instead ask for only the keys' digest at a past revision, or for only the store's current position.
+    With `digest_at`, the page has only the hash of all keys at that revision. Without a `cursor`, it has only the
+    store's current position. Otherwise it has the changes from `cursor` on, or none if those are no longer available.
     """
     meta = read_meta(txn)
     if not meta.identity.history_id:
         raise Unavailable("this node has none of the cluster's data yet; retry later", code="no_data")
 
     page = Page(meta.identity.history_id.hex(), meta.state.compacted, contents_of(meta))
+    # A move is a migration from etcd, whose initial copy drops the history that incremental backups need.
     page.is_moving = meta.identity.move is not None and meta.identity.move.phase != "ended"
     if request.digest_at is not None:
         is_in_history = page.compacted <= request.digest_at <= meta.state.revision
         if is_in_history:
             page.keys_digest = _keys_digest_at(txn, meta, request.digest_at)
     elif request.cursor is None:
-        position = position_of(meta, add_ids(map(row_id, read_unversioned(txn))))
+        # Users, leases and settings have no revisions, so the position identifies them by a hash.
+        unversioned_rows_hash = add_ids(map(row_id, read_unversioned(txn)))
+        position = position_of(meta, unversioned_rows_hash)
         page.end = End(position, [])
     elif _can_continue(meta, request.epoch, request.cursor):
         _fill_page(txn, meta, request, request.cursor, page)

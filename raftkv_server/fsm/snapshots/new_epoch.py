@@ -90,21 +90,26 @@ def begin_new_epoch(
     meta = read_meta(txn)
     state = meta.state
     _delete_member_reports(txn, state)
+    # Positions in the old log mean nothing in the new one, and the history of changes is discarded by compacting it.
     state.index = state.term = state.sealed_index = state.sealed_term = 0
     state.compacted = state.revision = max(state.revision, min_revision)
     if not state.revision:
-        # Other members may start with a new store instead of this empty one, so the size limits must be the defaults.
+        # This store is empty, and must equal the new stores that other members may start with. So its limits on the
+        # sizes of keys and values return to the defaults.
         state.sizes = 0
 
     txn.put("meta", STATE_KEY, state.encode())
+    # Older data formats have no field for the abandoned epoch.
     records_old_epoch = succeeds and state.format_version >= _SUCCESSION_FORMAT
     abandoned_epoch = meta.identity.history_id if records_old_epoch else b""
     if short or abandoned_epoch:
+        # The old identity is replaced by one without ids, which only passes these two options to the bootstrap.
         identity = EpochIdentity(base_revision=SHORT_BASE_MAX if short else 0, succeeds=abandoned_epoch)
         txn.put("meta", IDENTITY_KEY, identity.encode())
     else:
         txn.delete("meta", IDENTITY_KEY)
 
+    # The consensus engine's state, the read-only mark (seal) and a backup's timestamps all belong to the old log.
     txn.delete("meta", ENGINE_KEY)
     txn.delete("meta", SEAL_KEY)
     txn.delete("meta", LABEL_KEY)

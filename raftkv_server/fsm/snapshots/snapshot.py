@@ -115,6 +115,7 @@ class SnapshotSource:
         chunk is then never yielded.
         """
         checksum = xxhash.xxh3_64()
+        # This recomputes the store's counters and hashes from the rows, as the receiver will, to detect corruption.
         recount = Recount()
         chunk_parts = [encode_header(self._meta, self.length_bytes)]
         chunk_bytes = HEAD.size
@@ -343,6 +344,7 @@ class SnapshotReader:
             table, rows, offset = self._parse_rows_of_table(data, offset)
             yield table, rows
 
+        # The checksum covers everything before the end marker. `_verify_end` compares it, and sets `_has_ended`.
         self._checksum.update(memoryview(data)[:offset])
         has_end_marker = len(data) - offset >= END.size and data[offset] == END_MARK
         if has_end_marker:
@@ -449,6 +451,7 @@ class _RowWriter:
         is_history = table == "changes"
         if not is_history:
             self._txn.put_many(table, rows)
+            # The recomputed counters and hashes are compared with those in `meta` at the end, to detect corruption.
             self._recount.add(table, rows)
             self._index_expiries(table, rows)
         elif self._with_changes:
@@ -456,6 +459,7 @@ class _RowWriter:
 
         self._batch_bytes += size_bytes
         if self._batch_bytes >= BATCH_BYTES:
+            # Committing in batches keeps each storage transaction small.
             self._txn.commit()
             self._txn = self._restore.write()
             self._batch_bytes = 0
@@ -487,7 +491,8 @@ class _RowWriter:
             try:
                 format_version, flags, op, key_length, prev_revision, prev_sub, _total = CHANGE_HEAD.unpack_from(row)
                 if flags or format_version != FORMAT or len(row) < CHANGE_HEAD.size + key_length:
-                    # The header alone cannot show that this row is valid. Decoding all of it raises if it is not.
+                    # For speed, only the header of a plain row is checked. Any other row is decoded in full, which
+                    # raises if it is invalid.
                     key_length = len(decode_change(row).key)
                 revision, sub = CHANGE_KEY.unpack(position)
             except (StorageError, StructError) as error:
@@ -499,10 +504,11 @@ class _RowWriter:
                 has_seen_delete = True
                 tombstones[table_key(changed_key(row))] = encode_pointer(revision, sub)
             elif has_seen_delete:
-                # This put may recreate a deleted key, whose tombstone must then be removed.
+                # This put may recreate a deleted key. None removes that key's tombstone.
                 tombstones[table_key(changed_key(row))] = None
 
             if prev_revision > compacted:
+                # The key's previous change is still in the history, so it needs a link to this one.
                 next_pointers.append((change_key(prev_revision, prev_sub), encode_pointer(revision, sub)))
 
         self._has_tombstones = has_seen_delete

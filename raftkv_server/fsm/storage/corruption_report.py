@@ -49,8 +49,8 @@ class CorruptionScan:
         try:
             rows = read_step(txn, table, self._cursor)
             if not rows:
+                # The table has ended. The store counts the rows of only two tables, so the others cannot fall short.
                 state = read_state(CheckedRead(txn))
-                # The store counts the rows of only these two tables.
                 expected_count = {"kv": state.keys, "lease": state.leases}.get(table, 0)
                 self._end_table(is_unreadable=self._row_count < expected_count)
         except StorageDamaged:

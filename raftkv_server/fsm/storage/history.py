@@ -71,8 +71,10 @@ def _start_of_walk(
     Starting near revision `before` saves stepping over all later versions of a busy key.
     """
     if before is not None:
-        next_change = _find_change_soon_after(txn, key, max(before, compacted + 1))
+        oldest_kept_revision = compacted + 1
+        next_change = _find_change_soon_after(txn, key, max(before, oldest_kept_revision))
         if next_change is not None:
+            # A change holds the record that it replaced (preimage), and the position of the key's previous change.
             return next_change.preimage, next_change.prev
 
     row = txn.get("kv", table_key(key))
@@ -142,9 +144,10 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool
         )
     is_past = time_ms < now_ms
     if not is_past and not _is_clock_behind(txn, time_ms, now_ms):
+        # The time is now or in the future, so the newest revision is the answer.
         return state.revision
 
-    # If the time still seems to be in the future, this node's clock is behind and must not limit the search.
+    # The search compares the recorded times with this node's clock, unless that clock was just found to be behind.
     trusted_now_ms = now_ms if is_past else inf
     point = find_point_in_time(read_times(txn), time_ms, trusted_now_ms)
     if point is None or point.position < state.compacted:

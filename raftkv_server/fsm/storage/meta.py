@@ -261,7 +261,7 @@ def read_state(txn: ReadTransaction) -> State:
     if format_version == FORMAT and len(row) == _FORMAT_1_STATE.size:
         # The first release wrote this row, with fewer counters.
         return _read_format_1_state(row, txn)
-    # Formats from before size limits could be raised must have an empty mask.
+    # An unknown format or mask bit comes from a newer release. Formats before `_SIZES_FORMAT` have no mask bits.
     if format_version not in _STATE_LAYOUTS or row[1] > (_SIZES_MASK_MAX if format_version >= _SIZES_FORMAT else 0):
         raise StorageError(
             f"the store's metadata has format {format_version}, flags {row[1]:#x}, unknown to this release: upgrade "
@@ -275,6 +275,7 @@ def read_state(txn: ReadTransaction) -> State:
             "build wrote it; start with an empty data directory"
         )
 
+    # The first two fields are the format version and the mask. The counters follow.
     state = State(*layout.unpack(row)[2:])
     state.format_version = format_version
     state.sizes = row[1]

@@ -31,13 +31,13 @@ def read_usage(
     sums: dict[bytes, list[int]] = {}
     last = None
     rows = txn.scan_sizes("kv", start, end, RECORD_HEAD.size + KEY_LENGTH.size)
-    for number, (tkey, head, row_bytes) in enumerate(rows, 1):
+    for number, (storage_key, head, row_bytes) in enumerate(rows, 1):
         # A key counts towards its folder below `prefix`; without another slash, towards `prefix` itself.
-        folder = sums.setdefault(tkey[: tkey.find(b"/", depth) + 1 or depth], [0, 0])
+        folder = sums.setdefault(storage_key[: storage_key.find(b"/", depth) + 1 or depth], [0, 0])
         folder[0] += 1
-        folder[1] += len(tkey) - len(KEY_PREFIX) + row_bytes - value_start(head)
+        folder[1] += len(storage_key) - len(KEY_PREFIX) + row_bytes - value_start(head)
         if number == PAGE_KEYS or len(sums) == PAGE_FOLDERS or time.monotonic() > deadline:
-            last = user_key(tkey)
+            last = user_key(storage_key)
             break
 
     return [(user_key(folder), keys, size) for folder, (keys, size) in sorted(sums.items())], last

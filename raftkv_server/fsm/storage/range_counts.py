@@ -56,7 +56,7 @@ class RangeCounter:
             keys = _scan_count(txn, start, end)
 
         if keys < CACHED_KEYS_MIN:
-            # Otherwise each count of this small range would first try a cached large range with the same end.
+            # A small range is quick to scan. Drop any count cached for its end, which would only slow it down.
             self._cache_by_end.pop(end, None)
         else:
             if len(self._cache_by_end) >= CACHED_RANGES_MAX:
@@ -79,9 +79,11 @@ class RangeCounter:
             return None
         keys_in_cached_range = cached.keys + added
         if start <= cached.start:
+            # The wanted range begins earlier than the cached one, so add the keys in between.
             return keys_in_cached_range + _scan_count(txn, start, cached.start)
 
-        # Subtract the keys before `start`. If they are half of the range, scanning the other half is quicker.
+        # The wanted range begins later, so subtract the keys in between. Give up if they are half of the cached
+        # range or more, because scanning the wanted range is then quicker.
         half = cached.keys / 2
         keys_before_start = _scan_count(txn, cached.start, start, enough=half)
         return keys_in_cached_range - keys_before_start if keys_before_start < half else None

@@ -178,7 +178,7 @@ def range_rows(
 
     total = _count_quickly(txn, bounds, revision, counter or RangeCounter())
     if total is None:
-        # One row beyond the page was already taken to find `has_more`.
+        # There is no shortcut, so count the remaining rows. One of them was already taken to find `has_more`.
         total = len(page) + 1 + sum(1 for _row in rows)
     return page, has_more, total
 
@@ -234,10 +234,10 @@ def _decode_page(
     return page
 
 
-def _without_value(txn: ReadTransaction, tkey: bytes, head: bytes) -> bytes:
+def _without_value(txn: ReadTransaction, storage_key: bytes, head: bytes) -> bytes:
     """Return a record's header and attributes, re-reading the row if `scan_heads` truncated the attributes."""
     size = RECORD_HEAD.size + KEY_LENGTH.size + int.from_bytes(head[RECORD_HEAD.size :][: KEY_LENGTH.size], "big")
-    return (head if len(head) >= size else txn.get("kv", tkey) or head)[:size]
+    return (head if len(head) >= size else txn.get("kv", storage_key) or head)[:size]
 
 
 def changes(
@@ -313,8 +313,8 @@ def _history_bytes_after(txn: ReadTransaction, state: State, revision: int) -> i
 def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: bytes | None) -> list[Change]:
     """Return the watch events in a key range that happened exactly at the compacted revision.
 
-    Compaction keeps that revision's history rows without their values. Raises Compacted if they are gone, as in a
-    store that was filled from a snapshot, or compacted by an older release.
+    Compaction keeps that revision's history rows without their values. They are numbered from 0 (sub-revisions).
+    Raises Compacted if they are gone, as in a store that was filled from a snapshot or compacted by an older release.
     """
     # Older releases deleted a revision's first row first, so if that row exists, all rows do.
     has_rows = txn.get("changes", change_key(compacted, 0)) is not None
@@ -334,18 +334,27 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
             if event is not None:
                 events.append(event)
 
-    # Sub-revisions count from 0, so these checks find rows that corruption has hidden from the scan.
-    if has_rows and (row_count != last_sub + 1 or txn.get("changes", change_key(compacted, row_count)) is not None):
-        raise history_gap(compacted)
+    if has_rows:
+        _check_scan_was_complete(txn, compacted, row_count, last_sub)
     return events
+
+
+def _check_scan_was_complete(txn: ReadTransaction, revision: int, row_count: int, last_sub: int) -> None:
+    """Raise StorageDamaged if corruption has hidden rows from a scan of one revision's changes, numbered from 0."""
+    has_skipped_rows = row_count != last_sub + 1
+    if has_skipped_rows:
+        raise history_gap(revision)
+    has_ended_early = txn.get("changes", change_key(revision, row_count)) is not None
+    if has_ended_early:
+        raise history_gap(revision)
 
 
 def _compacted_event(txn: ReadTransaction, compacted: int, sub: int, change: ChangeRow) -> Change | None:
     """Build the event of a change at the compacted revision; None for a put overwritten within that revision."""
     if change.op == CHANGE_DELETE:
         return Change(compacted, sub, change.key, None, None)
-    tkey = table_key(change.key)
-    row = _row_at(txn, tkey, txn.get("kv", tkey), compacted, compacted)
+    storage_key = table_key(change.key)
+    row = _row_at(txn, storage_key, txn.get("kv", storage_key), compacted, compacted)
     if row is None or change_that_made(row) != (compacted, sub):
         return None
     return Change(compacted, sub, change.key, decode_record(row), None)
@@ -371,7 +380,8 @@ def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Rec
     else:
         row = get_row("kv", table_key(key))
         if row is None or change_that_made(row) != (revision, sub):
-            # The key has changed again, but a change that was compacted before its commit gets no pointer.
+            # The key has changed again, although there is no pointer. None is written for a put that was compacted
+            # before it reached storage, so the next change has to be searched for.
             row = _search_next_preimage(get_row, key, revision, sub)
 
     if row is None or change_that_made(row) != (revision, sub):
@@ -392,6 +402,7 @@ def _search_next_preimage(get_row: Get, key: bytes, revision: int, sub: int) -> 
                 return decode_change(change_row).preimage
             sub += 1
         elif sub > 0:
+            # This revision has no more changes.
             revision += 1
             sub = 0
         else:
@@ -423,7 +434,9 @@ def _compacted(revision: int, compacted: int) -> Compacted:
     return error
 
 
-def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: int, compacted: int) -> bytes | None:
+def _row_at(
+    txn: ReadTransaction, storage_key: bytes, newest: bytes | None, revision: int, compacted: int
+) -> bytes | None:
     """Return a key's record at `revision`, or None if it did not exist, by undoing its later changes one by one.
 
     `newest` is the key's current record, or None. Each change holds the record that it replaced (its preimage), and
@@ -433,7 +446,7 @@ def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: i
     if row is not None:
         change_revision, sub = change_that_made(row)
     else:
-        tombstone = txn.get("tombstones", tkey)
+        tombstone = txn.get("tombstones", storage_key)
         change_revision, sub = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
 
     while change_revision > revision and change_revision > compacted:
@@ -458,14 +471,14 @@ def _rows_at(
     been deleted since."""
     compacted = read_state(txn).compacted
     as_stored = revision.to_bytes(8, "big")
-    for tkey, newest in _merge(live, txn.scan("tombstones", *bounds, reverse=reverse), reverse):
+    for storage_key, newest in _merge(live, txn.scan("tombstones", *bounds, reverse=reverse), reverse):
         if newest is not None and newest[_MOD_REVISION] <= as_stored:
-            yield tkey, newest
+            yield storage_key, newest
             continue
 
-        row = _row_at(txn, tkey, newest, revision, compacted)
+        row = _row_at(txn, storage_key, newest, revision, compacted)
         if row is not None:
-            yield tkey, row
+            yield storage_key, row
 
 
 def _merge(
@@ -473,12 +486,12 @@ def _merge(
 ) -> Iterator[tuple[bytes, bytes | None]]:
     """Merge sorted live rows and tombstones by key, yielding None as the row of a deleted key."""
     next_live = next(live, None)
-    for tkey, _pointer in dead:
+    for storage_key, _pointer in dead:
         # First yield the live rows that precede this tombstone in scan order.
-        while next_live is not None and (next_live[0] < tkey) is not reverse:
+        while next_live is not None and (next_live[0] < storage_key) is not reverse:
             yield next_live
             next_live = next(live, None)
-        yield tkey, None
+        yield storage_key, None
     if next_live is not None:
         yield next_live
         yield from live

@@ -43,10 +43,12 @@ class Recount:
         """
         counted = self.counted
         if table == "meta":
-            # Of the rows before `TIMES_START`, only the user list is hashed, and none is counted.
+            # In this table, only the rows from `TIMES_START` on are counted and hashed below. The earlier ones are
+            # left out, except that the user list is hashed.
             counted.local_digest += sign * sum(row_hash(key, row) for key, row in rows if key == USERS_KEY)
             rows = [(key, row) for key, row in rows if key >= TIMES_START]
 
+        # A client's key is stored behind a prefix, which its hash does not cover.
         unhashed_prefix_bytes = len(table_key(b"")) if table == "kv" else 0
         count = sign * len(rows)
         size = sign * sum(map(len, chain.from_iterable(rows)))

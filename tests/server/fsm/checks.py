@@ -33,7 +33,7 @@ class Pending(ReadTransaction):
         self._machine = machine
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        self._machine.idempotency.write_sequences()  # as every reader of these rows and their counters must
+        self._machine.idempotency.flush_sequence_numbers()  # as every reader of these rows and their counters must
         self._machine.quotas.write_usage()
         if (table, key) == ("meta", STATE_KEY):
             return self._machine.state.encode()
@@ -48,7 +48,7 @@ class Pending(ReadTransaction):
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[tuple[bytes, bytes]]:
-        self._machine.idempotency.write_sequences()
+        self._machine.idempotency.flush_sequence_numbers()
         self._machine.quotas.write_usage()
         rows = dict(self._machine.buffer.scan(table, start, end))
         assert list(rows) == sorted(rows)
