@@ -163,16 +163,17 @@ def encode_frame(
 
     frame = bytearray().join(parts + payloads)
     size = len(frame)
+    # Frames are padded to a multiple of `FRAME_ALIGN`, which is thus also the size of the smallest frame.
     padding = -size % FRAME_ALIGN
     if prior_synced and size + padding + FRAME_ALIGN <= room_bytes:
-        # This flag lets recovery detect truncation: the file must have space for another frame after this one.
+        # The flag records that another frame fits after this one. If recovery finds less, the file was truncated.
         flags |= _ROOM_AFTER
 
     payload_crc = zlib.crc32(memoryview(frame)[HEADER_BYTES:], seed)
     _HEADER.pack_into(
         frame, 0, MAGIC, 0, payload_crc, size - HEADER_BYTES, sequence, first_index, len(entries), flags, FORMAT
     )
-    # The header's own checksum follows the four bytes of the magic.
+    # The header's own checksum, packed as 0 above, is at offset 4. It covers the header's fields after it.
     struct.pack_into("<I", frame, 4, zlib.crc32(frame[_CRC_END:HEADER_BYTES], seed))
     frame.extend(bytes(padding))
     return frame

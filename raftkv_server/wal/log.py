@@ -316,13 +316,14 @@ class DurableLog(Contents):
         if self._end_reason is not None:
             return
         if isinstance(report, Written):
+            # One frame, a group of entries, is on disk. These statistics are shown in the node's status.
             self._groups += 1
             self._grouped_entries += report.last - report.first + 1
             self._sync_s_last = report.seconds
             self._sync_s_max = max(self._sync_s_max, report.seconds)
             self._sync_s_total += report.seconds
             self.on_sync_time(report.seconds)
-            # If the counts differ, a later reset has discarded the log that this frame belongs to.
+            # A reset replaces the log with an empty one. A frame written before the newest reset is obsolete.
             if report.reset_count == self._writer.reset_count:
                 self._index_written_frame(report)
         elif isinstance(report, Failed):
@@ -335,9 +336,9 @@ class DurableLog(Contents):
             if report.reset_count == self._writer.reset_count:
                 self._frames.open_segment(report.segment, report.base)
 
-        # The disk has made progress, so the detection of hung writes starts over.
+        # The disk has made progress, so the watchdog for hung writes starts over for any requests still pending.
         self._is_stall_rechecked = False
-        self._durable_ticket = max(self._durable_ticket, report.flushed)
+        self._durable_ticket = max(self._durable_ticket, report.durable_ticket)
         if self._durable_ticket < self._writer.ticket:
             self._progress_at = self._executor.time()
 

@@ -63,7 +63,11 @@ class FrameIndex:
             self.segments[-1].extents.append((first, last, offset, size))
 
     def cut(self, index: int) -> None:
-        """Forget the entries from `index` on. An extent records which entries one frame on disk holds."""
+        """Forget the log entries from `index` on, because the log is being truncated there.
+
+        Each segment file has a list of extents, oldest first. An extent describes one write to that file: its first
+        and last entry, and its offset and size. `base` is the entry just before the segment's first one.
+        """
         for segment in self.segments:
             if segment.base.index >= index:
                 # The entry before this segment is gone, so the log can never be trimmed to start here.
@@ -276,10 +280,12 @@ class Contents:
         last = written.last
         # Only truncations that the writer had not seen yet affect this frame.
         if self._cuts:
-            self._cuts = [cut for cut in self._cuts if cut[0] > written.seen]
+            self._cuts = [cut for cut in self._cuts if cut[0] > written.newest_ticket]
             last = min([last, *(index - 1 for _, index in self._cuts)])
-        if written.opened is not None:
-            self._frames.open_segment(written.segment, written.opened, can_start_log=written.opened.index <= last)
+        if written.segment_base is not None:
+            self._frames.open_segment(
+                written.segment, written.segment_base, can_start_log=written.segment_base.index <= last
+            )
         self._frames.add(written.first, last, written.offset, written.size)
         self.synced_index = last
         if self._recent.bytes > self._recent.bytes_max:

@@ -301,17 +301,20 @@ def _locate_damage(reader: _LogScanner, stray: _Stray, invalid_sequence: int) ->
 
 
 def _check_sizes(reader: _LogScanner, strays: list[_Stray], later_segments: list[Segment]) -> None:
-    """Raise LogDamaged if a segment file was truncated, so that frames at the log's end may have been lost.
+    """Raise LogDamaged if a log file is shorter than it provably was, so that the log's end may have been lost.
 
-    `strays` are the frames beyond the log's end. No crash shortens a file: its size is synced before its first frame
-    is written, and before the next file is created. So only the newest file may be still empty.
+    `reader` has read up to the last valid frame. `strays` and `later_segments` are the frames and files beyond it.
     """
+    # A file's size is synced before the next file is created, so a crash can leave only the newest file empty.
     minimum_sizes = [(segment, FRAME_ALIGN) for segment in later_segments[:-1]]
-    last_frame = (reader.last.header, reader.segments[-1], reader.last.offset)
-    for header, segment, offset in (last_frame, *strays):
+
+    last_valid_frame = (reader.last.header, reader.segments[-1], reader.last.offset)
+    for header, segment, offset in (last_valid_frame, *strays):
         if header.room_after:
             # The frame's writer recorded that the file had space for another frame behind it.
-            minimum_sizes.append((segment, offset + header.size + HEADER_BYTES))
+            frame_end = offset + header.size
+            minimum_sizes.append((segment, frame_end + HEADER_BYTES))
+
     for segment, minimum_size in minimum_sizes:
         if segment.size < minimum_size:
             raise LogDamaged(f"{segment.path} at offset {segment.size}: the file was truncated; {REPLACE}")

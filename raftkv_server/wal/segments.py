@@ -110,10 +110,12 @@ class SegmentFiles:
                 self._is_out_of_space = True
             return True
 
+        # `self.fill` writes one chunk of zeros, and returns False if the file has no unfilled space left.
         has_written_zeros = fill and self.fill(last, offset)
         if fill and not has_written_zeros and self.next is not None:
             has_written_zeros = self.fill(self.next, 0)
 
+        # Preparation is complete once nothing was left to fill, unless the next file could not be created.
         self.prepared = not has_written_zeros and not self._is_out_of_space
         return has_written_zeros
 

@@ -39,16 +39,16 @@ class Written(Struct, frozen=True):
 
     reset_count: int
     """Number of resets. Reports from before a reset do not apply to the new log."""
-    seen: int
+    newest_ticket: int
     """The sequence number (ticket) of the newest write request whose effect is in this group or an earlier one."""
-    flushed: int
+    durable_ticket: int
     """The newest ticket that is completely durable with this group; 0 if the group was split and completes none."""
     first: int
     last: int
     segment: Segment
     offset: int
     size: int
-    opened: Position | None
+    segment_base: Position | None
     """The position before the segment's first entry, if the group opened the segment."""
     seconds: float
 
@@ -57,7 +57,7 @@ class ResetDone(NamedTuple):
     """Reports that a new log has begun at `base`, in `segment`."""
 
     reset_count: int
-    flushed: int
+    durable_ticket: int
     base: Position
     segment: Segment
 
@@ -201,11 +201,14 @@ class Writer:
             return
         has_preparation_left = False
         try:
+            # `_write_group` declines, and returns False, while a trim or reset is queued.
             did_other_work = self._write_group()
             if not did_other_work and self._trims_and_resets:
                 self._trims_and_resets.popleft()()
                 did_other_work = True
-            # After other work, preparation waits for the next step. `prepare` returns whether it has more to do.
+
+            # The next file is prepared only in a step that did nothing else, so that writes are not delayed.
+            # `prepare` does a small part of that work, and returns whether more is left.
             has_preparation_left = not self._files.prepared and (
                 did_other_work or self._files.prepare(self._cursor.segments[-1], self._cursor.offset, fill=self._sync)
             )
@@ -224,73 +227,86 @@ class Writer:
         self._executor.call_soon(partial(self._report, Failed(reason, full)))
 
     def _write_group(self) -> bool:
-        """Write queued entries to disk as one frame of up to about `GROUP_BYTES_MAX` bytes (a group commit).
+        """Write the queued log entries to disk as one frame (a group commit), and report that to the event loop.
 
-        Returns False if nothing is queued, or if a pending trim or reset must run first. The event loop gets a report
-        with the `ticket`, which is the number of the newest write request.
+        Returns False, and does nothing, if no write is queued or if a trim or reset of the log must run first.
+        A ticket is the serial number of a write request. The hard state is Raft's term and vote.
         """
+        # The event loop keeps changing the queue, so everything that describes this write is taken under the lock.
         with self._lock:
             if self._trims_and_resets or not self._has_pending_write:
                 return False
             reset_count = self.reset_count
-            ticket = self.ticket
-            first = self._next_index
+            newest_ticket = self.ticket
+            first_index = self._next_index
             prior_term = self._prior_term
-            entries = self._queued_entries
-            state = self._queued_state
-            # This shortens `entries` to the size of one frame, and leaves the rest queued.
-            self._queued_entries = _split_off_excess(entries) if len(entries) > 1 else []
+            new_hard_state = self._queued_state
             self._queued_state = None
-            self._has_pending_write = is_split = bool(self._queued_entries)
+
+            # Entries beyond a frame's size limit are moved out of `entries`, and stay queued for the next call.
+            entries = self._queued_entries
+            self._queued_entries = _split_off_excess(entries) if len(entries) > 1 else []
+            has_entries_left = bool(self._queued_entries)
+            self._has_pending_write = has_entries_left
             if entries:
                 self._next_index += len(entries)
                 self._prior_term = entries[-1].term
 
         cursor = self._cursor
         began = self._executor.time()
-        cursor.state = state or cursor.state
-        base = None
-        sync = self._sync
+        cursor.state = new_hard_state or cursor.state
         segment = cursor.segments[-1]
-        sequence = cursor.sequence + 1
         free_bytes = segment.size - cursor.offset
         frame = encode_frame(
-            segment.seed, sequence, first, entries, state=state, prior_synced=sync, room_bytes=free_bytes
+            segment.seed,
+            cursor.sequence + 1,
+            first_index,
+            entries,
+            state=new_hard_state,
+            prior_synced=self._sync,
+            room_bytes=free_bytes,
         )
+        segment_base = None
         if len(frame) > free_bytes:
-            # Start the next segment file. Its first frame must also hold the preceding log position, and the current
-            # term and vote, because earlier files may be deleted.
+            # The current file is full. A file's first frame has extra fields, so the entries are encoded again.
             segment = self._open_next_segment(self._pointer.value.log_id)
-            base = Position(first - 1, prior_term)
-            free_bytes = segment.size
-            frame = encode_frame(
-                segment.seed,
-                sequence,
-                first,
-                entries,
-                base=base,
-                state=cursor.state,
-                prior_synced=sync,
-                room_bytes=free_bytes,
-            )
+            segment_base = Position(first_index - 1, prior_term)
+            frame = self._encode_first_frame(segment, segment_base, entries)
 
-        offset = cursor.offset
-        self._write_frame(frame, sync=sync)
-        written = Written(
+        # Writing advances the cursor past the frame, so the frame's offset is noted first.
+        frame_offset = cursor.offset
+        self._write_frame(frame, sync=self._sync)
+        report = Written(
             reset_count,
-            seen=ticket,
-            # While some of its entries are still queued, the ticket is not durable. 0 confirms no ticket.
-            flushed=0 if is_split else ticket,
-            first=first,
-            last=first + len(entries) - 1,
+            newest_ticket=newest_ticket,
+            # A request is not durable while some of its entries are still queued. 0 confirms no request.
+            durable_ticket=0 if has_entries_left else newest_ticket,
+            first=first_index,
+            last=first_index + len(entries) - 1,
             segment=segment,
-            offset=offset,
+            offset=frame_offset,
             size=len(frame),
-            opened=base,
+            segment_base=segment_base,
             seconds=self._executor.time() - began,
         )
-        self._executor.call_soon(partial(self._report, written))
+        self._executor.call_soon(partial(self._report, report))
         return True
+
+    def _encode_first_frame(self, segment: Segment, base: Position, entries: Sequence[Entry]) -> bytearray:
+        """Encode the entries after the log position `base` as the first frame of a segment file.
+
+        The frame also holds `base` and the current term and vote, because earlier files may be deleted.
+        """
+        return encode_frame(
+            segment.seed,
+            self._cursor.sequence + 1,
+            base.index + 1,
+            entries,
+            base=base,
+            state=self._cursor.state,
+            prior_synced=self._sync,
+            room_bytes=segment.size,
+        )
 
     def _write_frame(self, frame: bytearray, *, sync: bool) -> None:
         at = self._cursor
