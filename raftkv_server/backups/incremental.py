@@ -143,8 +143,11 @@ class Follower:
         loop = asyncio.get_running_loop()
         due_at = loop.time() + interval_s
         cursor = change_key(after.revision + 1, 0)
+        # Reading pages sets these flags, which describe only the current increment.
         self.has_reset = False
         self._has_warned = False
+
+        # An increment is a header, a frame of rows per page, and an end frame that is read after `due_at`.
         has_yielded_header = False
         end_frame = None
         while end_frame is None:
@@ -152,6 +155,7 @@ class Follower:
             cursor = page.cursor
             end_frame = page.end
             if page.frame:
+                # The header waits for the first rows, so that an idle store yields nothing.
                 if not has_yielded_header:
                     yield begin_increment(after)
                 has_yielded_header = True
@@ -159,7 +163,8 @@ class Follower:
 
             if end_frame is None and not page.has_more:
                 # All changes so far are read, so wait for more, but not beyond the end of the interval.
-                await asyncio.sleep(max(0.0, min(POLL_INTERVAL_S, due_at - loop.time())))
+                seconds_left = max(0.0, due_at - loop.time())
+                await asyncio.sleep(min(POLL_INTERVAL_S, seconds_left))
 
         is_store_unchanged = not end_frame.rows
         if is_store_unchanged:

@@ -117,21 +117,25 @@ class _IncrementChain:
         self.has_all_unversioned_rows = False
 
     def add(self, chunks: Iterable[bytes]) -> None:
-        """Collect the rows of the next increment. Raises StreamInvalid unless it continues the previous one."""
+        """Read the next incremental backup, and collect its rows in the scratch database.
+
+        Its frames are a `Begin` with the position that it continues from, any number of `Rows`, and an `End`.
+        Raises StreamInvalid unless it continues the previous increment.
+        """
         previous_end = self.end.position if self.end else None
         frames = read_frames(chunks)
         begin = next(frames)
         assert isinstance(begin, Begin)
         self.start = self.start or begin.after
 
-        # A reset increment has all rows without history (users, leases, settings), and not only the changed ones.
+        # Users, leases and settings have no revisions. A "reset" increment lists all of them, not only changed ones.
         is_reset = False
         for frame in frames:
             if isinstance(frame, Rows):
                 self._scratch.add(frame)
                 is_reset = is_reset or frame.is_reset
             elif isinstance(frame, End):
-                # Revision timestamps accumulate over all increments. The other final rows count only from the last.
+                # Each end frame supersedes the previous one, except for its revision timestamps, so save those.
                 self._scratch.keep((table, key, row) for table, key, row in frame.rows if _is_time(table, key))
                 self.end = frame
 

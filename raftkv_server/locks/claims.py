@@ -119,20 +119,23 @@ class Claims:
         """
         prefix = prefix_of(self._kind, name)
         deadline = asyncio.get_running_loop().time() + wait_s
+        # Inside this guard, the caller must have permission to write the lock's keys.
         permission_guard = self._guard("write", prefix, end_of(prefix))
         with permission_guard:
             if not wait_s:
                 # A caller that will not wait fails here with a read, which saves writing and removing a claim.
                 await self._check_free(name, prefix, who, lease)
 
+        # A claim is a key under the lock's prefix, which expires with its lease. One command writes it and lists the
+        # lock's queue.
         lease = lease or LeaseIdGenerator()()
         key = prefix + b"%x" % lease
-        own_info = msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
+        own_info = _with_request_id(who)
         put_claim = commands.op_put(key, msgspec.json.encode(own_info), lease=lease, ttl_ms=ttl_ms)
         put = asyncio.ensure_future(self._store.propose(put_and_list(put_claim, prefix)))
 
         try:
-            with self._watcher.of(prefix) as waiter:
+            with self._watcher.register_waiter(prefix) as waiter:
                 # The put must outlive a cancellation, because the cleanup below needs its outcome.
                 outcome = await asyncio.shield(put)
                 claim, queue, revision = await self._find_claim(prefix, key, lease, own_info, outcome)
@@ -143,8 +146,9 @@ class Claims:
                         await self._wait_until_granted(
                             name, claim, queue, revision, waiter, deadline=deadline, ttl_ms=ttl_ms
                         )
+                        # Storing the time of acquisition also proves that the claim has survived the wait.
                         claim = await self._record_holder(claim, claim.who)
-                    # Stale reads on this node must now see at least this revision.
+                    # Make stale reads on this node wait for this revision, so that they see earlier holders' writes.
                     await self._unrestricted_store.raise_floor(claim.token)
                 return claim
         except BaseException as error:
@@ -165,10 +169,10 @@ class Claims:
         """
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
-        with self._guard("read", prefix, end_of(prefix)), self._watcher.of(prefix, token) as waiter:
+        with self._guard("read", prefix, end_of(prefix)), self._watcher.register_waiter(prefix, token) as waiter:
             claims, revision = await self._read(prefix, store=self._store)
             while _first_token(claims) == token:
-                since = self._watcher.watch_from(revision)
+                since = self._watcher.ensure_watching(revision)
                 # If the watch began after the read, it may have missed a change, so read again at once.
                 is_read_current = since <= revision
                 if is_read_current and not await self._wait_until(until, waiter.changes(revision)):
@@ -247,34 +251,35 @@ class Claims:
         deadline: float,
         ttl_ms: int,
     ) -> None:
-        """Wait until `claim` holds the lock, renewing its lease meanwhile. Raises Held at `deadline`.
+        """Wait until nobody ahead of `claim` in the queue of lock `name` blocks it. Raises Held at `deadline`.
 
-        `queue` has the lock's holders and waiters as of `revision`. A shared watch tells `waiter` which leave.
+        `queue` lists the lock's holders and waiters as of `revision`. It is kept current without further reads: one
+        watch, which all waiting tasks share, tells this task's `waiter` about each entry that is deleted.
         """
-        # This task ends only if the lease has expired, or may have.
-        keepalive = asyncio.ensure_future(self._keep_alive(claim.lease, ttl_ms))
+        # The claim expires after `ttl_ms` unless its lease is renewed. This task ends only if renewing has failed.
+        lease_renewal = asyncio.ensure_future(self._keep_alive(claim.lease, ttl_ms))
         try:
-            while not keepalive.done():
-                watch_start = self._watcher.watch_from(revision)
-                if watch_start > revision:
+            while not lease_renewal.done():
+                watch_start_revision = self._watcher.ensure_watching(revision)
+                if watch_start_revision > revision:
                     # The watch began after the queue was read, and may have missed a release. Read the queue again.
                     prefix = prefix_of(self._kind, name)
-                    queue, revision = await self._read(prefix, level="stale", min_revision=watch_start)
+                    queue, revision = await self._read(prefix, level="stale", min_revision=watch_start_revision)
                     continue
 
-                queue = waiter.remaining(queue)
+                queue = waiter.drop_deleted(queue)
                 blocker_count = _count_blockers(queue, claim)
                 if not blocker_count:
                     return
-                enough_have_left = waiter.changes(after=revision, count=blocker_count)
-                is_in_time = await self._wait_until(deadline, enough_have_left, keepalive)
-                if not is_in_time:
-                    # The error must name a holder, so it uses the older queue if all claims have left meanwhile.
-                    raise _held_error(name, holding(waiter.remaining(queue) or queue))
+
+                enough_deletions = waiter.changes(after=revision, count=blocker_count)
+                has_timed_out = not await self._wait_until(deadline, enough_deletions, lease_renewal)
+                if has_timed_out:
+                    raise _timed_out_error(name, queue, waiter)
 
             raise _claim_lost_error()
         finally:
-            keepalive.cancel()
+            lease_renewal.cancel()
 
     async def _wait_until(self, until: float, *awaited: asyncio.Future[None]) -> bool:
         """Wait until one of the `awaited` futures is done, at most until the event loop time `until`.
@@ -383,6 +388,7 @@ class Claims:
                     if await self._delete_if_unchanged(key, record):
                         return
                 elif not may_still_be_applied:
+                    # The key is gone or belongs to a later request, and no delayed put can still create it.
                     return
 
             await asyncio.sleep(RETRY_INTERVAL_S)
@@ -461,6 +467,17 @@ def _held_error(name: str, by: list[Claim]) -> Held:
     who = by[0].who
     at = f" at {who.address}" if who.address else ""
     return Held(f"{name!r} is held by {who.holder or 'another client'}{at}; retry, or wait for it", by)
+
+
+def _timed_out_error(name: str, queue: list[Claim], waiter: Waiter) -> Held:
+    """Return the error for a wait that timed out, naming who in `queue` still holds the lock."""
+    # The error must name a holder, so it uses the older queue if all claims were deleted meanwhile.
+    return _held_error(name, holding(waiter.drop_deleted(queue) or queue))
+
+
+def _with_request_id(who: HolderInfo) -> HolderInfo:
+    """Return `who` with the current time and a random request id, which tells this request from its retries."""
+    return msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
 
 
 def _claim_lost_error() -> Unavailable:

@@ -38,7 +38,7 @@ class Waiter:
         self._awaited = 0
         self._wakeup: asyncio.Future[None] | None = None
 
-    def remaining(self, claims: list[Claim]) -> list[Claim]:
+    def drop_deleted(self, claims: list[Claim]) -> list[Claim]:
         """Return `claims` without the lock keys that were deleted since the last call."""
         ended = self._changed_keys
         self._changed_keys = {}
@@ -77,12 +77,12 @@ class Waiter:
 class ClaimWatcher:
     """Shares one watch among all tasks that wait for locks.
 
-    Inside `with watcher.of(prefix) as waiter:`, read the lock's queue. Then, before each wait for
-    `waiter.changes(...)`, call `watch_from` to check that the read is recent enough.
+    Inside `with watcher.register_waiter(prefix) as waiter:`, read the lock's queue. Then, before each wait for
+    `waiter.changes(...)`, call `ensure_watching` to check that the read is recent enough.
     """
 
     def __init__(self, store: Store, start: bytes, end: bytes) -> None:
-        """Prepare to watch the lock keys with start <= key < end. The watch starts with `watch_from`."""
+        """Prepare to watch the lock keys with start <= key < end. The watch starts with `ensure_watching`."""
         self._store = store
         self._start = start
         self._end = end
@@ -92,7 +92,7 @@ class ClaimWatcher:
         """The revision after which the watch began, or resumed after a failure."""
 
     @contextlib.contextmanager
-    def of(self, prefix: bytes, token: int = sys.maxsize) -> Iterator[Waiter]:
+    def register_waiter(self, prefix: bytes, token: int = sys.maxsize) -> Iterator[Waiter]:
         """Register a waiter for the lock at `prefix`. This starts no watch."""
         waiter = Waiter(token)
         self._waiters_by_lock[prefix].add(waiter)
@@ -106,7 +106,7 @@ class ClaimWatcher:
                 self._watching.cancel()
                 self._watching = None
 
-    def watch_from(self, revision: int) -> int:
+    def ensure_watching(self, revision: int) -> int:
         """Start the watch after `revision`, unless it is already running.
 
         Returns the revision after which waiters learn of all changes; a waiter whose read is older must repeat it.

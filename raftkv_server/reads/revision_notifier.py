@@ -69,7 +69,7 @@ class RevisionNotifier:
                 waiter.set_result(None)
 
         # If the last listener has left, the node may stop committing every change to storage at once.
-        self._update_watched()
+        self._update_prompt_commits()
 
     def subscribe(self, callback: Callable[[int], None], *, eager: bool = True) -> Callable[[], None]:
         """Call `callback(revision)` for each new revision. Returns a function that ends the subscription."""
@@ -77,13 +77,13 @@ class RevisionNotifier:
         if eager:
             self._eager_listeners.add(callback)
 
-        self._update_watched()
+        self._update_prompt_commits()
 
         def stop() -> None:
             if callback in self._callbacks:
                 self._callbacks.remove(callback)
                 self._eager_listeners.discard(callback)
-                self._update_watched()
+                self._update_prompt_commits()
 
         return stop
 
@@ -111,9 +111,9 @@ class RevisionNotifier:
             self._eager_listeners.add(waiter)
 
         limit(waiter)
-        self._update_watched()
+        self._update_prompt_commits()
         if differs_from_last_waiter:
-            # One notification is enough for consecutive waiters that want the same revision.
+            # Ask the node to commit this revision to storage. Once is enough for consecutive waiters that want it.
             self.on_awaited(revision)
 
         try:
@@ -122,7 +122,7 @@ class RevisionNotifier:
             # A waiter is still registered only if it was cancelled or has timed out.
             if self._waiters.pop(waiter, None) is not None:
                 self._eager_listeners.discard(waiter)
-                self._update_watched()
+                self._update_prompt_commits()
 
     def fail(self, error: Exception) -> None:
         """Fail all waiters with `error`."""
@@ -132,9 +132,9 @@ class RevisionNotifier:
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_exception(error)
-        self._update_watched()
+        self._update_prompt_commits()
 
-    def _update_watched(self) -> None:
+    def _update_prompt_commits(self) -> None:
         """Set `watched` while any listener wants prompt storage commits, and clear it `LINGER_S` after the last.
 
         The delay keeps the flag from flapping for a client that waits for one revision after another.

@@ -86,7 +86,8 @@ class ReadingStore:
             if level == "stale":
                 await self._reading.check_data()
                 record, state = self._reading.now(read_newest)
-                # This is 0 if storage may be too old even for a stale read. The general path then waits.
+                # This is the revision at which the record is known to be current, or 0 if storage may be too old
+                # even for a stale read. 0 never passes the test below, so the general path then waits.
                 valid_at_revision = self._reading.stale_revision(key, state)
                 if valid_at_revision >= (min_revision or 1):
                     return record, ReadInfo(level, valid_at_revision, state.index)
@@ -105,6 +106,7 @@ class ReadingStore:
 
                 if level == "linearizable":
                     self._failures.state.count = 0
+                # `new` builds the named tuple faster than its constructor does.
                 return record, new(ReadInfo, (level, state.revision, state.index))
 
         read = self._reading.run(
@@ -319,6 +321,7 @@ class ReadingStore:
         if limit < 1:
             raise InvalidRequest(f"the limit must be at least 1, not {limit}", code="bad_limit")
         if not is_early:
+            # Watches may get changes before storage has them. Without this wait, the page could lack those.
             await self._reading.reach_floor(after, self._timeout_s)
 
         def read_changes(txn: ReadTransaction) -> ChangesPage:

@@ -94,6 +94,15 @@ class _Subscription:
         self.lingering: asyncio.TimerHandle | None = None
         """Ends the subscription. Set while it has no watches."""
 
+    def confirm(self, revision: int) -> None:
+        """Record that the node reports all changes after `revision`, and tell the watches that waited for this."""
+        self.is_confirmed = True
+        for watch in self.watches:
+            if watch.live_after is None:
+                # The watch now knows how far it must read storage, before the feed takes over.
+                watch.live_after = revision
+                watch.wake()
+
 
 class Feed:
     """Reads each watched change once, and distributes it to this process's watches; see the module docstring.
@@ -155,50 +164,78 @@ class Feed:
     ) -> AsyncIterator[ChangesPage]:
         """Run a watch: yield pages of the changes to the keys in [start, end) after revision `after`, indefinitely.
 
-        Pages come from storage until the watch has caught up (`is_live`), and then from its queue, which the feed
-        fills. After `heartbeat_s` without a change, an empty page reports progress. If the node restarts, a watch
-        waits if it `is_patient`, and otherwise raises Unavailable.
+        After `heartbeat_s` without a change, an empty page reports progress. If the node restarts, a watch waits if
+        it `is_patient`, and otherwise raises Unavailable.
         """
         key_range = (start, end)
         watch = self._add_watch(after, key_range, is_patient=is_patient)
         connection_at_start = self._connection_number
-        yielded_revision = after
         try:
             while True:
-                # `since` is the revision after which the feed fills the queue. It may change during a read.
-                since_before_read = watch.since
-                if not watch.is_live:
-                    page = await self._catch_up(watch, key_range, connection_at_start, heartbeat_s)
-                    if page is None:
-                        # The node is restarting, so send only a heartbeat.
-                        yield ChangesPage([], watch.after)
-                        continue
-                elif watch.pages:
-                    page = self._pop_page(watch)
-                else:
-                    page = _NO_PAGE
-
-                has_queued_pages = watch.is_live and bool(watch.pages)
-                if page.revision > watch.after:
-                    yielded_revision = watch.after = page.revision
-                    # Keep no reference to the page while suspended, so that the caller can free it.
-                    holder = [page]
-                    del page
-                    yield holder.pop()
-                elif watch.since == since_before_read and not has_queued_pages:
-                    if not is_patient:
-                        self._raise_if_unreachable()
-                    was_woken = await watch.woken(heartbeat_s)
-                    if not was_woken:
-                        yielded_revision = watch.after = self.quiet_until(watch.after, start=start, end=end)
-                        yield ChangesPage([], yielded_revision)
+                # The page is not kept in a variable, so that the caller can free it while this generator waits.
+                yield await self._next_page(watch, key_range, connection_at_start, heartbeat_s)
         except Compacted:
-            if watch.after > yielded_revision:
+            if watch.after > watch.sent_revision:
                 # Before failing, tell the caller up to which revision it has missed nothing.
                 yield ChangesPage([], watch.after)
             raise
         finally:
             self._remove_watch(watch, key_range)
+
+    async def _next_page(
+        self, watch: WatchPosition, key_range: KeyRange, connection_at_start: int, heartbeat_s: float
+    ) -> ChangesPage:
+        """Wait for the next page of changes to send to a watch's client. An empty page is a heartbeat.
+
+        A watch reads storage until it has caught up (`is_live`). From then on, new changes are queued in its `pages`.
+        Each of the three sources returns None if it has nothing to send, and the watch is then examined again.
+        """
+        page = None
+        while page is None:
+            if not watch.is_live:
+                page = await self._page_from_storage(watch, key_range, connection_at_start, heartbeat_s)
+            elif watch.pages:
+                page = self._page_from_queue(watch)
+            else:
+                page = await self._heartbeat_unless_woken(watch, key_range, heartbeat_s)
+        return page
+
+    async def _page_from_storage(
+        self, watch: WatchPosition, key_range: KeyRange, connection_at_start: int, heartbeat_s: float
+    ) -> ChangesPage | None:
+        """Read the next page for a watch that is catching up, and advance the watch. An empty page is a heartbeat.
+
+        The watch has all changes up to revision `after`. It reads storage up to revision `live_after`, and later
+        changes are queued in its `pages`. Returns None if there is nothing to send, but the caller should look again.
+        """
+        goal_before_read = watch.live_after
+        page = await self._catch_up(watch, key_range, connection_at_start, heartbeat_s)
+        if page is None:
+            # The node is restarting, so send only a heartbeat.
+            return ChangesPage([], watch.after)
+        if page.revision > watch.after:
+            watch.sent_revision = watch.after = page.revision
+            return page
+
+        has_goal_moved = watch.live_after != goal_before_read
+        has_queued_pages = watch.is_live and bool(watch.pages)
+        if has_goal_moved or has_queued_pages:
+            # This happened during the read, when no wake-up could reach the watch, so it must not wait for one.
+            return None
+        return await self._heartbeat_unless_woken(watch, key_range, heartbeat_s)
+
+    async def _heartbeat_unless_woken(
+        self, watch: WatchPosition, key_range: KeyRange, heartbeat_s: float
+    ) -> ChangesPage | None:
+        """Wait until an idle watch is woken, and return None. After `heartbeat_s`, return an empty page instead."""
+        if not watch.is_patient:
+            self._raise_if_unreachable()
+        was_woken = await watch.woken(heartbeat_s)
+        if was_woken:
+            return None
+        start, end = key_range
+        watch.sent_revision = watch.after = self.quiet_until(watch.after, start=start, end=end)
+        return ChangesPage([], watch.after)
 
     async def _catch_up(
         self, watch: WatchPosition, key_range: KeyRange, connection_at_start: int, wait_s: float
@@ -281,11 +318,13 @@ class Feed:
         The node sends such changes ahead of their storage commit, and the feed keeps the newest. Without them, a
         watch of a busy range that once fell back to reading storage would always stay behind.
         """
+        # The watch has every change up to this revision, either sent to its client or waiting in its queue.
         complete_until = max(watch.after, watch.queued)
         if complete_until >= self._early_revision or not watch.is_live:
             # Either the watch has all those changes, or it is still catching up from storage.
             return
         changes: list[Change] = []
+        # Each kept page has the changes to one key range in the revisions (`page_after`, `page.revision`].
         for page_range, page_after, page in self._early_pages:
             continues_without_gap = page_range == key_range and page_after <= complete_until < page.revision
             if continues_without_gap and len(changes) < PAGE_CHANGES:
@@ -315,15 +354,22 @@ class Feed:
             # The pending confirmation could be mistaken for that of the range's next subscription, so wait for it.
             self._forget_later(wanted)
 
-    def _pop_page(self, watch: WatchPosition) -> ChangesPage:
-        """Remove and return the watch's next queued page, without the changes that its client already has."""
+    def _page_from_queue(self, watch: WatchPosition) -> ChangesPage | None:
+        """Take the watch's next queued page, and advance the watch.
+
+        Leaves out the changes that its client already has. Returns None if the client has the whole page.
+        """
         _delivered_bytes, page = watch.pages.popleft()
         del self._watches_with_pages[watch]
         if watch.pages:
             self._watches_with_pages[watch] = None
-        if page.changes[0].revision > watch.after:
-            return page
-        return ChangesPage([change for change in page.changes if change.revision > watch.after], page.revision)
+
+        if page.revision <= watch.after:
+            return None
+        if page.changes[0].revision <= watch.after:
+            page = ChangesPage([change for change in page.changes if change.revision > watch.after], page.revision)
+        watch.sent_revision = watch.after = page.revision
+        return page
 
     def _watches_of(self, wanted: KeyRange) -> list[WatchPosition]:
         subscription = self._subscriptions.get(wanted)
@@ -376,18 +422,15 @@ class Feed:
         possibly_missed = []
         for key_range in key_ranges:
             subscription = self._subscriptions[key_range]
-            subscription.is_confirmed = True
-            if subscription.unchanged_since is None:
+            is_first_confirmation = subscription.unchanged_since is None
+            if is_first_confirmation:
                 subscription.unchanged_since = revision
             else:
-                # This is a resubscription after a reconnect, and the range may have changed in between.
+                # This process has reconnected, and the range may have changed since the node's last report.
                 possibly_missed.append(RevisionSpan(key_range, self._reported_revision, revision))
-            for watch in subscription.watches:
-                if watch.since is None:
-                    # The watch now knows how far it must read storage, before the feed takes over.
-                    watch.since = revision
-                    watch.wake()
+            subscription.confirm(revision)
 
+        # Treating those revisions as reported changes makes the feed read and deliver whatever was missed.
         self.changed(revision, possibly_missed)
         for request in progress_requests:
             if not request.done():
@@ -412,6 +455,7 @@ class Feed:
         if self._undelivered:
             self._delivery_task = asyncio.get_running_loop().create_task(self._deliver_all())
         else:
+            # No watched key has changed, so all watches are up to date at this revision already.
             self._delivered.announce(revision)
 
     def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
@@ -463,7 +507,10 @@ class Feed:
     # ---------------------------------------------------------------- changes
 
     async def _deliver_all(self) -> None:
-        """Deliver the changes that the node has reported until none are left, and announce each revision reached."""
+        """Deliver reported changes to the watches until none are left, and announce each revision that is complete.
+
+        A span says that a watched key range has changed in an interval of revisions. More may arrive meanwhile.
+        """
         try:
             while True:
                 revision = self._reported_revision
@@ -478,8 +525,10 @@ class Feed:
                     for span in spans:
                         self._undelivered.add(span)
                     return
-                # A node that has restarted meanwhile may lag, and still report more changes up to `revision`.
-                if connection_before == self._connection_number:
+
+                # After a reconnect, `revision` may be incomplete: a restarted node can report more changes up to it.
+                has_reconnected = connection_before != self._connection_number
+                if not has_reconnected:
                     self._delivered.announce(revision)
 
             self._delivered.announce(self._reported_revision)
@@ -491,8 +540,9 @@ class Feed:
 
         Each span says that a watched key range has changed in the revisions (`after`, `last`].
         """
+        # The pacer makes the steps below let the event loop run regularly.
         pacer = Pacer()
-        needed = await self._select_needed(spans, pacer)
+        needed = await self._spans_that_watches_lack(spans, pacer)
         if not needed:
             return
 
@@ -506,6 +556,7 @@ class Feed:
                 page = await self.changes(after, start=start, end=end, limit=PAGE_CHANGES)
             except Exception as error:  # noqa: BLE001 - each watch will meet the error itself and report it
                 self._raise_if_unreachable()
+                # An empty page skips the unreadable revisions. Watches that need them must read storage themselves.
                 page = ChangesPage([], _unreadable_until(error, revision))
                 await self._leave_to_watches(needed, after, page.revision, pacer)
 
@@ -514,21 +565,21 @@ class Feed:
                 await asyncio.sleep(RETRY_INTERVAL_S)
                 continue
 
-            # The page may extend beyond `revision`, but other key ranges may have changed there too.
+            # Changes beyond `revision` wait for the next call, whose spans may name key ranges that this scan omits.
             page_end = min(page.revision, revision)
             fits_in_memory = await self._distribute(page.changes, key_ranges, page_end, pacer)
             if not fits_in_memory:
                 await self._leave_to_watches(needed, after, page_end, pacer)
             after = page_end
 
-    async def _select_needed(self, spans: Sequence[RevisionSpan], pacer: Pacer) -> list[RevisionSpan]:
+    async def _spans_that_watches_lack(self, spans: Sequence[RevisionSpan], pacer: Pacer) -> list[RevisionSpan]:
         """Return the spans whose changes some watch still lacks. Of the others, record only that they changed."""
         needed = []
         for span in spans:
             if any(watch.needs(span.last) for watch in self._watches_of(span.wanted)):
                 needed.append(span)
             else:
-                self._record_change(span.wanted, span.last)
+                self._note_last_change_of_range(span.wanted, span.last)
             if pacer.is_due(SPAN_COST):
                 await asyncio.sleep(0)
         return needed
@@ -570,6 +621,7 @@ class Feed:
                     changes_by_range.setdefault(key_range, []).append(change)
 
             if containing_ranges:
+                # The total of delivered bytes is the measure of how far a slow watch lags behind.
                 watched_bytes += bytes_of(change)
             match_count += len(containing_ranges)
             if match_count > MATCHES_MAX:
@@ -583,13 +635,15 @@ class Feed:
     async def _queue_for_range(self, key_range: KeyRange, page: ChangesPage, pacer: Pacer) -> None:
         """Queue a page for each watch of `key_range` that lacks its changes, letting the event loop run regularly."""
         last_change_revision = page.changes[-1].revision
-        self._record_change(key_range, last_change_revision)
+        # Heartbeats must no longer claim that the range was unchanged before this revision.
+        self._note_last_change_of_range(key_range, last_change_revision)
         watches = self._watches_of(key_range)
         for watch in watches:
             if watch.needs(last_change_revision):
                 self._queue(watch, page)
                 if len(watches) <= EARLY_WATCHES_MAX:
-                    # The watches of a range that has few also get the newer changes that storage has not committed.
+                    # Also queue newer changes that await their storage commit. With many watches, that would wake
+                    # them all too often, so they wait for the commit.
                     self._queue_early_changes(watch, key_range)
                 if pacer.is_due(WAKE_COST):
                     await asyncio.sleep(0)
@@ -605,7 +659,7 @@ class Feed:
             overlap_last = min(span_last, revision)
             if overlap_after >= overlap_last:
                 continue
-            self._record_change(key_range, overlap_last)
+            self._note_last_change_of_range(key_range, overlap_last)
             for watch in self._watches_of(key_range):
                 if watch.needs(overlap_last):
                     self._fall_back_to_storage(watch, quiet_until=overlap_after)
@@ -613,7 +667,7 @@ class Feed:
                     # Let the event loop run.
                     await asyncio.sleep(0)
 
-    def _record_change(self, wanted: KeyRange, revision: int) -> None:
+    def _note_last_change_of_range(self, wanted: KeyRange, revision: int) -> None:
         subscription = self._subscriptions.get(wanted)
         if subscription is not None and subscription.unchanged_since is not None:
             subscription.unchanged_since = max(subscription.unchanged_since, revision)
@@ -645,16 +699,12 @@ class Feed:
                 complete_until = quiet_until
             watch.after = max(watch.after, complete_until)
 
-        watch.since = max(watch.since or 0, self._reported_revision)
+        watch.live_after = max(watch.live_after or 0, self._reported_revision)
         watch.pages.clear()
         watch.queued = 0
         self._watches_with_pages.pop(watch, None)
         self._hurry_for(watch)
         watch.wake()
-
-
-_NO_PAGE: Final = ChangesPage([], -1)
-"""Stands for no page: its revision is below that of every watch."""
 
 
 def _enclosing_range(key_ranges: set[KeyRange]) -> KeyRange:

@@ -13,15 +13,28 @@ __all__ = ["WatchPosition"]
 class WatchPosition:
     """One watch's revision and queue of pages. The feed updates it and calls `wake`; the watch waits in `woken`."""
 
-    __slots__ = ("_due", "_loop", "_timer", "after", "is_patient", "pages", "queued", "since", "waiter")
+    __slots__ = (
+        "_due",
+        "_loop",
+        "_timer",
+        "after",
+        "is_patient",
+        "live_after",
+        "pages",
+        "queued",
+        "sent_revision",
+        "waiter",
+    )
 
-    def __init__(self, after: int, since: int | None, *, is_patient: bool) -> None:
+    def __init__(self, after: int, live_after: int | None, *, is_patient: bool) -> None:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._due = 0.0
         self.after = after
         """The client has received every change up to this revision."""
-        self.since = since
+        self.sent_revision = after
+        """The progress reported to the client. The feed may advance `after` beyond it, over unchanged revisions."""
+        self.live_after = live_after
         """The feed delivers all changes above this revision, and the watch reads those up to it. None until the node
         has confirmed the subscription."""
         self.is_patient = is_patient
@@ -34,11 +47,11 @@ class WatchPosition:
     @property
     def is_live(self) -> bool:
         """Whether the watch has caught up, and gets its events from the shared `Feed` instead of storage."""
-        return self.since is not None and self.after >= self.since
+        return self.live_after is not None and self.after >= self.live_after
 
     def needs(self, revision: int) -> bool:
         """Return whether a change at `revision` still has to be queued for this watch."""
-        return self.since is not None and revision > max(self.after, self.since, self.queued)
+        return self.live_after is not None and revision > max(self.after, self.live_after, self.queued)
 
     def woken(self, timeout_s: float) -> asyncio.Future[bool]:
         """Wait until the watch is woken. The result is False after `timeout_s`, which must be the same each time.
@@ -60,7 +73,7 @@ class WatchPosition:
 
     def close(self) -> None:
         """Close the watch, so that the feed delivers nothing more to it."""
-        self.since = None
+        self.live_after = None
         if self._timer is not None:
             self._timer.cancel()
 

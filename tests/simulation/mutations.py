@@ -619,4 +619,4 @@ def _() -> Patches:
 
 @bug("always-quiet", "a range counts as unchanged while its pages wait to be taken", seeds=5, **STORE_WATCHERS)
 def _() -> Patches:
-    return [(Feed, "_record_change", lambda *_change: None)]
+    return [(Feed, "_note_last_change_of_range", lambda *_change: None)]

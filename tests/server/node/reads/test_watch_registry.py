@@ -115,7 +115,7 @@ def test_a_change_is_read_once_and_wakes_only_its_watches(run: Run, connected: A
             watches = [store.watch(0, start=each + b"/", end=each + b"0", heartbeat_s=3_600.0) for each in folders]
             pages = [asyncio.ensure_future(anext(watch)) for watch in watches]
             await until(lambda: len([*node.parts.state.watched.ranges]) == 100)
-            await until(lambda: all(watch.since is not None for watch in store._client.feed._all_watches()))
+            await until(lambda: all(watch.live_after is not None for watch in store._client.feed._all_watches()))
             store._client.feed.changes = counted
             for number in range(20):
                 await node.store.propose(commands.put(b"elsewhere", b"%d" % number))
@@ -166,7 +166,7 @@ def test_watch_receives_events_before_the_storage_commit(run: Run, connected: An
             committer = node.parts.state.committer
             watch = store.watch(0, start=b"a", end=b"b")
             first = asyncio.ensure_future(anext(watch))
-            await until(lambda: [each for each in store._client.feed._all_watches() if each.since is not None])
+            await until(lambda: [each for each in store._client.feed._all_watches() if each.live_after is not None])
             committer._delay_s = 3_600.0
             await node.store.get_many([])  # commits the pending entries
             keys = b"elsewhere", b"a", b"a2"
