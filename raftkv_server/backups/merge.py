@@ -98,7 +98,7 @@ def _write_merged(
         timestamps = read_label(first_bytes)
         return _copy(full, file, complete_s=(timestamps and timestamps.complete_s) or 0.0)
 
-    # Users, leases and settings are never taken from the full backup, so one increment must have all of them.
+    # Users, granted leases and settings are never taken from the full backup, so one increment must have them all.
     if start.revision > header.revision or not increments.has_all_unversioned_rows:
         raise StreamInvalid(
             f"an increment is missing between the full backup (revision {header.revision}) and increment 1"

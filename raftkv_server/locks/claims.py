@@ -187,7 +187,7 @@ class Claims:
     async def _check_free(self, name: str, prefix: bytes, who: HolderInfo, lease: int | None) -> None:
         """Raise Held if the lock cannot be acquired at once.
 
-        A retry, whose `lease` already has an entry in the lock's queue, always passes, so that it can continue.
+        A retry, whose `lease` is already in the lock's queue, passes even if the lock is held, so that it can go on.
         """
         try:
             claims, _revision = await self._read(prefix, store=self._store)

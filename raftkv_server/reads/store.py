@@ -92,6 +92,7 @@ class ReadingStore:
                 if valid_at_revision >= (min_revision or 1):
                     return record, ReadInfo(level, valid_at_revision, state.index)
             elif min_revision is None:
+                # This counts failures as `_counted` does, but without the cost of a call.
                 began = self._failures.now()
                 try:
                     # Read at once if storage is known to be current. Otherwise wait for a Raft read index.

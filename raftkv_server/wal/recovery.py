@@ -304,6 +304,7 @@ def _check_sizes(reader: _LogScanner, strays: list[_Stray], later_segments: list
     """Raise LogDamaged if a log file is shorter than it provably was, so that the log's end may have been lost.
 
     `reader` has read up to the last valid frame. `strays` and `later_segments` are the frames and files beyond it.
+    No crash shortens a file, because its size is synced before its first frame is written.
     """
     # A file's size is synced before the next file is created, so a crash can leave only the newest file empty.
     minimum_sizes = [(segment, FRAME_ALIGN) for segment in later_segments[:-1]]

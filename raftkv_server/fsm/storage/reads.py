@@ -380,8 +380,8 @@ def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Rec
     else:
         row = get_row("kv", table_key(key))
         if row is None or change_that_made(row) != (revision, sub):
-            # The key has changed again, although there is no pointer. None is written for a put that was compacted
-            # before it reached storage, so the next change has to be searched for.
+            # The key has changed again. A put that was compacted before it reached storage gets no pointer, so the
+            # next change has to be searched for.
             row = _search_next_preimage(get_row, key, revision, sub)
 
     if row is None or change_that_made(row) != (revision, sub):

@@ -138,7 +138,7 @@ class UnaryRoute(BaseRoute):
         """
         method = self._method
         codec = self.codec
-        # This is set only when an authenticated handler starts, so None means that the request has had no effect.
+        # The user's store is None until an authenticated handler starts. The `except` clauses rely on that.
         store = None
         began = perf_counter()
         # The log of slow calls shows this for a call that ends without a result, including one that will run again.
