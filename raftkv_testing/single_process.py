@@ -20,9 +20,10 @@ __all__ = ["main"]
 
 
 def main(count: int) -> None:
-    """Run one in-memory node for tests, and print its URL. Raises ConfigError if `count` asks for more nodes.
+    """Run one in-memory node for tests, and print its URL.
 
     Then execute the commands on standard input, such as `stop node1`, until an empty line or the end of the input.
+    Outside Linux, a `count` above one raises ConfigError.
     """
     if count > 1:
         require_linux("a cluster")

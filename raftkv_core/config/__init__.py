@@ -70,7 +70,8 @@ class ClusterSettings(Struct, forbid_unknown_fields=True, kw_only=True):
         str,
         Meta(
             description="The cluster's permanent id, as 32 hex digits. `raftkv config new` generates one. If it "
-            "is empty, the first node generates the id, and joining nodes adopt it.",
+            "is empty, the node that bootstraps the cluster generates the id, and joining nodes "
+            "adopt it.",
             pattern=r"^([0-9a-f]{32})?$",
         ),
     ] = ""
@@ -100,7 +101,7 @@ class ClusterSettings(Struct, forbid_unknown_fields=True, kw_only=True):
         dict[str, int],
         Meta(
             description="The initial values of the replicated settings. They are read only when the cluster is "
-            "bootstrapped. To change them later, use the management API."
+            "bootstrapped. To change them later, use `raftkv settings`."
         ),
     ] = msgspec.field(default_factory=dict)
 
@@ -146,8 +147,8 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
         bool,
         Meta(
             description="Whether the node generates its own id and joins by itself. Whenever its data directory "
-            "is empty, it joins at join_addr, and replaces any member at its own address. To start "
-            "the cluster, run `raftkv begin`."
+            "is empty, it joins at join_addr, and replaces any member at its own address. Such a node "
+            "starts a cluster only if you run `raftkv begin`."
         ),
     ] = False
     join_token_file: Annotated[

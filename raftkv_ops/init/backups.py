@@ -119,7 +119,8 @@ def _read_credentials(cluster: Cluster, address: str, credentials_file: Path | N
 def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
     """Rebuild the file that lists replaced backup keys, for a cluster that is restored from `source`.
 
-    The folder may be from before a key rotation, so the backups themselves are asked which keys were replaced.
+    The folder and the key file may be from before a key rotation, and a former key may have been appended to read
+    older backups. So the backups themselves are asked which keys were replaced.
     """
     if not (source.address and source.key_file):
         # A single backup file has no history of keys.

@@ -263,6 +263,7 @@ class Cluster:
         is_first_member = node_id == next(iter(members), None)
         if is_first_member:
             node_options["bootstrap"] = True
+        # The directory `at` is read-only, so the audit log is then stored beside the data.
         audit_file = f"{data_dir}.audit.jsonl" if at else "audit.jsonl"
 
         tables: dict[str, Mapping[str, Any]] = {

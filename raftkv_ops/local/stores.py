@@ -181,7 +181,7 @@ class FileStore:
             raise cannot_share(
                 folder, f"process {holder} has the store open; a frozen program (PyInstaller) cannot share it"
             )
-        # Another process has the store open, so the two must share it through a server.
+        # Another process has the store open, or this one must not run the node itself. Either way it needs a server.
         if boottime() < until:
             self._launch_or_wait_for_server(python, until)
 

@@ -231,7 +231,7 @@ def _create_members(
     ports.check(nodes, registry)
 
     # Forking from this process, with the nodes' modules already imported, is faster than starting new interpreters.
-    # Forking is unsafe if any descriptors are open apart from these, which this command has opened itself.
+    # It is unsafe if a plugin has started a thread or opened a descriptor. These descriptors are the command's own.
     own_fds = [*lock.descriptors, *(descriptor for member in members for descriptor in member.own_fds)]
     if all(preload(node.config, own_fds) for node in nodes) and not is_fork_unsafe(own_fds):
         for member in members:

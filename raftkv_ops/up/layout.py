@@ -398,7 +398,8 @@ def _load(directory: Path, registry: Registry, environ: Mapping[str, str]) -> No
 def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, index: int, registry: Registry) -> dict[str, Any]:
     """Return a node's address options by dotted name, with the ports shifted so that local nodes do not collide.
 
-    `index` counts nodes from 0. `values` holds the options in the node's file.
+    `index` counts nodes from 0. `values` holds the options in the node's file, whose `cluster.members` may be a plain
+    list of names.
     """
     offset = wanted.offset + index
     addresses: dict[str, Any] = {"node.raft_bind": _shifted(_DEFAULT_RAFT_BIND, offset)}
@@ -416,6 +417,7 @@ def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, index: int, re
             name: _shifted(_DEFAULT_RAFT_BIND, wanted.offset + member_index)
             for member_index, name in enumerate(members)
         }
+    # A voter has a `join_addr` if the --restore of an earlier release has set it.
     joins_through_first_node = values.get(_OBSERVER_KEY) or values.get("node.join_addr")
     if joins_through_first_node:
         addresses["node.join_addr"] = _shifted(addresses[_MANAGEMENT_BIND_KEY], -index)

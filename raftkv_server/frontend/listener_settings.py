@@ -63,7 +63,8 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
     token_file: Annotated[
         str,
         Meta(
-            description="A file with the accepted tokens, one on each line. If it is not set, clients need no token."
+            description="A file with the accepted tokens, one on each line. If it is not set, clients need a token "
+            "only if access is `names`."
         ),
     ] = ""
     tls_cert_file: Annotated[

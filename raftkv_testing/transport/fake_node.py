@@ -110,8 +110,10 @@ class StandInNode:
 
 
 def _is_worker_ready(connection: Any) -> bool:
-    """Return whether the worker was is_handshake_done and has read everything; before that, it reports the node as
-    unavailable."""
+    """Return whether the worker has completed its handshake and has read everything.
+
+    Before that, it reports the node as unavailable.
+    """
     transport = connection._transport
     if not connection.is_handshake_done or transport is None or transport.is_closing():
         return False

@@ -186,7 +186,7 @@ ERRORS: Final = (
     ErrorCause(
         404,
         "key_not_found lease_not_found claim_not_found no_such_name no_such_role no_such_quota",
-        "The key, lease, lock request, user, role or quota does not exist.",
+        "The key, lease, holder or waiter of a lock, user, role or quota does not exist.",
     ),
     ErrorCause(404, "not_found", "There is no route with this path."),
     ErrorCause(
@@ -222,7 +222,7 @@ ERRORS: Final = (
     ErrorCause(
         409,
         "no_exchange too_many_tokens",
-        "The token cannot be exchanged, because its issuer does not allow that or its user has too many tokens.",
+        "The token cannot be exchanged. It is not from a sign-in that allows that, or its user has too many tokens.",
     ),
     ErrorCause(
         409, "not_granted role_not_granted", "The permission, token or role that you want to remove is not there."
@@ -243,8 +243,16 @@ ERRORS: Final = (
     ErrorCause(417, "expectation_failed", "The `Expect` header has a value other than `100-continue`."),
     ErrorCause(421, "unknown_host", "This listener does not serve the host name in the `Host` header."),
     ErrorCause(422, "idempotency_mismatch", "The idempotency key has already been used for a different request."),
-    ErrorCause(429, "overloaded", "A queue is full, or long reads are using all the capacity."),
-    ErrorCause(429, "dedupe_full", "The store remembers as many idempotency keys as its settings allow."),
+    ErrorCause(
+        429,
+        "overloaded",
+        "A queue is full, or long reads are using all the capacity. Retry after the time in `Retry-After`.",
+    ),
+    ErrorCause(
+        429,
+        "dedupe_full",
+        "The store remembers as many idempotency keys as its settings allow. Retry after the time in `Retry-After`.",
+    ),
     ErrorCause(
         429,
         "rate_limited too_many_watches too_many_leases",

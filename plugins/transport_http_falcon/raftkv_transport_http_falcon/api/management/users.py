@@ -185,7 +185,11 @@ class WhoamiResource(Resource):
 class ExchangeResource(Resource):
     """`POST /v1/exchange`: trade the request's external credential, such as a JWT, for a longer-lived token."""
 
-    @writes("exchange a JWT for a token that lasts longer", document(schemas.Exchanged), right="any")
+    @writes(
+        "exchange a sign-in's token, such as a JWT, for one that lasts longer",
+        document(schemas.Exchanged),
+        right="any",
+    )
     async def on_post(self, req: Request, resp: Response) -> None:
         req.query()
         credential = req.fields.get(b"authorization", b"")[len(b"bearer ") :].strip()
