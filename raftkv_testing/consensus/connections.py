@@ -20,7 +20,7 @@ from unittest.mock import patch
 from raftkv_core.addresses import Address
 from raftkv_core.interfaces.consensus import Member
 from raftkv_testing.consensus.cluster import CURRENT_MEMBER
-from raftkv_testing.transport.sockets import listening_ports
+from raftkv_testing.listening import listening_ports
 
 __all__ = ["Connections"]
 

@@ -10,8 +10,6 @@ from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).resolve().parents[2]
 PUBLIC = re.findall(r"^\| \[`([\w.]+)`\]", (ROOT / "docs/public-api.md").read_text("utf-8"), re.MULTILINE)
 
@@ -58,7 +56,6 @@ def test_plugins_and_examples_use_only_the_public_api() -> None:
     assert private == []
 
 
-@pytest.mark.long
 def test_simulation_modules_import_without_pytest_or_hypothesis() -> None:
     """Simulations and the consensus contract run where neither pytest nor Hypothesis is installed."""
     kit = ROOT / "raftkv_testing"

@@ -394,7 +394,7 @@ CONSENSUS = [
         [("while index <", "while index + 1 <")],
     ),
     Mistake("replays_one_batch", BACKLOG, "is never lost|all acknowledged", [("while index <", "if index <")]),
-    Mistake("unlimited_batch", BACKLOG, "keep batches to", [(" and size < APPLY_BATCH_BYTES", "")]),
+    Mistake("unlimited_batch", BACKLOG, "keep batches to", [(" and batch_bytes < APPLY_BATCH_BYTES", "")]),
     Mistake(
         "checks_capacity_once",
         BACKLOG,
@@ -414,7 +414,7 @@ CONSENSUS = [
         "unsynced_term",
         "test_term_is_durable_before_leading",
         "never used twice",
-        [("await self._log.wait_flushed()  #", "#")],
+        [("await self._log.wait_flushed()\n        await self._replay", "await self._replay")],
     ),
     Mistake(
         "places_when_stopped",
@@ -463,7 +463,7 @@ CONSENSUS = [
         "unwatched_is_unapplied",
         "test_hints_do_not_stop_replication",
         "never applied",
-        [method("trim", "def set_watched(self, is_watched): self._applying = not is_watched")],
+        [method("trim", "def set_watched(self, is_watched): self._is_apply_task_scheduled = not is_watched")],
     ),
     Mistake(
         "only_voter_steps_down",

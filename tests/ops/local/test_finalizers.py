@@ -110,8 +110,9 @@ FINALIZERS_EVERYWHERE = """if True:
             Garbage()
 
     gc.set_threshold(1, 1, 1_000_000)
-    Garbage()
     for _ in range(20):
+        # A collection during its constructor can move an object to the oldest generation, which ends its chain.
+        Garbage()
         db.add("count")
     print(db.get("count").text, len(list(db.range("count"))), *refused, flush=True)
     os._exit(0)
