@@ -200,7 +200,7 @@ class Stream(Exchange):
             else:
                 self._finish(frame(HEADERS, END_HEADERS | END_STREAM, self.id, self._trailers.block))
 
-    def _write_data(self, data: bytes) -> None:
+    def _write_data(self, data: bytearray) -> None:
         """Write `data` as DATA frames, and charge it to the flow-control windows of the stream and the connection."""
         sender = self._sender
         length = len(data)
