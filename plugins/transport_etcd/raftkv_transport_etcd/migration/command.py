@@ -96,7 +96,9 @@ def move_command(
     linger: Annotated[
         float,
         duration_option(
-            "--linger", "How long to keep checking for writes and renewals that still reach etcd.", minimum_s=0
+            "--linger",
+            "How long to wait after the cutover, before checking that no client still uses etcd.",
+            minimum_s=0,
         ),
     ] = 10,
     ignore_streams: Annotated[
