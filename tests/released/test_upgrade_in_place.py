@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
+from textwrap import dedent
 
 import pytest
 
@@ -95,23 +96,60 @@ def test_standby_takes_over_after_an_upgrade(installation, tmp_path):
     assert standby.wait(DEADLINE_S) == 0
 
 
+def run_across_an_upgrade(installation, folder, before, after):
+    """Run a program of the release, upgrade between its two parts, and return what the second part prints."""
+    program = "\n".join([dedent(before), "print(raftkv_client.__file__, flush=True)", "input()", dedent(after)])
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", program], cwd=folder, text=True, **pipes) as process:
+        assert process.stdout.readline().startswith(str(folder))
+        installation.upgrade()
+        output = process.communicate("\n", timeout=DEADLINE_S)[0]
+    assert process.returncode == 0
+    return output
+
+
 @pytest.mark.parametrize("release", RELEASES[-1:], indirect=True)
 def test_running_program_opens_its_first_view_after_an_upgrade(installation, served, tmp_path):  # noqa: F811
     """The release imports the modules for views only then, so it gets today's."""
-    program = f"""if True:
+    before = f"""
         import raftkv_client
         db = raftkv_client.Client("127.0.0.1:{served.port}")
         db.put("flags/a", "1")
-        print(raftkv_client.__file__, flush=True)
-        input()
+    """
+    after = """
         with db.view("flags/") as view:
             print(dict(view))
     """
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-c", program], cwd=tmp_path, text=True, **pipes) as process:
-        assert process.stdout.readline().startswith(str(tmp_path))
-        installation.upgrade()
-        assert process.communicate("\n", timeout=DEADLINE_S)[0] == "{'a': '1'}\n"
+    assert run_across_an_upgrade(installation, tmp_path, before, after) == "{'a': '1'}\n"
+
+
+@pytest.mark.parametrize("release", RELEASES[-1:], indirect=True)
+def test_running_program_opens_its_first_async_store_after_an_upgrade(installation, tmp_path):
+    """Today's AsyncClient can use and close an embedded store through the modules that the release has loaded."""
+    after = """
+        async def main():
+            async with raftkv_client.AsyncClient("memory:") as db:
+                print(await db.add("runs"))
+
+        asyncio.run(main())
+    """
+    assert run_across_an_upgrade(installation, tmp_path, "import asyncio, raftkv_client", after) == "1\n"
+
+
+@pytest.mark.parametrize("release", RELEASES[-1:], indirect=True)
+def test_running_import_loads_its_format_after_an_upgrade(installation, tmp_path):
+    """`raftkv import` loads a format's module only when its input has ended, which can be after an upgrade."""
+    before = """
+        import raftkv_client
+        from raftkv_client.cli import formats
+    """
+    after = """
+        for name in "json", "yaml", "toml", "env", "csv", "tsv", "consul", "etcd":
+            data = formats.write([formats.Row(b"a", b"text")], formats.Format(name))
+            [row] = formats.read(data, "-", formats.Format(name)).rows
+            print(row.value.decode())
+    """
+    assert run_across_an_upgrade(installation, tmp_path, before, after).split() == ["text"] * 8
 
 
 @pytest.mark.long

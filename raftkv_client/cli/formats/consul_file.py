@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftkv_client.cli.formats.json_values import base64_field, json_values, row_object
-from raftkv_client.cli.formats.shared_types import UNKNOWN_LINE, BadFile, Contents, Format, Row
+from raftkv_client.cli.formats.line_numbers import UNKNOWN_LINE
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row
 
 __all__ = ["read", "write"]
 

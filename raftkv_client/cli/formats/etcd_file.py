@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from raftkv_client.cli.formats.json_values import base64_field, json_values, row_object
-from raftkv_client.cli.formats.shared_types import UNKNOWN_LINE, BadFile, Contents, Format, Row, key_name
+from raftkv_client.cli.formats.line_numbers import UNKNOWN_LINE
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, key_name
 
 __all__ = ["START", "leased_note", "read", "read_parts", "write"]
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv_client.errors import InvalidRequest
 
 __all__ = [
-    "UNKNOWN_LINE",
     "BadFile",
     "Contents",
     "ExportFormat",
@@ -20,9 +19,6 @@ __all__ = [
     "key_name",
     "unix_lines",
 ]
-
-UNKNOWN_LINE: Final = 0
-"""The line number of a row or an error whose position in the file is unknown."""
 
 
 class Format(str, Enum):

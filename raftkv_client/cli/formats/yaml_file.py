@@ -12,8 +12,9 @@ from typing import Any, Final
 
 import yaml
 
+from raftkv_client.cli.formats.line_numbers import UNKNOWN_LINE
 from raftkv_client.cli.formats.nesting import Bare, Number, flatten, nest
-from raftkv_client.cli.formats.shared_types import UNKNOWN_LINE, BadFile, Contents, Format, Row
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row
 
 __all__ = ["read", "write"]
 
