@@ -254,8 +254,7 @@ class StateMachineAdapter:
                 if is_long_entry_unfinished:
                     self._apply_next_step()
                 elif self._committer.room:
-                    queued_call = self._backlog.popleft()
-                    queued_call()
+                    self._run_next_queued_call()
                 else:
                     # The write buffer is full until a storage commit ends.
                     await self._wait_for_storage()
@@ -265,6 +264,11 @@ class StateMachineAdapter:
             self.fatal(self._plugin_errors.reason(error, "apply"), error)
         finally:
             self._backlog_task = None
+
+    def _run_next_queued_call(self) -> None:
+        """Run the oldest call of the backlog. The entries that it holds are freed when this method returns."""
+        queued_call = self._backlog.popleft()
+        queued_call()
 
     def _apply_next_step(self) -> None:
         """Run one step of a long Raft entry. If that completes the entry, send its results and notify watches."""

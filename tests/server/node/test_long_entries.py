@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -218,5 +220,37 @@ def test_users_stay_authorized_while_a_long_entry_is_applied(run: Run, start_nod
                 await until(lambda: node.parts.machine.steps)
                 assert (await node.store.names()).trusted_until >= trusted_until > 0
             await deleted
+
+    run(work())
+
+
+def test_applied_batch_is_freed_while_the_backlog_waits_for_storage(
+    run: Run, tmp_path: Path, tape: Tape, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A batch of entries can be large, and a slow disk must not keep it in memory once it has been applied."""
+
+    async def work() -> None:
+        bench = Bench(tmp_path)
+        bench.apply(tape.genesis(), tape.entry(LOAD), tape.entry(DELETE))
+        backlog = bench.machine._backlog
+        with monkeypatch.context() as slow:
+
+            def fill_write_buffer() -> None:
+                slow.setattr(bench.machine._committer, "room", 0)
+                slow.setattr(bench.machine._committer, "_update_room", lambda: None)
+
+            is_waiting = asyncio.Event()
+
+            async def wait_for_storage() -> None:
+                is_waiting.set()
+
+            slow.setattr(bench.machine, "_wait_for_storage", wait_for_storage)
+            backlog.append(partial(fill_write_buffer))  # Only the backlog refers to this object.
+            batch = weakref.ref(backlog[-1])
+            bench.apply(tape.put(b"later"))
+            await is_waiting.wait()
+            assert batch() is None
+        await bench.machine.wait_for_room()
+        await bench.close()
 
     run(work())
