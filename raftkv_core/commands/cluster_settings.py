@@ -49,7 +49,7 @@ SETTINGS: Final[Mapping[str, Setting]] = MappingProxyType(
             64 << 20,
             0,
             1 << 40,
-            "How many bytes those keys and their results may take before new keys get 429.",
+            "How many bytes idempotency keys and their results may take. New keys beyond that get 429.",
         ),
         "dedupe_outcome_bytes": Setting(
             4_096,
