@@ -410,6 +410,9 @@ class Consensus(ABC):
     - Diagnostics and repair serve `raftkv status`, `raftkv doctor` and the repair of a corrupt store.
     - Tuning makes a cluster faster, or lets it recover sooner.
 
+    An engine that deletes entries which a member still lacks must send that member a `Machine.snapshot`, and pass it
+    to `Machine.restore` there.
+
     The last three groups have working defaults, which a first engine can keep.
     """
 
@@ -520,6 +523,12 @@ class Consensus(ABC):
         If the log is outside the data directory, keep a marker file in `ConsensusContext.directory` that identifies
         the log. Without a matching marker, report a log that has not begun. The contract suite deletes that
         directory and expects the node to refuse to start, even though an outside log has lost nothing.
+
+        The marker file holds two ids: the log's own, a random value that `bootstrap` saves on the log's server, and
+        the last one passed to `set_history`. Report the latter as `SurvivingLog.history_id`.
+
+        After a restore, an outside log is still the old one. The node refuses it, unless the log is complete and
+        began with the same backup. In that case the node replays it, so users must empty the log before a restore.
         """
         return None
 
@@ -530,6 +539,10 @@ class Consensus(ABC):
         keeps its own log makes the id durable in that log before it returns; the node updates its own log itself.
         If the log is outside the data directory, store the id in the marker file; see `surviving_log`. That file
         must be local, because this method cannot await a server.
+        Sync the file and its directory.
+
+        A cluster that switches from another engine already has data, and needs its marker file at once. So if
+        `bootstrap` gets a `base.index` above 0, write the file in `bootstrap`, with `context.identity.history_id`.
         """
 
     # ---------------------------------------------------------------- membership

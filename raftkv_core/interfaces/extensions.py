@@ -91,7 +91,7 @@ class SignIn(ABC):
 
         To query a server, define this method as `async def`. The first request with a credential then waits for it,
         up to five seconds, and later ones use its result for up to 40 seconds. After any other exception, the client
-        is told to retry.
+        is told to retry. That also happens while the worker is already verifying 64 new credentials.
         """
 
 
@@ -149,7 +149,7 @@ class WriteCheck(ABC):
         """Load the check's validation rules, keyed by their names under `rules_prefix`.
 
         Called before the first `check`, and after each change. If it raises, writes under `prefixes` are rejected
-        until an admin has corrected the rules.
+        until an admin has corrected the rules. Other keys, and locks, keep working.
         """
 
     async def close(self) -> None:  # noqa: B027 - optional

@@ -73,6 +73,8 @@ TABLES: Final = (
 StorageCapability = Literal["durable", "shared_readers"]
 """durable: `sync` survives a power loss. shared_readers: `open_reader` works from other processes.
 
+An engine that is not durable must still open after a crash, but its content does not matter: the node refills it.
+
 Capabilities may depend on the engine's settings, and so may change between two starts. The node then rebuilds the
 store from its log, and from the file in which it saves the data of an engine that is not durable. If it cannot, it
 keeps the existing store, or refuses to start and names the options to change back.
