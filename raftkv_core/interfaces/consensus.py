@@ -410,10 +410,10 @@ class Consensus(ABC):
     - Diagnostics and repair serve `raftkv status`, `raftkv doctor` and the repair of a corrupt store.
     - Tuning makes a cluster faster, or lets it recover sooner.
 
+    The last three groups have working defaults, which a first engine can keep.
+
     An engine that deletes entries which a member still lacks must send that member a `Machine.snapshot`, and pass it
     to `Machine.restore` there.
-
-    The last three groups have working defaults, which a first engine can keep.
     """
 
     entry_bytes_max: int = ENTRY_BYTES_MAX
@@ -538,8 +538,7 @@ class Consensus(ABC):
         Called within `Machine.apply` or `restore`, before storage holds any of that epoch's data. An engine that
         keeps its own log makes the id durable in that log before it returns; the node updates its own log itself.
         If the log is outside the data directory, store the id in the marker file; see `surviving_log`. That file
-        must be local, because this method cannot await a server.
-        Sync the file and its directory.
+        must be local, because this method cannot await a server. Sync the file and its directory.
 
         A cluster that switches from another engine already has data, and needs its marker file at once. So if
         `bootstrap` gets a `base.index` above 0, write the file in `bootstrap`, with `context.identity.history_id`.
