@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -138,3 +140,38 @@ def test_new_store_is_durable_before_it_becomes_current(tmp_path, syncs):
         "rename CURRENT.new CURRENT",
         "sync .",
     ]
+
+
+FIRST_READS_IN_TWO_THREADS = """
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from raftkv_core.generations import HeldGeneration
+
+other_thread = ThreadPoolExecutor(1)
+interruptions = 0
+
+def read():
+    HeldGeneration(Path(sys.argv[1]), name="mine", engine="1").close()
+
+def read_in_other_thread(frame, event, _argument):
+    global interruptions
+    if interruptions or frame.f_globals["__name__"].startswith("msgspec"):
+        interruptions += 1
+        other_thread.submit(read).result()
+
+sys.setprofile(read_in_other_thread)
+read()
+sys.setprofile(None)
+assert interruptions, "msgspec ran no Python code"
+"""
+
+
+def test_first_readers_of_a_process_may_run_in_two_threads(tmp_path: Path) -> None:
+    """msgspec inspects a type when it first decodes it. Before 0.23, a second thread could then crash the process.
+
+    The program switches threads at every call during that inspection.
+    """
+    opened(tmp_path)
+    subprocess.run([sys.executable, "-c", FIRST_READS_IN_TWO_THREADS, tmp_path], check=True)
