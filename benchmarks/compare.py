@@ -70,11 +70,12 @@ def compare(arms: Sequence[Arm], engine: str, workloads: Sequence[Work], options
     for number in range(options.starts):
         progress(f"starting {engine}")
         with ExitStack() as stack:
-            order = reversed(arms) if number % 2 else arms  # the cluster that starts second can cost 4 % more
+            # The order in which the clusters are started and filled can change their speed by a few per cent.
+            order = arms[::-1] if number % 2 else arms
             servers = {arm.name: stack.enter_context(start_arm(arm, engine)) for arm in order}
             time.sleep(SETTLE_S)
             memory = " / ".join(f"{measure_memory_mib(servers[arm.name]):.0f}" for arm in arms)
-            for arm in arms:
+            for arm in order:
                 fill = ["-url", servers[arm.name].grpc_url, "-operation", "fill", f"-lists={not options.feature}"]
                 run_program(GRPC, fill)
                 if arm.prepare:
