@@ -169,9 +169,9 @@ assert interruptions, "msgspec ran no Python code"
 
 
 def test_first_readers_of_a_process_may_run_in_two_threads(tmp_path: Path) -> None:
-    """msgspec inspects a type when it first decodes it. Before 0.23, a second thread could then crash the process.
+    """Two threads can open a store at once, even if the process has not opened one before.
 
-    The program switches threads at every call during that inspection.
+    msgspec inspects a type when it first decodes it, and the program switches threads at every call from then on.
     """
     opened(tmp_path)
-    subprocess.run([sys.executable, "-c", FIRST_READS_IN_TWO_THREADS, tmp_path], check=True)
+    subprocess.run([sys.executable, "-c", FIRST_READS_IN_TWO_THREADS, tmp_path], check=True, timeout=120)

@@ -204,7 +204,7 @@ class Move:
         say(
             "the cutover will fail if etcd then still has watches or keep-alives (seen now: "
             f"{streams.find_open() or 'none'}). A proxy does not cut off clients that discover etcd's members, "
-            "like Patroni without use_proxies. Clients that only poll are not detected"
+            "like Patroni without use_proxies. Clients that send a request only now and then can be missed"
         )
         for line in streams.warnings():
             say(line)
