@@ -402,10 +402,15 @@ def test_test_kit_enforces_user_permissions() -> None:
 
 def test_leases_can_be_renewed_with_falcon_testing() -> None:
     """`HttpApp` has no real connection that could remember the renewals."""
-    client = falcon.testing.TestClient(HttpApp())
-    lease = client.simulate_post("/v1/leases?ttl_s=600").json["lease"]
-    assert client.simulate_post(f"/v1/leases/{lease}").status_code == 200
-    assert client.simulate_post("/v1/leases/keepalive", json={"leases": [lease]}).status_code == 200
+
+    async def statuses() -> list[int]:
+        async with falcon.testing.ASGIConductor(HttpApp()) as conductor:
+            lease = (await conductor.simulate_post("/v1/leases?ttl_s=600")).json["lease"]
+            single = await conductor.simulate_post(f"/v1/leases/{lease}")
+            batch = await conductor.simulate_post("/v1/leases/keepalive", json={"leases": [lease]})
+            return [single.status_code, batch.status_code]
+
+    assert asyncio.run(statuses()) == [200, 200]
 
 
 @pytest.mark.long
