@@ -138,6 +138,8 @@ class NodeThread:
         """Set by the thread itself: after Ctrl-C in `Thread.start`, it may never run."""
         self._stopping: Future[None] = Future()
         """Cancelling this future tells the node to stop."""
+        self._waiting_sockets: set[socket.socket] = set()
+        """The sockets that were passed to `adopt`, and that the event loop has not taken yet."""
         load_selected(config, registry)
         self._start(StoreThread(lambda: self._run(config, registry, listens), "raftkv-node"))
 
@@ -164,7 +166,14 @@ class NodeThread:
 
     def adopt(self, sock: socket.socket) -> None:
         """Hand a connected socket to the node, which serves HTTP on it and eventually closes it. Thread-safe."""
-        if not self._call_soon(lambda: self._runtime.http.adopt(sock)):
+
+        def take() -> None:
+            self._waiting_sockets.discard(sock)
+            self._runtime.http.adopt(sock)
+
+        self._waiting_sockets.add(sock)
+        if not self._call_soon(take):
+            self._waiting_sockets.discard(sock)
             sock.close()
 
     @property
@@ -208,6 +217,10 @@ class NodeThread:
             self.ended.set_exception(error)
         else:
             self.ended.set_result(None)
+
+        # Between its last turn and its closing, the loop accepts callbacks that it never runs.
+        for sock in self._waiting_sockets.copy():
+            sock.close()
 
         self.has_ended.set()
         self._started.set()

@@ -6,6 +6,7 @@ import errno
 import os
 import pickle
 import shutil
+import socket
 import threading
 from contextlib import ExitStack
 from importlib import metadata
@@ -17,8 +18,10 @@ import pytest
 
 from raftkv_client import AsyncClient, Client, RequestError, Unavailable
 from raftkv_core.registry import Registry
+from raftkv_ops.local.node import NodeThread
 from raftkv_ops.up.layout import ClusterOptions, lay_out
 from raftkv_server.process import datadir
+from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.ports import free_http_port
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import RAFTKV, python, started
@@ -341,3 +344,28 @@ def test_unread_response_causes_no_sigpipe() -> None:
             closed.poll()
     """
     assert python("-c", code) == (0, "", "")
+
+
+def test_connection_that_arrives_while_the_node_stops_is_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A stopped event loop still accepts callbacks until it is closed, but never runs them."""
+    nodes = []
+    serve, close_directory = NodeThread._serve, DataDirectory.close
+    late, other_end = socket.socketpair()
+
+    async def serve_and_record(node):
+        nodes.append(node)
+        await serve(node)
+
+    def connect_and_close(directory, **options):
+        if nodes:
+            nodes.pop().adopt(late)
+        close_directory(directory, **options)
+
+    monkeypatch.setattr(NodeThread, "_serve", serve_and_record)
+    monkeypatch.setattr(DataDirectory, "close", connect_and_close)
+    with late, other_end:
+        with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
+            db.put("a", "1")
+        assert late.fileno() == -1
