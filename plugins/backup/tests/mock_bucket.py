@@ -54,7 +54,10 @@ class Bucket(ThreadingHTTPServer):
             path.unlink(missing_ok=True)
             return 204, b""
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(body)
+        # Tests read the folder from another thread, and must never see half of an object.
+        upload = self.folder.with_suffix(".upload")
+        upload.write_bytes(body)
+        upload.replace(path)
         return 200, b""
 
     def list(self, query):
