@@ -218,7 +218,7 @@ class NodeThread:
         else:
             self.ended.set_result(None)
 
-        # Between its last turn and its closing, the loop accepts callbacks that it never runs.
+        # Between its last iteration and its closing, the loop accepts callbacks that it never runs.
         for sock in self._waiting_sockets.copy():
             sock.close()
 

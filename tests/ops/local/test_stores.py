@@ -368,4 +368,5 @@ def test_connection_that_arrives_while_the_node_stops_is_closed(
     with late, other_end:
         with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
             db.put("a", "1")
+            assert not nodes[0]._waiting_sockets, "the node remembers a connection that it has taken"
         assert late.fileno() == -1
