@@ -143,7 +143,8 @@ def report_later_writes(etcd: Server, revision: int) -> None:
     if writes:
         raise RaftkvError(
             f"{writes:,} writes have reached etcd after the cutover at revision {revision}, and are not in RaftKV. "
-            f"Cut that client off; `etcdctl watch '' --prefix --rev {revision + 1}` shows them all"
+            f"Cut that client off. To see them all, run `etcdctl watch '' --prefix --rev {revision + 1}` with etcd's "
+            "address and login, not RaftKV's. If `etcdctl make-mirror` is running, its copies are counted too"
         )
 
     say(f"no client has written to etcd after revision {revision}")
