@@ -58,7 +58,9 @@ def test_buffered_log_lines_are_flushed_at_exit() -> None:
     program = "say('info', 'one')\nif not os.fork(): sys.exit(say('info', 'two'))\nos.wait()\nsay('info', 'three')"
     with running(program) as process:
         assert process.stderr is not None
-        assert [line.split()[-1] for line in process.stderr] == ["one", "two", "three"]
+        lines = [line.split()[-1] for line in process.stderr]
+    # Each process has its own writer thread, so the child's line can overtake the parent's first.
+    assert lines in (["one", "two", "three"], ["two", "one", "three"])
 
 
 @pytest.mark.long
