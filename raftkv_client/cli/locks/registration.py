@@ -71,10 +71,16 @@ class Registration:
     def end(self) -> None:
         """Remove the key, unless another instance has taken it over."""
         self._is_over.set()
-        self._thread.join()
+        # If Ctrl-C has interrupted `begin`, the thread may not have started.
+        if self._thread.is_alive():
+            self._thread.join()
 
     def _keep_registered(self) -> None:
         """Run the thread: write the key, maintain it until `end` is called, and then remove it."""
+        if self._is_over.is_set():
+            # `end` may have returned without waiting for this thread, so nothing would remove the key.
+            return
+
         try:
             self._register()
         except ClientError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from contextlib import contextmanager
+from unittest.mock import Mock
 
 import pytest
 
@@ -168,6 +169,20 @@ def test_key_that_a_user_edited_and_deleted_stays_deleted(db, register, keeps_le
     db.delete("web")
     instance._maintain()
     assert db.get("web") is None
+
+
+def test_ctrl_c_while_the_thread_starts_registers_nothing(db, served, monkeypatch):
+    """`end` cannot wait for a thread that has not started, and that thread may still start afterwards."""
+    instance = Registration(db, b"web", b"first", TTL_S)
+    start = instance._thread.start
+    monkeypatch.setattr(instance._thread, "start", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        instance.begin()
+    instance.end()
+
+    start()
+    instance._thread.join()
+    assert (db.history("web"), list_leases(served)) == ([], [])
 
 
 def test_registry_recipe_keeps_its_address_through_an_outage(db, served, monkeypatch):
