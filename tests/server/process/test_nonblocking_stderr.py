@@ -55,12 +55,15 @@ def test_log_lines_are_dropped_and_counted_while_stderr_is_blocked() -> None:
 
 def test_buffered_log_lines_are_flushed_at_exit() -> None:
     """A process writes its last lines before it exits, also if it was forked."""
-    program = "say('info', 'one')\nif not os.fork(): sys.exit(say('info', 'two'))\nos.wait()\nsay('info', 'three')"
+    # Each process has its own writer thread, so the child waits until the test has read the parent's first line.
+    child = "sys.stdin.readline(); sys.exit(say('info', 'two'))"
+    program = f"say('info', 'one')\nif not os.fork(): {child}\nos.wait()\nsay('info', 'three')"
     with running(program) as process:
+        assert process.stdin is not None
         assert process.stderr is not None
-        lines = [line.split()[-1] for line in process.stderr]
-    # Each process has its own writer thread, so the child's line can overtake the parent's first.
-    assert lines in (["one", "two", "three"], ["two", "one", "three"])
+        first = process.stderr.readline()
+        print(file=process.stdin, flush=True)
+        assert [line.split()[-1] for line in (first, *process.stderr)] == ["one", "two", "three"]
 
 
 @pytest.mark.long
