@@ -25,6 +25,14 @@ class HeldWindow:
         self.wait_count += 1
         await self._released.wait()
 
+    def advance_clock(self) -> None:
+        """Advance the clock so far that every client's next renewal may wait.
+
+        Call it on the server's event loop. A server records a client's activity just after it has sent the response,
+        so another thread could advance the clock before that, and the client would count as active.
+        """
+        self.now_s += 200
+
     def release(self) -> None:
         """Let the waiting renewals continue, and all later ones. Call it on the server's event loop."""
         self._released.set()

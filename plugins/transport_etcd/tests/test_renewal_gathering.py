@@ -24,7 +24,7 @@ def start_renewing(client):
 def test_periodic_keepalives_share_a_command(server, window):
     """A lock does not wait for them, and neither does the first renewal of a lease."""
     programs = [start_renewing(server.grpc()) for _ in range(3)]
-    window.now_s += 200
+    server.call(window.advance_clock)
     for lease, stream in programs:
         stream.send(ID=lease)
     wait_for(lambda: window.wait_count == 3, "three waiting renewals")
@@ -53,7 +53,7 @@ def test_failed_renewals_do_not_affect_another_user(serve, window):
     for _ in range(exempt_renewal_count):
         next(limited_stream.send(ID=limited_lease))
 
-    window.now_s += 200
+    server.call(window.advance_clock)
     for lease, stream in programs.values():
         stream.send(ID=lease)
     wait_for(lambda: window.wait_count == len(names), "the waiting renewals")

@@ -45,7 +45,7 @@ def window(monkeypatch):
 def test_periodic_renewals_wait_on_both_routes(served, window):
     """They are proposed only after the wait, so each is in the log before its response."""
     with closing(Program(served.port)) as one, closing(Program(served.port)) as other:
-        window.now_s += 200
+        served.call(window.advance_clock)
         commands_before = len(served.store.commands)
         one.send_renewal()
         other.send("POST", "/v1/leases/keepalive", json.dumps({"leases": [other.lease]}))
@@ -60,11 +60,11 @@ def test_periodic_renewals_wait_on_both_routes(served, window):
 def test_renewal_does_not_wait_with_a_short_timeout_or_after_another_request(served, window):
     served.call(window.release)
     with closing(Program(served.port)) as program:
-        window.now_s += 200
+        served.call(window.advance_clock)
         program.send_renewal("?timeout_s=1.9")
         assert program.read_status() == 200
 
-        window.now_s += 200
+        served.call(window.advance_clock)
         program.send("PUT", "/v1/kv/a", "1")
         assert program.read_status() == 204
         program.send_renewal()
@@ -76,7 +76,7 @@ def test_first_renewal_of_a_lock_does_not_wait_on_an_idle_connection(served, win
     """After a long time in the queue, a client renews its lock before it starts work, on any of its connections."""
     served.call(window.release)
     with closing(Program(served.port)) as program:
-        window.now_s += 200
+        served.call(window.advance_clock)
         lease = served.request("POST", "/v1/locks/job?ttl_s=600").json()["lease"]
         program.send("POST", "/v1/leases/keepalive", json.dumps({"leases": [lease]}))
         assert program.read_status() == 200
@@ -91,7 +91,7 @@ def test_failed_renewals_do_not_affect_another_user(serve, window):
             stack.enter_context(closing(Program(served.port, served.add_name(name, write=[f"{name}/*"]))))
             for name in ("gone", "removed", "innocent")
         )
-        window.now_s += 200
+        served.call(window.advance_clock)
         for program in (gone, removed, innocent):
             program.send_renewal()
         wait_for(lambda: window.wait_count == 3, "three waiting renewals")
@@ -108,6 +108,6 @@ def test_renewals_of_an_embedded_store_never_wait(served, window):
     for url, wait_count in (("memory:", 0), (f"http://127.0.0.1:{served.port}", 1)):
         with Client(url) as db, db.lease(ttl=600) as lease:
             assert db.keep_alive(lease)
-            window.now_s += 200
+            served.call(window.advance_clock)
             assert db.keep_alive(lease)
         assert window.wait_count == wait_count
