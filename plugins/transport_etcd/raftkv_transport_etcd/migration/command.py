@@ -72,7 +72,10 @@ def move_command(
         Path | None, typer.Option(envvar="RAFTKV_TOKEN_FILE", help="File with an admin's token for RaftKV.")
     ] = None,
     ca_file: Annotated[Path | None, typer.Option(envvar="RAFTKV_CA_FILE", help="RaftKV's CA certificate.")] = None,
-    check: Annotated[bool, typer.Option("--check", help="Only list what cannot come along.")] = False,
+    check: Annotated[
+        bool,
+        typer.Option("--check", help="Only list what cannot come along, or after the cutover, late writes to etcd."),
+    ] = False,
     accept: Accept = False,
     certificates: Certificates = False,
     history: Annotated[

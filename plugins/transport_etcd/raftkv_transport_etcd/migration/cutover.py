@@ -144,7 +144,8 @@ def report_later_writes(etcd: Server, revision: int) -> None:
         raise RaftkvError(
             f"{writes:,} writes have reached etcd after the cutover at revision {revision}, and are not in RaftKV. "
             f"Cut that client off. To see them all, run `etcdctl watch '' --prefix --rev {revision + 1}` with etcd's "
-            "address and login, not RaftKV's. If `etcdctl make-mirror` is running, its copies are counted too"
+            "address and login, not RaftKV's. If etcd has no login, unset ETCDCTL_USER. "
+            "If `etcdctl make-mirror` is running, its copies are counted too"
         )
 
     say(f"no client has written to etcd after revision {revision}")
