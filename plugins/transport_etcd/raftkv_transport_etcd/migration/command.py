@@ -74,7 +74,7 @@ def move_command(
     ca_file: Annotated[Path | None, typer.Option(envvar="RAFTKV_CA_FILE", help="RaftKV's CA certificate.")] = None,
     check: Annotated[
         bool,
-        typer.Option("--check", help="Only list what cannot come along, or after the cutover, late writes to etcd."),
+        typer.Option("--check", help="Only list what cannot be moved. After the cutover, list late writes to etcd."),
     ] = False,
     accept: Accept = False,
     certificates: Certificates = False,
