@@ -38,8 +38,8 @@ CLAIM = """---
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backups},
   spec: {volumeName: v1, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}"""
 TARGET = "/mnt/shared/volumes/1"
-RELEASED_CHART = shlex.quote(str(HERE / "chart-0.1.11.tgz"))
-"""From `git archive --format=tgz bdd545bc:charts raftkv`."""
+RELEASED_CHART = shlex.quote(str(HERE / "chart-0.1.12.tgz"))
+"""From `git archive --format=tgz fc93d1e0:charts raftkv`."""
 UPGRADE = "helm upgrade store charts/raftkv --reuse-values --wait --timeout 15m"
 ROLLBACK = "helm rollback store --wait --timeout 15m"
 STEPPED_DOWN = "recently stepped down, for this reason: the other members cannot connect"
