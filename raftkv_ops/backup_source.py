@@ -91,7 +91,10 @@ class BackupSource:
         if self.file is not None:
             if not self.file.is_file():
                 # This is no ConfigError, because a missing file has exit status 1 in all commands.
-                raise RaftkvError(f"{self.file} is neither a backup file, nor a directory or URL of backups")
+                raise RaftkvError(
+                    f"{self.file} is neither a backup file, nor a directory or URL of backups. If the backup comes "
+                    "through a pipe, save it in a file first"
+                )
             return _as_backup(self.file, folder)
 
         from raftkv_backup import cli_operations  # noqa: PLC0415

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import shlex
-from datetime import datetime, timedelta, timezone
-from typing import Final
 
 import msgspec
 import typer
 from raftkv_backup import cli_operations
-from raftkv_backup.settings import KEEP, parse_rules
 
 from raftkv_core._util.files import write_file
 from raftkv_core.errors import ConfigError
@@ -19,10 +16,6 @@ from raftkv_ops.init.cluster_directory import BACKUP_KEY, CONFIGURATION, Cluster
 from raftkv_ops.init.staged_files import Draft
 
 __all__ = ["rotate_key"]
-
-_KEEP: Final = ("service", "backup", "keep")
-_DAY_S: Final = 86_400
-_REPRESENTABLE_DAYS_MAX: Final = 1_000_000
 
 
 def rotate_key(cluster: Cluster) -> None:
@@ -56,7 +49,6 @@ def rotate_key(cluster: Cluster) -> None:
     # A second update copies the changed options back into each node's files.
     target.update(draft)
     check_recipients(draft)
-    needed_until = _find_end_of_retention(draft)
 
     # The key is saved before any file refers to it. The key file may be a link, for example into a vault.
     write_file(key_file.resolve(), private_keys)
@@ -65,22 +57,5 @@ def rotate_key(cluster: Cluster) -> None:
     for recipient in dropped_recipients:
         warn(f"{recipient} is no longer a recipient, as its key was in that file too; its owner needs a new one")
 
-    typer.echo(
-        f"If the nodes get it today, the old key is needed until {needed_until:%Y-%m-%d}, and for as long as "
-        "`raftkv backups list` shows backups from before the change."
-    )
+    typer.echo("The old key is needed for as long as `raftkv backups list` shows backups from before the change.")
     print_steps([*target.update_steps(), become_admin(cluster), "raftkv backups now", "raftkv backups verify"])
-
-
-def _find_end_of_retention(draft: Draft) -> datetime:
-    """Return until when any node's retention rules may keep a backup that is made today. Raises ConfigError."""
-    options_by_source = {str(draft.cluster.folder / CONFIGURATION): draft.options(CONFIGURATION), **draft.nodes}
-    ages_s = []
-    for source, options in options_by_source.items():
-        try:
-            ages_s += [rule.age_s for rule in parse_rules(str(options.get(_KEEP) or KEEP))]
-        except ValueError as error:
-            raise ConfigError(f"{source}: {error}") from None
-
-    days = min(max(ages_s) / _DAY_S + 1, _REPRESENTABLE_DAYS_MAX)
-    return datetime.now(timezone.utc) + timedelta(days=days)

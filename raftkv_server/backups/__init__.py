@@ -12,6 +12,7 @@ verify_backup(path, folder)                         # restore it, and count what
 
 from raftkv_server._util.point_in_time import find_point_in_time
 from raftkv_server._util.scratch_folders import scratch_folder
+from raftkv_server.backups.destination import refuse_special_file
 from raftkv_server.backups.incremental import BackupGap, Follower, FullBackup
 from raftkv_server.backups.key_reader import read_records
 from raftkv_server.backups.merge import merge_backup
@@ -28,6 +29,7 @@ __all__ = [
     "find_point_in_time",
     "merge_backup",
     "read_records",
+    "refuse_special_file",
     "scratch_folder",
     "verify_backup",
 ]

@@ -19,6 +19,7 @@ from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_server._util.scratch_folders import scratch_folder
+from raftkv_server.backups.destination import refuse_special_file
 from raftkv_server.node.storage.backup import Backup, read_backup, read_members
 from raftkv_server.node.storage.backup import backup as make_backup
 from raftkv_server.node.storage.backup import restore as make_restore
@@ -105,6 +106,8 @@ def backup(
     values included: protect the file like the data.
     """
     to_stdout = str(file) == "-"
+    if not to_stdout:
+        refuse_special_file(file, "name a regular file, or pass - to write to standard output")
     exists_error = ConfigError(f"{file} exists; choose another file, or pass --force")
     if file.exists() and not force and not to_stdout:
         raise exists_error

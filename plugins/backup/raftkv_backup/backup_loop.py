@@ -424,7 +424,9 @@ class BackupLoop:
             self._record_gap(f"backup objects have vanished from {self._settings.target}")
 
         await self._replace_if_archived(catalog)
-        await self.retention.delete_expired(catalog, dissenters, waiting_since_s - ABANDONED_S)
+        # If the clock was set back, running uploads are dated before `waiting_since_s`.
+        abandoned_s = min(waiting_since_s, time.time()) - ABANDONED_S
+        await self.retention.delete_expired(catalog, dissenters, abandoned_s)
 
     async def _replace_if_archived(self, catalog: Catalog) -> None:
         """Request a full backup if the bucket's lifecycle rule has archived the newest backup or its full backup.

@@ -143,8 +143,8 @@ def verify(
     cannot decrypt. TMPDIR needs space for about three times the data.
 
     With --url or RAFTKV_URL, it takes that cluster's backups, and fails if they lack a change that is older than
-    --max-age, by default five minutes, or if the cluster refuses the token. If no cluster responds, --max-age limits
-    the age of the newest backup.
+    --max-age, by default five minutes, or if the cluster refuses the token. If no cluster responds, it fails, unless
+    you pass --max-age, which then limits the age of the newest backup, or choose a backup with --at, --epoch or FILE.
     """
     if file and (at or epoch):
         raise ConfigError("a backup file holds a single point in time; leave out --at and --epoch")
@@ -172,6 +172,12 @@ def verify(
             verify_and_revert.check_current(db, fetched, datetime.fromtimestamp(cutoff_s, timezone.utc))
     elif max_age:
         _check_age(restored, str(fetched), max_age, cutoff_s)
+    elif not (at or epoch):
+        raise BackupError(
+            f"{fetched} can be restored, but no cluster has confirmed that this backup is current. Set RAFTKV_URL to "
+            "the running cluster, or pass --max-age, such as 1h. To verify an old backup, choose it with --at or "
+            "--epoch, or pass a backup file"
+        )
 
     _print_verified(restored, str(fetched), _facts(fetched), as_json=as_json)
     if fetched.faults:
@@ -289,6 +295,9 @@ def fetch(
     as_json: Json = False,
 ) -> None:
     """Download the newest backup as a file for `raftkv restore`. The file is not encrypted."""
+    from raftkv_server.backups import refuse_special_file
+
+    refuse_special_file(file)
     if file.exists() and not force:
         raise ConfigError(f"{file} exists; choose another file, or pass --force")
     fetched = _fetch(file, target, key_file, credentials_file, at=at, epoch=epoch, choose=cli_operations.ask_epoch)

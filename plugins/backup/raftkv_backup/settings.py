@@ -20,7 +20,7 @@ _RULE: Final = rf"({'|'.join(_PERIODS_S)}) for (an?|[1-9][0-9]{{0,5}}) ({'|'.joi
 
 
 class Rule(NamedTuple):
-    """A retention rule: keep one full backup per `period_s` for `age_s`. Period 0 keeps every restore point."""
+    """A retention rule: keep one full backup per `period_s` for at least `age_s`. Period 0 keeps every backup."""
 
     period_s: int
     age_s: int

@@ -21,6 +21,8 @@ from raftkv_testing.in_memory_store import MachineStore
 from tests.support.commands import run_here
 from tests.support.waiting import until
 
+RECENT = ("--max-age", "1h")
+"""Lets `raftkv backups verify` pass without a cluster."""
 EPOCH = (b"h" * 16).hex()
 SECRET = "hunter2"
 
@@ -51,6 +53,9 @@ class Site:
         ended = run_here("backups", *words, "--json", environ=self.environ)
         assert ended.returncode == 0, ended.stderr
         return json.loads(ended.stdout)
+
+    def verify(self, *words: str) -> Any:
+        return self.answer("verify", *RECENT, *words)
 
     def objects(self) -> dict[str, bytes]:
         files = (path for path in self.target.rglob("*") if path.is_file())

@@ -7,7 +7,7 @@ from raftkv_backup.series_listing import time_of
 from raftkv_backup.target import Target
 
 from plugins.backup.tests.mock_bucket import ADDRESS, Bucket
-from plugins.backup.tests.rig import EPOCH, write_credentials
+from plugins.backup.tests.rig import EPOCH, RECENT, write_credentials
 from raftkv_testing.in_memory_store import MachineStore
 from tests.support.waiting import until
 
@@ -60,7 +60,7 @@ def test_archived_old_backup_fails_only_the_restores_that_need_it(play, bucket, 
         assert ("keys is incomplete" in output, "--rotate" in output) == (archived == "/", False)
     code, output = rig.command("backups", "list")
     assert (code, "damaged" in output) == (0, False)
-    code, output = rig.command("backups", "verify")
+    code, output = rig.command("backups", "verify", *RECENT)
     assert (code, f"{oldest.name} is archived" in output) == (0, True), output
     code, outputs = drill_and_restore(rig, bucket, "--at", time_of(oldest).isoformat())
     assert (code, ["is archived; retrieve" in output for output in outputs]) == (1, [True, True]), outputs
@@ -126,7 +126,7 @@ def test_idle_leader_makes_a_new_full_backup_if_the_newest_is_archived(play, buc
             assert (count_fulls(), rig.findings, old - bucket.names()) == (2, {}, set())
 
     rig = play(scenario)
-    assert rig.answer("verify")["keys"] == 2
+    assert rig.verify()["keys"] == 2
     assert drill_and_restore(rig, bucket)[0] == 0
 
 
@@ -185,7 +185,7 @@ def test_retried_upload_to_a_write_once_bucket_succeeds_only_with_identical_data
 def test_deletion_blocked_by_object_lock_is_reported_and_restore_still_works(play, bucket, monkeypatch):
     """Retention fails with a finding, while a drill and a restore work."""
     bucket.lock_status = 403
-    monkeypatch.setattr("raftkv_backup.retention.Retention.now_s", lambda *_arguments: 2.0**32)
+    monkeypatch.setattr("raftkv_backup.retention._backups_to_keep", lambda catalog, _rules: {*catalog.cuts[-1:]})
 
     async def scenario(rig):
         async with service(rig):

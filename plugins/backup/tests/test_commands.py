@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,7 @@ from raftkv_backup.manifest import Cut, Manifest, Part
 from raftkv_backup.series_listing import read_epochs, time_of
 from raftkv_backup.target import Target
 
-from plugins.backup.tests.rig import EPOCH, Rig
+from plugins.backup.tests.rig import EPOCH, RECENT, Rig
 from raftkv_testing import in_memory_store
 from tests.support.commands import run_here
 from tests.support.waiting import until
@@ -59,7 +59,7 @@ def test_each_recipient_can_restore_alone(play: Any) -> None:
     rig = play(scenario)
     for private_key, _public_key in keys:
         rig.key_file.write_text(private_key)
-        assert rig.answer("verify")["keys"] == 1
+        assert rig.verify()["keys"] == 1
 
 
 @pytest.mark.parametrize("position", range(3))
@@ -68,7 +68,7 @@ def test_matching_key_may_be_anywhere_in_the_key_file(rig: Rig, position: int) -
     private_keys = [cli_operations.make_key()[0] for _ in range(2)]
     private_keys.insert(position, rig.key_file.read_text())
     rig.key_file.write_text("".join(private_keys))
-    assert rig.answer("verify")["keys"] == 3
+    assert rig.verify()["keys"] == 3
 
 
 def test_fetch_of_the_newest_backup_gives_no_warning(rig: Rig) -> None:
@@ -82,7 +82,7 @@ def test_fetch_saves_any_restore_point_as_a_valid_backup_file(rig: Rig) -> None:
     """The file is an ordinary backup, for its owner only, and `verify` takes it."""
     cuts, file = rig.catalog.cuts, rig.folder / "file"
     assert [rig.answer("fetch", str(file), "--force", "--at", at(cut))["keys"] for cut in cuts] == [0, 1, 2, 3]
-    assert rig.answer("verify", str(file))["digest"] == rig.answer("verify")["digest"]
+    assert rig.answer("verify", str(file))["digest"] == rig.verify()["digest"]
     assert file.stat().st_mode & 0o777 == 0o600
     assert "pass --force" in rig.command("backups", "fetch", str(file))[1]
     flip(file)
@@ -124,9 +124,9 @@ def test_fetch_falls_back_to_an_older_full_backup_if_the_newest_is_corrupt(play:
     older, newer = (cut.part_names[0] for cut in rig.catalog.cuts if cut.is_full)
     flip(rig.target / newer)
     assert rig.answer("fetch", str(rig.folder / "file"))["faults"] == [f"{newer} is damaged"]
-    assert rig.command("backups", "verify")[0] == 1
+    assert rig.command("backups", "verify", *RECENT)[0] == 1
     flip(rig.target / older)
-    assert "no backup at or before the requested time can be restored" in rig.command("backups", "verify")[1]
+    assert "no backup at or before the requested time can be restored" in rig.command("backups", "verify", *RECENT)[1]
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
@@ -224,7 +224,7 @@ def test_verify_fails_if_the_data_differs_from_the_recorded_digest(rig: Rig) -> 
     position = msgspec.structs.replace(manifest.position, keys_digest="0" * 16)
     cut, data = msgspec.structs.replace(manifest, position=position).encode(EPOCH)
     (rig.target / cut.name).write_bytes(data)
-    code, text = rig.command("backups", "verify")
+    code, text = rig.command("backups", "verify", *RECENT)
     assert (code, f"but the cluster had 3 keys with the digest {'0' * 16}" in text) == (1, True)
 
 
@@ -242,7 +242,7 @@ def test_verify_requires_the_epoch_option_if_the_target_has_several_epochs(
 
     asyncio.run(other())
     assert before.items() <= rig.objects().items()
-    code, text = rig.command("backups", "verify")
+    code, text = rig.command("backups", "verify", *RECENT)
     assert (code, re.findall(r"epoch (\w{8}) of", text), "--epoch" in text) == (2, ["69696969", EPOCH[:8]], True)
     assert rig.answer("fetch", str(tmp_path / "file"), "--epoch", "68")["keys"] == 3
     answers = iter(["3", "2"])
@@ -300,3 +300,19 @@ def test_full_backup_is_readable_with_standard_tools(play: Any, monkeypatch: Any
     line = line.replace("UPLOAD", rig.catalog.cuts[0].upload).replace("EPOCH", f"target/{EPOCH}")
     subprocess.run(["sh", "-ec", line], cwd=rig.folder, check=True)
     assert rig.answer("verify", str(rig.folder / "full.backup"))["keys"] == 1
+
+
+def test_verify_without_a_cluster_fails_unless_the_caller_chooses_an_age_or_a_backup(play: Any) -> None:
+    """Otherwise a nightly job would pass although the backups have stopped. The error names each choice."""
+
+    async def scenario(rig: Rig) -> None:
+        async with rig.service():
+            await rig.put("a")
+
+    rig = play(scenario)
+    code, output = rig.command("backups", "verify")
+    assert (code, "verified" in output) == (1, False)
+    assert all(word in output for word in ("RAFTKV_URL", "--max-age", "--at", "--epoch", "file")), output
+    now = datetime.now(timezone.utc).isoformat()
+    for choice in (RECENT, ("--at", now), ("--epoch", EPOCH)):
+        assert rig.command("backups", "verify", *choice)[0] == 0, choice

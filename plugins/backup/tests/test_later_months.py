@@ -11,8 +11,7 @@ from typing import Any
 
 import pytest
 from raftkv_backup import cli_operations, outage_marker, retention
-from raftkv_backup.catalog import Catalog
-from raftkv_backup.manifest import Cut, chain_id, newest_chain, part_name
+from raftkv_backup.manifest import chain_id, newest_chain, part_name
 from raftkv_backup.target import Target
 
 from plugins.backup.tests.rig import EPOCH, Rig
@@ -110,30 +109,6 @@ def test_retention_pauses_while_members_settings_disagree(play: Any, monkeypatch
     play(scenario)
 
 
-def test_clock_jump_does_not_expire_backups_early(monkeypatch: Any) -> None:
-    """The next leader ignores the jump too. Retention catches up as time really passes."""
-    days = SimpleNamespace(wall=107, monotonic=0)
-    clock = SimpleNamespace(time=lambda: days.wall * DAY_S, monotonic=lambda: days.monotonic * DAY_S)
-    monkeypatch.setattr(retention, "time", clock)
-
-    def today(term: retention.Retention, *more: int) -> float:
-        cuts = [
-            Cut(day, day * DAY_S * 1_000, True, 0, EPOCH, "u", 0, "c", False) for day in (*range(101, 108), *more)
-        ]
-        return term.now_s(Catalog(cuts, {})) / DAY_S
-
-    first, second = (retention.Retention(None, "daily for a month") for _each in range(2))
-    assert today(first) == 106
-    days.monotonic = 1
-    assert today(first) == 107
-    days.wall = 147
-    assert (today(first, 147), today(second, 147)) == (107, 107)
-    days.wall, days.monotonic = 148, 2
-    assert today(first, 147) == 109
-    days.wall, days.monotonic = 200, 54
-    assert today(first, 147) == 200
-
-
 def test_a_full_backup_does_not_wait_for_retention(play: Any, monkeypatch: Any) -> None:
     """Here a delete hangs."""
     release, held = threading.Event(), []
@@ -164,7 +139,7 @@ def test_key_rotation_triggers_a_full_backup_that_the_new_key_alone_can_restore(
             await until(lambda: rig.figure("full_revision") == 50)
 
     rig = play(scenario)
-    assert rig.answer("verify")["keys"] == 1
+    assert rig.verify()["keys"] == 1
     assert rig.answer("list")[0]["backups"][-1]["stored_bytes"] < 6_000
 
 

@@ -76,7 +76,7 @@ def test_deleted_backups_are_recoverable_from_object_versions(port: int, play: A
             assert rig.figure("failures_total") == 0
 
     rig, before_s = play(scenario), int(time.time()) + 1
-    assert rig.answer("verify", *options)["keys"] == 10
+    assert rig.verify(*options)["keys"] == 10
     wait_for(lambda: time.time() > before_s + 1, "the next second")
     target.delete([*target.sizes(EPOCH)])
     assert "has no backups" in rig.command("backups", "list", *options)[1]
@@ -88,4 +88,4 @@ def test_deleted_backups_are_recoverable_from_object_versions(port: int, play: A
     environ = {f"RCLONE_CONFIG_REMOTE_{name}": value for name, value in remote.items()}
     environ |= {"PATH": str(conda_programs(*PACKAGES)), "HOME": str(tmp_path)}
     subprocess.run(line.split(), cwd=tmp_path, env=environ, check=True)
-    assert rig.answer("verify", "--target", str(tmp_path / "rescued"))["keys"] == 10
+    assert rig.verify("--target", str(tmp_path / "rescued"))["keys"] == 10

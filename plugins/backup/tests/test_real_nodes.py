@@ -70,7 +70,7 @@ def test_s3_backups_and_restore_work_once_the_missing_bucket_is_created(s3_port:
         assert shown == set(re.findall(r"`(\w+)`", documented))
         rules = (PLUGIN.parents[1] / "config/prometheus-rules.yml").read_text()
         assert set() < set(re.findall(rf"{PREFIX}(\w+)", rules)) <= shown
-    assert site.answer("verify")["keys"] == len(values)
+    assert site.verify()["keys"] == len(values)
     site.answer("fetch", str(tmp_path / "file"))
     restored = Deployment(tmp_path / "restored", storage="lmdb")
     assert site.command("restore", str(tmp_path / "file"), "--config", str(restored.config))[0] == 0
@@ -102,7 +102,7 @@ def test_backups_continue_after_the_leader_is_killed(engine: str, tmp_path: Path
         survivors[0].put("after", b"1")
         revision = survivors[0].status()["revision"]
         wait_for(lambda: any(figure(node, "saved_revision") == revision for node in survivors), "it", PATIENCE_S)
-        assert (site.answer("verify")["keys"], len(site.answer("list")[0]["backups"])) == (3, fulls)
+        assert (site.verify()["keys"], len(site.answer("list")[0]["backups"])) == (3, fulls)
 
         set_options(first, {"service.backup.target": own})
         first.start()

@@ -60,7 +60,7 @@ def test_service_uploads_incremental_backups_and_uploads_nothing_while_idle(play
         assert rig.objects() == before
         assert not any(b"secret" in data for data in before.values())
 
-    assert play(scenario).answer("verify")["keys"] == 1
+    assert play(scenario).verify()["keys"] == 1
 
 
 def test_full_backups_run_at_the_configured_interval(play: Any) -> None:
@@ -98,7 +98,7 @@ def test_new_leader_continues_the_backup_chain(play: Any) -> None:
             await rig.saved()
         assert kinds(rig) == "Fcc"
 
-    assert play(scenario).answer("verify")["keys"] == 2
+    assert play(scenario).verify()["keys"] == 2
 
 
 def test_concurrent_leaders_overwrite_no_backup_object(play: Any, monkeypatch: Any) -> None:
@@ -115,7 +115,7 @@ def test_concurrent_leaders_overwrite_no_backup_object(play: Any, monkeypatch: A
                 await rig.full()
                 await rig.put("d")
 
-    assert play(scenario).answer("verify")["keys"] == 4
+    assert play(scenario).verify()["keys"] == 4
     assert len(set(names)) == len(names)
 
 
@@ -139,7 +139,7 @@ def test_a_former_leaders_full_backup_does_not_break_the_chain(play: Any) -> Non
             target.put(cut.name, data)
             await rig.put("b")
 
-    assert play(scenario).answer("verify")["keys"] == 2
+    assert play(scenario).verify()["keys"] == 2
 
 
 def test_retention_keeps_an_increment_that_is_still_uploading(play: Any, monkeypatch: Any) -> None:
@@ -160,7 +160,6 @@ def test_retention_keeps_an_increment_that_is_still_uploading(play: Any, monkeyp
         inspections.append(sum(cut.is_full for cut in catalog.cuts))
 
     monkeypatch.setattr(retention.Retention, "delete_expired", counted)
-    monkeypatch.setattr(retention.Retention, "now_s", lambda *_given: time.time())
 
     async def scenario(rig: Rig) -> None:
         async with rig.service():
@@ -217,7 +216,7 @@ def test_changes_are_uploaded_during_a_full_backup(play: Any, monkeypatch: Any) 
             await rig.saved()
             await until(lambda: not rig.findings)
 
-    assert play(scenario).answer("verify")["keys"] == 1
+    assert play(scenario).verify()["keys"] == 1
 
 
 def test_backup_gap_is_reported_and_followed_by_a_full_backup(play: Any, caplog: Any) -> None:
@@ -236,7 +235,7 @@ def test_backup_gap_is_reported_and_followed_by_a_full_backup(play: Any, caplog:
     rig = play(scenario)
     assert "were compacted" in caplog.text
     assert rig.command("backups", "list")[1].count("after a gap") == 1
-    assert rig.answer("verify")["keys"] == 4
+    assert rig.verify()["keys"] == 4
 
 
 def test_backup_failed_warning_clears_soon_after_retention_works_again(play: Any, monkeypatch: Any) -> None:
@@ -302,7 +301,7 @@ def test_memory_is_bounded_while_uploads_fail(play: Any, monkeypatch: Any) -> No
             await rig.saved()
             assert rig.figure("gaps_total") == 1
 
-    assert play(scenario).answer("verify")["keys"] == 4
+    assert play(scenario).verify()["keys"] == 4
 
 
 def test_failed_full_backup_leaves_no_orphaned_parts(play: Any, monkeypatch: Any) -> None:

@@ -129,7 +129,7 @@ def test_verify_and_doctor_report_backups_that_the_key_cannot_decrypt(live: Live
 
 
 @pytest.mark.long
-def test_verify_fails_if_the_cluster_refuses_its_token_but_not_if_the_cluster_is_down(tmp_path: Path) -> None:
+def test_verify_fails_if_the_cluster_refuses_its_token_or_is_down(tmp_path: Path) -> None:
     """The error names the token's file."""
     site = Site(tmp_path)
     (accepted := tmp_path / "accepted.token").write_text(token := "a" * 32)
@@ -144,7 +144,8 @@ def test_verify_fails_if_the_cluster_refuses_its_token_but_not_if_the_cluster_is
         code, said = site.command(*verify, str(refused))
         assert (code, f"refuses the token in {refused}" in said, "verified" in said) == (2, True, False), said
     code, said = site.command(*verify, str(refused), "--timeout", "1")
-    assert (code, "not compared with the cluster" in said) == (0, True), said
+    assert (code, "not compared with the cluster" in said) == (1, True), said
+    assert site.command(*verify, str(refused), "--timeout", "1", "--max-age", "1h")[0] == 0
 
 
 @pytest.mark.parametrize(

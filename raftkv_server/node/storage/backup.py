@@ -87,6 +87,12 @@ def check_backup(source: Path, min_revision: int | None = None, *, short: bool =
 
 def read_backup(source: Path) -> Backup:
     """Return the header and timestamps of a backup. Raises OSError, or StreamInvalid if it is no complete backup."""
+    is_standard_input = str(source) == "-" and not source.exists()
+    if is_standard_input or source.is_fifo() or source.is_char_device():
+        raise StreamInvalid(
+            f"{source} is not a regular file, and a backup must be read twice; save it in a file, and pass that file"
+        )
+
     with source.open("rb") as file:
         head = file.read(LABEL_BYTES_MAX)
         _refuse_foreign_format(source, head)

@@ -40,8 +40,10 @@ def convert_command(
     force: Annotated[bool, typer.Option("--force", help="Replace FILE if it exists.")] = False,
 ) -> None:
     """Convert a snapshot of etcd into a backup for `raftkv restore`, with its keys, leases and users."""
+    from raftkv_server.backups import refuse_special_file
     from raftkv_transport_etcd.migration.convert import convert
 
+    refuse_special_file(file)
     snapshot = find_database(snapshot)
     if file.exists() and (not force or file.samefile(snapshot)):
         hint = "" if force else ", or pass --force"

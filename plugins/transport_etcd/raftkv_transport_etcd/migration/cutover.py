@@ -28,6 +28,8 @@ _PAGE_BYTES: Final = 4 << 20
 _FIRST_PAGE_KEYS: Final = 16
 _PAGE_KEYS_MAX: Final = 2_000
 _WRITES_SHOWN: Final = 20
+_MEASUREMENTS_MAX: Final = 5
+"""How often renewals are measured if elections in etcd keep spoiling the measurement."""
 _REMEDY: Final = (
     "RaftKV stays read-only. Start over with a new cluster, and check etcd with `etcdctl endpoint hashkv`"
 )
@@ -110,7 +112,7 @@ def cut_over(
 
 
 def find_renewals(etcd: Server, wait_s: float) -> str:
-    """Wait `wait_s`, and return the ids of leases granted or renewed meanwhile, as text.
+    """Wait `wait_s`, and return the ids of leases granted or renewed meanwhile, as text. Raises RaftkvError.
 
     etcd reports TTLs in whole seconds, so a wait under one second finds none.
     """
@@ -118,18 +120,29 @@ def find_renewals(etcd: Server, wait_s: float) -> str:
         time.sleep(wait_s)
         return ""
 
-    term = etcd.header().raft_term
+    for _attempt in range(_MEASUREMENTS_MAX):
+        term = etcd.header().raft_term
+        renewed = _measure_renewals(etcd, wait_s)
+        if not renewed or etcd.header().raft_term == term:
+            return ", ".join(renewed[:_WRITES_SHOWN])
+        say("etcd has elected a leader, which renews all leases, so the leases are checked again")
+
+    raise RaftkvError(
+        "etcd keeps electing leaders, so it is unknown whether clients still renew leases there. Repeat this command "
+        "once etcd is stable"
+    )
+
+
+def _measure_renewals(etcd: Server, wait_s: float) -> list[str]:
+    """Wait `wait_s`, and return the ids of the leases that are new, or whose TTL has not fallen by that much."""
     before = etcd.read_leases(etcd.lease_ids())
     time.sleep(wait_s)
     # Without a renewal, a TTL has fallen by `wait_s`, less up to a second of rounding.
-    renewed = [
+    return [
         f"{lease:x}"
         for lease, now in etcd.read_leases(etcd.lease_ids()).items()
         if lease not in before or max(1, before[lease].TTL + 1 - wait_s) <= now.TTL
     ]
-    # A new leader renews all leases, which is no sign of a client.
-    is_same_leader = etcd.header().raft_term == term
-    return ", ".join(renewed[:_WRITES_SHOWN]) if is_same_leader else ""
 
 
 def report_later_writes(etcd: Server, revision: int) -> None:
