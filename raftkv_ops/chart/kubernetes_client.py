@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftkv_core.authorities import client_context
-from raftkv_ops.deploy.pod import Namespace
+from raftkv_ops.deploy.pod import LOG_TIMEOUT_S, Namespace
 from raftkv_ops.deploy.rollout import POLL_INTERVAL_S, CommandFailed
 
 __all__ = ["OwnNamespace"]
@@ -51,7 +51,9 @@ class OwnNamespace(Namespace):
         self._request("POST", path, document)
 
     def read_log(self, pod: str, lines: int) -> bytes:
-        return self._request("GET", f"{self._path(f'pod/{pod}')}/log?container=raftkv&tailLines={lines}")
+        path = f"{self._path(f'pod/{pod}')}/log?container=raftkv&tailLines={lines}"
+        # Kubernetes responds with status 500 for as long as the pod's host is down, so retries would not help.
+        return self._request("GET", path, retry_s=0, timeout_s=LOG_TIMEOUT_S)
 
     def create(self, kind: str, name: str, instance: str, data: dict[str, str]) -> None:
         """Create a Secret or ConfigMap; fail if it has other values for these keys.
@@ -72,15 +74,24 @@ class OwnNamespace(Namespace):
         kind, _, rest = name.partition("/")
         return f"/{_GROUPS.get(kind, 'api/v1')}/namespaces/{self.name}/{kind}s/{rest}"
 
-    def _request(self, method: str, path: str, document: Any = None, media_type: str = "application/json") -> bytes:
+    def _request(
+        self,
+        method: str,
+        path: str,
+        document: Any = None,
+        media_type: str = "application/json",
+        *,
+        retry_s: float = _RETRY_S,
+        timeout_s: float = _REQUEST_TIMEOUT_S,
+    ) -> bytes:
         """Send a request to the Kubernetes API, with retries while it is unavailable, and return the response's body.
 
         Returns b"" if the object to get or delete does not exist. Raises CommandFailed.
         """
-        deadline = time.monotonic() + _RETRY_S
+        deadline = time.monotonic() + retry_s
         while True:
             try:
-                status, body = self._send(method, path, document, media_type)
+                status, body = self._send(method, path, document, media_type, timeout_s)
             except (OSError, HTTPException) as error:
                 # A failed connection is retried like an unavailable server.
                 status = HTTPStatus.SERVICE_UNAVAILABLE
@@ -94,16 +105,16 @@ class OwnNamespace(Namespace):
                 return b""
 
             is_transient = status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
-            if not is_transient or time.monotonic() > deadline:
+            if not is_transient or time.monotonic() >= deadline:
                 raise CommandFailed(f"Kubernetes refuses {method} {path}: {body.decode(errors='replace')}")
             time.sleep(POLL_INTERVAL_S)
 
-    def _send(self, method: str, path: str, document: Any, media_type: str) -> tuple[int, bytes]:
+    def _send(self, method: str, path: str, document: Any, media_type: str, timeout_s: float) -> tuple[int, bytes]:
         host = os.environ["KUBERNETES_SERVICE_HOST"]
         port = int(os.environ["KUBERNETES_SERVICE_PORT"])
         # The token is read for each request, because the kubelet replaces it every hour.
         token = (_ACCOUNT / "token").read_text().strip()
-        connection = HTTPSConnection(host, port, timeout=_REQUEST_TIMEOUT_S, context=self._tls)
+        connection = HTTPSConnection(host, port, timeout=timeout_s, context=self._tls)
         try:
             body = None if document is None else json.dumps(document)
             connection.request(method, path, body, {"Authorization": f"Bearer {token}", "Content-Type": media_type})

@@ -162,9 +162,14 @@ class Host(Node):
         say("\n".join(output.splitlines()[:-1]), "  ")
 
     def show_log_and_roll_back(self) -> None:
-        say(self.ssh.run("journalctl --quiet --unit raftkv --lines 40 --output cat").decode(errors="replace"), "  ")
-        if self.installed == self.id:
-            say(self._install("--undo"))
+        try:
+            log = self.ssh.run("journalctl --quiet --unit raftkv --lines 40 --output cat")
+            say(log.decode(errors="replace"), "  ")
+            if self.installed == self.id:
+                say(self._install("--undo"))
+        except CommandFailed as error:
+            # The caller is about to report why the node has failed, which this error must not replace.
+            say(f"{self.id} was not rolled back; its host may be down: {error}")
 
     @property
     def _new_wheels(self) -> list[str]:

@@ -14,12 +14,14 @@ from typing import Any, Final
 
 from raftkv_ops.deploy.rollout import POLL_INTERVAL_S, CommandFailed, Node, say
 
-__all__ = ["CHART_JOB", "REVISION", "Namespace", "Pod", "is_ready"]
+__all__ = ["CHART_JOB", "LOG_TIMEOUT_S", "REVISION", "Namespace", "Pod", "is_ready"]
 
 CHART_JOB: Final = "raftkv/job"
 """Annotation of the chart's StatefulSet: the name of the Job that was rendered with it."""
 REVISION: Final = "controller-revision-hash"
 """Label of a pod: the version of the StatefulSet that it was made from."""
+LOG_TIMEOUT_S: Final = 5
+"""Timeout for reading a pod's log. If the pod's host is down, Kubernetes takes half a minute to give up."""
 _MISSING: Final = "it does not exist; `kubectl get events` says why, such as a missing service account"
 _WAIT_S: Final = 600.0
 """Timeout for Kubernetes to schedule a pod and pull its image."""
@@ -99,7 +101,12 @@ class Pod(Node):
         )
 
     def show_log_and_roll_back(self) -> None:
-        say(self._namespace.read_log(self.place, 40).decode(errors="replace"), "  ")
+        try:
+            log = self._namespace.read_log(self.place, 40).decode(errors="replace")
+        except CommandFailed as error:
+            # The caller is about to report the diagnosis and the remedy, which this error must not replace.
+            log = f"the log cannot be read; the pod's host may be down: {error}"
+        say(log, "  ")
 
     def _evict(self) -> None:
         """Evict the pod once the disruption budget allows it.

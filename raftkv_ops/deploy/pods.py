@@ -17,7 +17,7 @@ import yaml
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.config_diff import check_peers, check_rolling, describe_changes
 from raftkv_ops.deploy.dry_run import check_options
-from raftkv_ops.deploy.pod import CHART_JOB, REVISION, Namespace, Pod, is_ready
+from raftkv_ops.deploy.pod import CHART_JOB, LOG_TIMEOUT_S, REVISION, Namespace, Pod, is_ready
 from raftkv_ops.deploy.rollout import CommandFailed, Node, Rollout, run, run_in_parallel, say
 from raftkv_ops.deploy.stale_secrets import SecretHistory
 from raftkv_ops.init.backups import RETIRED_KEYS, refuse_retired_keys
@@ -56,7 +56,7 @@ class Kubectl(Namespace):
         self("create", f"--raw={path}", document=document)
 
     def read_log(self, pod: str, lines: int) -> bytes:
-        return self("logs", pod, "--container=raftkv", f"--tail={lines}")
+        return self("logs", pod, "--container=raftkv", f"--tail={lines}", f"--request-timeout={LOG_TIMEOUT_S}s")
 
 
 class FolderPod(Pod):

@@ -42,6 +42,7 @@ __all__ = [
     "BACKUP_KEY",
     "CERTIFICATES",
     "CHAIN",
+    "CHECK_BEFORE_DELETING",
     "CHOICES",
     "CONFIGURATION",
     "CREDENTIALS",
@@ -68,6 +69,8 @@ _ENVIRONMENT: Final = "admin.env"
 _FOLDER: Final = "_raftkv_folder"
 """The shell variable that holds the directory of admin.env."""
 TOKEN: Final = "admin.token"  # noqa: S105 - the name of its file
+CHECK_BEFORE_DELETING: Final = "raftkv doctor    # go on only if it passes, and the cluster has your data"
+"""The step that comes before a removed node's files or volume are deleted."""
 CHOICES: Final = "cluster.toml"
 _HOSTS: Final = "hosts"
 _EXTRA_HOSTS: Final = "hosts/extra"

@@ -107,7 +107,7 @@ def remove_host(cluster: Cluster, text: str) -> None:
     steps = target_of(cluster).remove_steps(host, gone[-1])
     cluster.write(cluster.record_hosts())
     typer.echo(f"Removed {', '.join(gone)} on {host} from {cluster.folder}. The cluster itself has not changed.")
-    print_steps([become_admin(cluster), *steps, "raftkv doctor"])
+    print_steps([become_admin(cluster), *steps])
 
 
 def renew_certificates(cluster: Cluster, ca: Path | None, ca_key: Path | None, extra_hosts: list[str]) -> None:

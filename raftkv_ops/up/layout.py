@@ -302,7 +302,7 @@ def _find_conflict(directories: list[Path], wanted: ClusterOptions) -> str:
     observers = [each.name for each in directories if _read_options(each).get(_OBSERVER_KEY)]
     voters = [each for each in members if each not in observers]
     if wanted.restored:
-        return f"--restore starts a new cluster, but {root} holds one; choose another --data-dir, or pass --fresh"
+        return f"--restore starts a new cluster, but {root} holds one; move it aside, or choose another --data-dir"
 
     for option, requested, existing in (
         ("--nodes", wanted.nodes, len(voters)),
@@ -316,7 +316,7 @@ def _find_conflict(directories: list[Path], wanted: ClusterOptions) -> str:
     if len(directories) - len(observers) != len(voters):
         return (
             f"{root} holds {len(directories)} of the {len(voters)} nodes {', '.join(voters)}; restore the missing "
-            "folders, or start over with --fresh, which removes the data of all nodes"
+            "folders. To start over, move this folder aside, or choose another --data-dir"
         )
     return ""
 

@@ -44,7 +44,7 @@ _STATE_BY_PHASE: Final = {
 class LocalMember:
     """Supervises and polls one node of `raftkv up`.
 
-    Holds the data directory's lock from construction until `close`.
+    Holds the data directory's lock from construction until the node has ended for good, or until `close`.
     """
 
     def __init__(self, node: Node, registry: Registry, *, restart: bool) -> None:
@@ -156,6 +156,9 @@ class LocalMember:
             if self.down and not self._stopping:
                 # Show the user why the node failed.
                 self.failures += _last_log_lines(self.node)
+            if not self._will_restart and self._launch.lock is not None:
+                # Without the lock, `raftkv serve` can start this node while the others keep running.
+                self._launch.lock.close()
 
     def _poll(self, now: float) -> None:
         """Request the node's status when that is due, and record a response that has arrived. Never blocks for it."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -19,6 +19,12 @@ from raftkv_server.process.structured_logging import configure_logging, get_logg
 
 __all__ = ["recover"]
 
+_HOW_TO_CHOOSE: Final = (
+    "Among several survivors, choose the one whose log ends with the highest term, and then with the highest index. "
+    "But terms do not count after a rollback of disks: then compare only the nodes that served clients last, and "
+    "keep the other nodes' data, which may have other writes."
+)
+
 
 def recover(
     config: Annotated[
@@ -28,6 +34,9 @@ def recover(
     *,
     force_new_cluster: Annotated[
         bool, typer.Option("--force-new-cluster", help="Create the cluster. Without it, only show the node's data.")
+    ] = False,
+    accept_damage: Annotated[
+        bool, typer.Option("--accept-damage", help="Go on even if the node's data is corrupt or has diverged.")
     ] = False,
     min_revision: MinRevision = None,
     short_revisions: ShortRevisions = False,
@@ -40,7 +49,10 @@ def recover(
     refused because its disks were put back to an earlier state: every
     acknowledged write that did not reach this node is lost. If several nodes
     survive, choose the one whose log ends with the highest term, and among
-    those the one with the highest index. New revisions start far above the old
+    those the one with the highest index. Terms do not count after a rollback
+    of disks: then compare only the nodes that served clients last.
+
+    The node's data is verified first. New revisions start far above the old
     ones. They are derived from the clock: if it is behind the data,
     --min-revision is required.
     """
@@ -51,18 +63,25 @@ def recover(
     def confirm(survivor: Survivor) -> None:
         """Show the node's data before any change. Without --force-new-cluster, the command ends here."""
         if as_json and not force_new_cluster:
+            typer.echo(_HOW_TO_CHOOSE, err=True)
             _print_json(survivor)
             raise typer.Exit
         typer.echo(_describe(survivor), err=True)
         if not force_new_cluster:
             raise ConfigError(
                 "nothing was changed without --force-new-cluster. Compare the other surviving nodes, then pass that "
-                "flag on the one whose log ends with the highest term, and among those at the highest index"
+                "flag on the one that you choose"
             )
         confirm_by_name(survivor.cluster_name, yes=yes)
 
     survivor = make_cluster(
-        resolved, registry, get_logger("raftkv.recover"), confirm, min_revision=min_revision, short=short_revisions
+        resolved,
+        registry,
+        get_logger("raftkv.recover"),
+        confirm,
+        min_revision=min_revision,
+        short=short_revisions,
+        accept_damage=accept_damage,
     )
     if as_json:
         _print_json(survivor)
@@ -73,8 +92,8 @@ def recover(
     else:
         summary = f"{survivor.keys:,} keys as of {survivor.revision:,}"
     typer.echo(
-        f"{resolved.node.data_dir}: {summary}; start the node with `raftkv serve {config}`, then add others with "
-        "new node ids and empty data directories"
+        f"{resolved.node.data_dir}: {summary}; start the node with `raftkv serve {config}`, and check its data. "
+        "Then add other nodes, with new ids and new data directories"
     )
 
 
@@ -99,10 +118,11 @@ def _describe(survivor: Survivor) -> str:
             f"{survivor.node_id}, cluster {survivor.cluster_name}, epoch {survivor.history_id or 'none'}",
             f"  revision {survivor.revision:,}, {survivor.keys:,} keys, applied up to {survivor.applied:,}",
             f"  the log ends at {survivor.last.index:,}, term {survivor.last.term}",
+            _HOW_TO_CHOOSE,
             "The new cluster starts with this data and this node as its only member. Acknowledged writes that are "
             "not in this log are lost.",
-            "Never start the other members on their old data: the new cluster refuses them. They can join with empty "
-            "data directories. Keep the old ones until you have checked the data: a node that ended with `logs have "
-            "diverged` has writes that the others lack.",
+            "Never start the other members on their old data: the new cluster refuses them. Move their data "
+            "directories aside, and keep them until you have checked the new cluster's data: a node that ended with "
+            "`logs have diverged` has writes that the others lack.",
         )
     )

@@ -30,9 +30,9 @@ def salvage(
 ) -> None:
     """Export the keys that can still be read from a damaged store, and list those that cannot. Stop the node first.
 
-    Use it if no member is intact and there is no backup. It reads only the store, so it also works with a damaged
-    log, and lacks the writes of the last moments before the node failed. Exits with 1 if a key is missing or
-    doubtful.
+    Use it if no member is intact, before you restore a backup: the keys may be newer than the backup. It reads only
+    the store, so it also works with a damaged log, and lacks the writes of the last moments before the node failed.
+    Exits with 1 if a key is missing or doubtful.
     """
     registry = Registry.discover()
     resolved = load_config(config, registry=registry).config

@@ -420,7 +420,8 @@ class StateMachineAdapter:
             if own_id and own_id != snapshot_id:
                 raise IdentityMismatch(
                     f"the snapshot belongs to {what} {snapshot_id.hex()}, but this node's data to {own_id.hex()}; "
-                    "join with an empty data directory"
+                    "to join the sender's cluster, move this node's data directory aside, and keep it, because it "
+                    "may be the only copy of its data"
                 )
 
     async def _switch(self, meta: Meta, restore: Restore) -> None:

@@ -78,10 +78,10 @@ class RemovalCheck:
     def _finding(self, summary: str) -> Finding:
         if self._node.auto_join:
             remedy = (
-                "To rejoin, it needs an empty data directory and a leader among the others; keep the old directory "
+                "To rejoin, it needs a leader among the others. Move its data directory aside, and keep that "
                 "until you have checked the cluster's data. If a member has run here since, give the node that "
                 "member's volume instead"
             )
         else:
-            remedy = "Stop it for good, and have a new node join with an empty data directory and another node id"
+            remedy = "Stop it for good, move its data directory aside, and have a new node join with another node id"
         return Finding("removed", "critical", summary, remedy)

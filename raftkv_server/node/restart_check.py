@@ -300,8 +300,8 @@ def _wrong_node_finding(member: str, other: str, engine: Consensus) -> Finding:
     else:
         summary += ", and was removed or has yet to join"
         remedy = (
-            f"Give that node the volume of {member}. If that is lost, give it an empty data directory, and replace "
-            f"{member} (node.auto_join does that itself)"
+            f"Give that node the volume of {member}. If that is lost, move the node's data directory aside, and "
+            f"replace {member} (node.auto_join does that itself)"
         )
 
     return Finding("other_node", "warning", summary, remedy, member=member)

@@ -28,8 +28,9 @@ _CRC_END = 8
 ID_BYTES: Final = 16
 
 REPLACE: Final = (
-    "replace this node by a new member with `raftkv members replace`; if it is the only one, `raftkv restore` a "
-    "backup into an empty data directory"
+    "replace this node by a new member with `raftkv members replace`, and keep its data directory. If it is the only "
+    "one, first export its keys with `raftkv salvage`, because they may be newer than any backup; then move the "
+    "directory aside, `raftkv restore` a backup, and import the keys"
 )
 """The remedy for a node whose log or votes are lost."""
 

@@ -56,14 +56,15 @@ def site(lab: Lab, pod_image: None) -> Lab:
     return lab
 
 
-def read_commands(heading: str) -> list[str]:
-    """Return the first commands below a heading of the page, with the values for this computer."""
-    block = re.search(rf"(?ms)^#+ {heading}\n.*?^```console\n(.*?)^```", PAGE)[1]
+def read_commands(heading: str, block_number: int = 0) -> list[str]:
+    """Return a block of commands below a heading of the page, with the values for this computer."""
+    below = re.split(rf"(?m)^#+ {heading}\n", PAGE)[1]
+    block = re.findall(r"(?ms)^```console\n(.*?)^```", below)[block_number]
     return re.sub(r"(?m)^\$ ", "", block).replace(IMAGE, f"{IMAGE} -f small.yaml").splitlines()
 
 
-def follow(lab: Lab, heading: str) -> str:
-    return lab.run("\n".join(read_commands(heading)))
+def follow(lab: Lab, heading: str, block_number: int = 0) -> str:
+    return lab.run("\n".join(read_commands(heading, block_number)))
 
 
 def pods(lab: Lab) -> dict[str, str]:
@@ -168,6 +169,8 @@ def lost_volume(lab: Lab) -> None:
     old = status(lab, "store-1")["node_id"]
     follow(lab, "When volumes are lost")
     check(lab)
+    lab.run("kubectl exec store-1 -- test -e /data/old/node/identity.json")
+    lab.run("kubectl exec store-1 -- rm -r /data/old")
     logs = lab.run("for n in 0 2; do kubectl exec store-$n -- cat /data/audit.jsonl; done")
     assert any(old in line for line in logs.splitlines() if "remove_member" in line)
 
@@ -294,6 +297,9 @@ def two_lost_volumes(lab: Lab) -> None:
     begin = "kubectl exec store-1 -- raftkv begin --config /etc/raftkv/raftkv.toml --anew --yes"
     assert "a member of a cluster answers at store-0" in lab.run(f"! {begin}")
     follow(lab, "A lost majority")
+    assert [*pods(lab)] == ["store-0"]
+    assert lab.read("kubectl get pvc -o name").count("data-store") == 3
+    follow(lab, "A lost majority", 1)
 
 
 def all_lost(lab: Lab) -> None:
@@ -332,6 +338,25 @@ def test_data_survives_uninstall_lost_majority_and_total_loss(site: Lab) -> None
         print(step.__name__, flush=True)
         step(site)
         check(site, may_have_stepped_down=step is not restart_after_restore)
+
+
+def test_rebuild_continues_with_another_survivor_if_the_first_is_corrupt(site: Lab) -> None:
+    """`recover` refuses the corrupt pod, and the recipe has kept the intact pod's volume, with every write."""
+    follow(site, "Kubernetes")
+    site.run("kubectl exec store-0 -- raftkv put precious the-only-good-value")
+    wait_for(lambda: status(site, "store-1")["revision"] == status(site)["revision"], "the copy", PATIENCE_S)
+    lose_volume(site, "store-2")
+    steps = read_commands("A lost majority")
+    recover = next(number for number, step in enumerate(steps) if "raftkv recover" in step)
+    site.run("\n".join(steps[:recover]))
+    site.run("kubectl exec store-0 -- sh -c 'sed -i s/only-good/only-evil/g /data/node/storage/*/data.mdb'")
+    assert "--accept-damage" in site.run(f"! {steps[recover]}")
+
+    patch, *rest = (step.replace("store-0", "store-1").replace('"start": 0', '"start": 1') for step in steps)
+    site.run("\n".join([patch, *(step for step in rest if "wait" in step and "Ready" not in step), *rest]))
+    site.run("\n".join(read_commands("A lost majority", 1)).replace("data-store-1", "data-store-0"))
+    check(site, may_have_stepped_down=True)
+    assert site.read("kubectl exec store-0 -- raftkv get precious").strip() == "the-only-good-value"
 
 
 def test_plain_manifests_work_with_existing_secrets(site: Lab) -> None:

@@ -252,7 +252,7 @@ def test_suggested_fix_repairs_members_restored_from_different_backups(tmp_path:
         restore(list(NAMES))
         stopped = wait_for(lambda: [node for node in nodes if node.process.poll() is not None], "a refusal")[0]
         assert stopped.process.wait(DEADLINE_S) == 6
-        assert "stop all members, empty every data directory" in stopped.output()
+        assert "stop all members, move their data directories aside" in stopped.output()
         restore(3 * ["node3"])
         cluster.wait_whole()
         doctor(first)

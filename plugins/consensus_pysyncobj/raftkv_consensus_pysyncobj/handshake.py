@@ -323,7 +323,7 @@ class Handshaker:
         if self._has_other_epoch(hello.history_id):
             return (
                 f"this cluster's epoch is not {hello.history_id.hex()}: a cluster that was restored or recovered "
-                "refuses nodes with older data; start the node with an empty data directory and a new node.id"
+                "refuses nodes with older data; move the node's data directory aside, and start it with a new node.id"
             )
         if self.has_other_directory(hello.node_id, hello.directory_id):
             return lost_disk_message(hello.node_id)

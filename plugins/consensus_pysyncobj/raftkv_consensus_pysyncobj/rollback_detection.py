@@ -28,7 +28,10 @@ __all__ = ["Introduction", "RollbackDetector"]
 
 FINDING_TTL_S: Final = 3_600.0
 """How long a loss of entries that `sync = false` permits is still reported."""
-_RECOVER_ADVICE: Final = "stop all nodes, keep their data directories, and run `raftkv recover`"
+_RECOVER_ADVICE: Final = (
+    "stop all nodes, keep their data directories, and run `raftkv recover` on the newest of those that served "
+    "clients last; a higher term on another node does not count"
+)
 _FORGET_ADVICE: Final = (
     "If the peer that reported this was only a clone of a member, stop it, and run `raftkv forget-witness` here"
 )
@@ -328,9 +331,10 @@ class RollbackDetector:
         if mark.is_synced and self._context.syncs:
             return (
                 f"{_describe_loss(self._me, mark)}. If the member has a newer data directory elsewhere, run only "
-                "that one. Otherwise, if the other members have a leader, start a node with a new id and an empty "
-                f"data directory, then `raftkv members replace {self._me} NEW_ID ADDRESS`. If no majority is left, "
-                f"{_RECOVER_ADVICE} on the newest"
+                "that one. Otherwise, if the other members have a leader, move this data directory aside, start "
+                f"a node with a new id, then `raftkv members replace {self._me} NEW_ID ADDRESS`. If no majority is "
+                f"left, {_RECOVER_ADVICE}. A member that was down during the rollback has the lost writes: recover "
+                "it separately, and export them"
             )
 
         self._context.logger.warning("acknowledged entries were lost, as log.sync was false", index=mark.index)
@@ -365,7 +369,8 @@ class RollbackDetector:
             leader,
             f"entry {index} of the leader is not the one that was committed here: logs have diverged. Other members "
             f"have lost data, and {self._me} may have the only copy of acknowledged writes, so keep its data "
-            f"directory. To go on from its data, {_RECOVER_ADVICE} here",
+            "directory. The other members may have newer writes, so leave them running. To export this node's keys, "
+            "make it a separate cluster with `raftkv recover`",
         )
 
     def _stop_on_report(self, witness: str, reason: str) -> None:
@@ -412,6 +417,6 @@ def _refusal_finding(node_id: str, mark: Mark) -> Finding:
         "critical",
         f"refuses a member: {_describe_loss(node_id, mark)}",
         f"If that was a copy of {node_id}, stop it and start the member. "
-        f"If no majority is left, {_RECOVER_ADVICE} on the newest. Otherwise replace {node_id} with a new node",
+        f"If no majority is left, {_RECOVER_ADVICE}. Otherwise replace {node_id} with a new node",
         f"raftkv members replace {node_id} NEW_ID ADDRESS",
     )

@@ -126,3 +126,29 @@ def test_empty_nodes_join_a_recovered_or_restored_cluster(tmp_path: Path) -> Non
     restore_from_solo(tmp_path, restored)
     for number, config in enumerate((recovered, restored)):
         asyncio.run(join(config, make_config(tmp_path / f"newcomer{number}", "pysyncobj", node_id="node2")))
+
+
+def test_recovery_refuses_corrupt_data_unless_the_damage_is_accepted(tmp_path: Path) -> None:
+    """The refusal changes nothing, and names the ways out."""
+    config = make_config(tmp_path / "data", "pysyncobj", "lmdb")
+    before = asyncio.run(fill(config))
+    [file] = (tmp_path / "data/storage").glob("*/data.mdb")
+    file.write_bytes(file.read_bytes().replace(b"value", b"valve"))
+
+    asked: list[Survivor] = []
+    with pytest.raises(DataDirectoryError, match=r"another surviving node.*backup.*salvage.*--accept-damage"):
+        do_recover(config, asked)
+    assert asked == []
+    assert do_recover(config, asked, accept_damage=True) is not None
+    assert asked[0].history_id == before["history_id"]
+
+
+def test_recovery_of_a_diverged_node_needs_the_damage_to_be_accepted(tmp_path: Path) -> None:
+    """The node then serves its data, and is no longer marked as faulty."""
+    config = make_config(tmp_path / "data", "pysyncobj", "lmdb")
+    asyncio.run(fill(config))
+    (tmp_path / "data/faulty").write_text("its data differs")
+    with pytest.raises(DataDirectoryError, match="its data differs"):
+        do_recover(config, [])
+    do_recover(config, [], accept_damage=True)
+    asyncio.run(check_node(config))

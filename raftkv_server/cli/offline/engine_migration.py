@@ -40,7 +40,9 @@ from raftkv_server.process.datadir import DataDirectory, Layout, Migration, read
 
 __all__ = ["SealedNode", "migrate"]
 
-_ADVICE_TO_REPLACE: Final = "replace this node (a new node id and an empty data directory) once the others run"
+_ADVICE_TO_REPLACE: Final = (
+    "once the others run, move this data directory aside, and replace this node by one with a new id"
+)
 
 
 @dataclass(frozen=True)

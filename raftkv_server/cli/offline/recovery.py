@@ -2,10 +2,11 @@
 
     recover(config, registry, logger, confirm)     # on a stopped node; then start it
 
-Recovery first applies every entry of the surviving log, committed or not, because acknowledged writes may be among
-them. Then the store begins a Raft log with a new id (an epoch, see `fsm.snapshots.new_epoch`), so that no node of the
-old cluster can join and no revision is reused. Finally, the engine is bootstrapped with this node alone. After a
-crash in between, no node can start on the directory until `recover` has completed.
+Recovery first verifies the store, because no other member will be left to repair it. It applies every entry of the
+surviving log, committed or not, because acknowledged writes may be among them. Then the store begins a Raft log with
+a new id (an epoch, see `fsm.snapshots.new_epoch`), so that no node of the old cluster can join and no revision is
+reused. Finally, the engine is bootstrapped with this node alone. After a crash in between, no node can start on the
+directory until `recover` has completed.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from raftkv_server.cli.offline.stopped_node import OfflineParts, begin_engine, c
 from raftkv_server.cli.terminal import progress
 from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch
 from raftkv_server.fsm.storage.meta import read_meta
+from raftkv_server.fsm.storage.scrub import find_damage
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.assembly.store_selection import select_store
@@ -57,6 +59,7 @@ def recover(
     *,
     min_revision: int | None = None,
     short: bool = False,
+    accept_damage: bool = False,
 ) -> Survivor | None:
     """Turn the stopped node of `config` into a new single-member cluster that keeps the node's data.
 
@@ -64,7 +67,8 @@ def recover(
     recovered data, or None if the call only completed an interrupted recovery.
 
     New revisions start above `min_revision`. By default they are derived from the clock, which must not be behind the
-    data. `short` keeps revisions below 10^14, for Lua clients.
+    data. `short` keeps revisions below 10^14, for Lua clients. A store that is corrupt, or has diverged from the
+    other members', is refused unless `accept_damage` is set.
 
     Raises ConfigError, DataDirectoryError or StorageError.
     """
@@ -78,10 +82,7 @@ def recover(
         env = NodeEnvironment(config, registry, data, logger)
         survivor: Survivor | None = None
         if not data.recovery_file.exists():
-            _check_trusted(data)
-            survivor = asyncio.run(_apply_log(env, confirm))
-            # Applying the log may have revealed that this node's data has diverged.
-            _check_trusted(data)
+            survivor = asyncio.run(_apply_log(env, confirm, accept_damage=accept_damage))
             check_revisions(survivor.revision, min_revision=min_revision, short=short)
             data.begin_recovery()
 
@@ -92,18 +93,27 @@ def recover(
             node = config.node
             asyncio.run(begin_engine(env, [Member(node.id, node.raft_advertise or node.raft_bind)]))
 
+        # The other members are gone, so this node's data now counts as correct.
+        data.faulty_file.unlink(missing_ok=True)
         data.end_joining()
         data.end_recovery()
-        logger.warning("this node is the only member now; start it, and let others join with empty directories")
+        logger.warning("this node is the only member now; start it, and let new nodes join")
         return survivor
 
 
-def _check_trusted(data: DataDirectory) -> None:
-    """Raise DataDirectoryError if this node's data is marked as diverged from the other members'."""
-    if data.faulty:
+def _scan_store(parts: Assembly) -> str:
+    """Read the whole store, and describe the first corruption in it; "" if it is intact."""
+    with progress("verifying the data"), parts.state.storage.read() as txn:
+        return find_damage(txn)
+
+
+def _refuse_damage(data: DataDirectory, damage: str) -> None:
+    """Raise DataDirectoryError, with the ways out, if `damage` describes a fault in this node's data."""
+    if damage:
         raise DataDirectoryError(
-            f"{data.path} cannot be recovered: {data.faulty}. Recover another node of the cluster; if there is "
-            f"none, remove {data.faulty_file} first and check the recovered data"
+            f"{data.path} cannot be recovered: {damage}. Keep this directory. Recover another surviving node, "
+            "restore a backup, or export the readable keys with `raftkv salvage`. To go on with this node's damaged "
+            "data anyway, pass --accept-damage"
         )
 
 
@@ -112,7 +122,7 @@ def _raise_if_failed(opened: OfflineParts) -> None:
         raise DataDirectoryError(f"this node cannot be recovered, and nothing was changed: {opened.failure}")
 
 
-async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None]) -> Survivor:
+async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None], *, accept_damage: bool) -> Survivor:
     """For disaster recovery, apply a stopped node's whole Raft log to its store, including uncommitted entries.
 
     `confirm` first gets a summary of the node, and raises to refuse. Returns the summary of the resulting data.
@@ -136,6 +146,9 @@ async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None]) 
                 f"{env.data.path} holds no cluster data; there is nothing to recover. Start it as a new node"
             )
 
+        if not accept_damage:
+            _refuse_damage(env.data, env.data.faulty or _scan_store(node.parts))
+
         summary = _survivor(env, node.parts, log.last)
         confirm(summary)
         if is_already_recovered:
@@ -143,6 +156,9 @@ async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None]) 
 
         await _replay_durably(node, log)
         has_applied_log = True
+        if not accept_damage:
+            # Applying the log may have revealed that this node's data has diverged.
+            _refuse_damage(env.data, env.data.faulty)
         return _survivor(env, node.parts, log.last)
     finally:
         await node.close(durable=has_applied_log)

@@ -43,7 +43,7 @@ __all__ = [
 
 OLD_OUTSIDE_LOG: Final = (
     "If the consensus engine keeps its log outside the data directory, that log may be from before the restore: stop "
-    "all members, give the engine an empty log, and restore the backup again on each, into an empty data directory"
+    "all members, move that log and their data directories aside, and restore the backup again on each"
 )
 """A possible cause, with its remedy, for each error about a restored store that does not fit the log."""
 

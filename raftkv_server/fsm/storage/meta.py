@@ -272,7 +272,7 @@ def read_state(txn: ReadTransaction) -> State:
     if len(row) != layout.size:
         raise StorageError(
             f"the store's metadata has {len(row)} bytes where this release expects {layout.size}: an unreleased "
-            "build wrote it; start with an empty data directory"
+            "build wrote it; move the data directory aside, and start again"
         )
 
     # The first two fields are the format version and the mask. The counters follow.

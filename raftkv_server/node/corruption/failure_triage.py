@@ -22,10 +22,10 @@ from raftkv_server.process.datadir import DataDirectory
 __all__ = ["CRASHED", "REPLACE", "FailureTriage", "last_resort"]
 
 REPLACE: Final = (
-    "replace this node by one with a new id and an empty directory (`raftkv members replace`; with node.auto_join, "
-    "the empty directory is enough)"
+    "move this node's data directory aside, and replace the node by one with a new id (`raftkv members replace`; "
+    "with node.auto_join, a restart does that)"
 )
-_RESTORE: Final = "restore a backup into an empty directory (`raftkv restore`)"
+_RESTORE: Final = "move the data directory aside, and restore a backup (`raftkv restore`)"
 CRASHED: Final = "reading it has crashed the node twice"
 _OPTIONAL_READERS: Final = frozenset(("scrubber.py", "snapshot_sender.py", "bad_rows.py"))
 """Modules that read the store but are not needed to serve. A node whose store crashes only these can still serve.
@@ -43,7 +43,10 @@ def last_resort(damage: str) -> str:
     """Return the remedy for a store that no other member can repair."""
     if damage == LOST:
         return f"stop the node and put its lost folder back in place of the new one, or {_RESTORE}"
-    return f"{_RESTORE}; without a backup, stop the node and export what is readable (`raftkv salvage`)"
+    return (
+        "stop the node and export what is readable (`raftkv salvage`), which may be newer than any backup; then "
+        f"{_RESTORE}"
+    )
 
 
 class FailureTriage:

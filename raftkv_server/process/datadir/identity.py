@@ -82,8 +82,8 @@ def read_migration(layout: Layout) -> Migration | None:
         return None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise DataDirectoryError(
-            f"{layout.migration_file} is damaged ({error}); replace this node (a new node id and an empty data "
-            "directory)"
+            f"{layout.migration_file} is damaged ({error}); move the data directory aside, and replace this node by "
+            "one with a new id"
         ) from None
 
 

@@ -143,8 +143,9 @@ class Layout:
             address = self.overtaken_file.read_text("utf-8", "replace").strip()
             raise DataDirectoryError(
                 f"a running cluster was found at {address}, so this restored node will not bootstrap another. To "
-                f"join that cluster, move {self.path} away. To keep the restored data, empty the other nodes, and "
-                f"then delete {self.overtaken_file}, or restore again into an empty directory"
+                f"join that cluster, move {self.path} away. To use the restored data instead, stop the other nodes, "
+                f"move their data directories aside, and then delete {self.overtaken_file}. Keep those directories, "
+                "because they may have newer writes"
             )
 
     def forget(self) -> None:

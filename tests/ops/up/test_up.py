@@ -525,3 +525,19 @@ def test_table_shows_a_killed_leader_restarting(tmp_path: Path, engine: str, opt
         assert [row["state"] for row in live.rows().values()] == ["stopped"] * 3
     finally:
         live.close()
+
+
+@pytest.mark.long
+def test_node_that_has_died_without_restarts_can_be_started_by_hand(up: Callable[..., Up]) -> None:
+    """`raftkv up --no-restart` releases the dead node's data directory, as the doctor's advice needs."""
+    running = up("--http-port", str(free_http_port(3)), "--no-restart")
+    url = running.said(r"^node2: ready .*? http (http://\S+)")[1]
+    running.kill_node("node2")
+    running.said(r"^node2 is down; the end of")
+    with subprocess.Popen([*RAFTKV, "serve", running.root / "node2/raftkv.toml"]) as by_hand:
+        try:
+            wait_for(lambda: by_hand.poll() or raftkv("put", "a", "1", "--url", url).returncode == 0, "a write")
+            assert running.end() == 0
+            assert by_hand.poll() is None
+        finally:
+            by_hand.terminate()

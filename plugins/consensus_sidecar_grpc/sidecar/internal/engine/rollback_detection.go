@@ -26,7 +26,8 @@ import (
 	"raftkv/sidecar/internal/state"
 )
 
-const recoverAdvice = "stop all nodes, keep their data directories, and run `raftkv recover`"
+const recoverAdvice = "stop all nodes, keep their data directories, and run `raftkv recover` on the newest of " +
+	"those that served clients last; a higher term on another node does not count"
 
 // rollbackDetector implements peers.RollbackDetector.
 type rollbackDetector struct {
@@ -238,8 +239,9 @@ func (d *rollbackDetector) describeOwnLoss(mark *peerpb.Mark) string {
 		return ""
 	}
 	return fmt.Sprintf("%s. If the member has a newer data directory elsewhere, run only that one. Otherwise, if the "+
-		"other members have a leader, start a node with a new id and an empty data directory, then `raftkv members "+
-		"replace %s NEW_ID ADDRESS`. If no majority is left, %s on the newest",
+		"other members have a leader, move this data directory aside, start a node with a new id, then `raftkv "+
+		"members replace %s NEW_ID ADDRESS`. If no majority is left, %s. A member that was down during the "+
+		"rollback has the lost writes: recover it separately, and export them",
 		describeLoss(e.config.NodeID, mark), e.config.NodeID, recoverAdvice)
 }
 
@@ -264,8 +266,9 @@ func (d *rollbackDetector) checkLeader(leader []byte, leaderTerm, index, term ui
 	}
 	return d.stopOnReport(e.mux.AcceptedProcess(string(leader)), fmt.Sprintf("entry %d of the leader is not the one "+
 		"that was committed here: logs have diverged. Other members have lost data, and %s may have the only copy of "+
-		"acknowledged writes, so keep its data directory. To go on from its data, %s here",
-		index, e.config.NodeID, recoverAdvice))
+		"acknowledged writes, so keep its data directory. The other members may have newer writes, so leave them "+
+		"running. To export this node's keys, make it a separate cluster with `raftkv recover`",
+		index, e.config.NodeID))
 }
 
 // stopOnReport stops this sidecar because a peer, the witness, has shown that data was lost. The refusal is stored, so
@@ -314,7 +317,7 @@ func (d *rollbackDetector) findings() (found []*pb.Finding) {
 				Check: "rolled_back", Critical: !peers.IsObserver(server),
 				Summary: "refuses a member: " + describeLoss(string(server.ID), mark),
 				Remedy: fmt.Sprintf("If that was a copy of %[1]s, stop it and start the member. If no majority is left, "+
-					"%[2]s on the newest. Otherwise replace %[1]s with a new node", server.ID, recoverAdvice),
+					"%[2]s. Otherwise replace %[1]s with a new node", server.ID, recoverAdvice),
 				Command: fmt.Sprintf("raftkv members replace %s NEW_ID ADDRESS", server.ID),
 			})
 		}

@@ -382,7 +382,7 @@ func (h *Handshaker) memberRefusalReason(greeting *peerpb.Greeting) string {
 		return LostDiskError(h.config.NodeID).Error()
 	case h.hasOtherEpoch(greeting.GetHistoryId()):
 		return fmt.Sprintf("this cluster's epoch is not %s: a cluster that was restored or recovered refuses nodes "+
-			"with older data; start the node with an empty data directory and a new node.id",
+			"with older data; move the node's data directory aside, and start it with a new node.id",
 			hex.EncodeToString(greeting.GetHistoryId()))
 	case h.hasOtherDirectory(greeting.GetNodeId(), greeting.GetDirectoryId()):
 		return LostDiskError(greeting.GetNodeId()).Error()

@@ -26,8 +26,9 @@ const (
 )
 
 // ReplaceAdvice is the remedy for a member whose log or votes are lost.
-const ReplaceAdvice = "replace the node by a new member with `raftkv members replace`; if it is the only one, " +
-	"`raftkv restore` a backup into an empty data directory"
+const ReplaceAdvice = "replace the node by a new member with `raftkv members replace`, and keep its data directory. " +
+	"If it is the only one, first export its keys with `raftkv salvage`, because they may be newer than any backup; " +
+	"then move the directory aside, `raftkv restore` a backup, and import the keys"
 
 // Faults exits the process. Fatal does not return: after a fault, peers and node must get no further response.
 type Faults interface {
