@@ -73,7 +73,8 @@ class Workload:
     def await_backup(self) -> None:
         """Wait until the continuous backup has as many keys as the store."""
         folder = self._cluster.folder
-        words = ("backups", "verify", "--json", "--target", folder / "backups", "--key-file", folder / "backup.key")
+        source = ("--target", folder / "backups", "--key-file", folder / "backup.key")
+        words = ("backups", "verify", "--json", "--max-age", "1h", *source)
 
         def has_all_keys() -> bool:
             verified = said_here(*words)

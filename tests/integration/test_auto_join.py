@@ -194,7 +194,7 @@ def test_removed_node_reports_that_it_needs_an_empty_data_directory(three: list[
     start_all(*three)
     path = f"/v1/members?node_id={removed.status()['node_id']}"
     assert first.request("DELETE", path, port=first.management_port).status == 204
-    wait_for(lambda: "it needs an empty data directory" in str(removed.status()["reasons"]), "the remedy", PATIENCE_S)
+    wait_for(lambda: "Move its data directory aside" in str(removed.status()["reasons"]), "the remedy", PATIENCE_S)
 
 
 def return_to_old_volume(node: ClusterNode, tmp_path: Path) -> None:
@@ -227,7 +227,7 @@ def test_reattached_old_volume_is_reported_as_removed(three: list[ClusterNode], 
     return_to_old_volume(node, tmp_path)
     for asked in (node, first):
         report = wait_for_doctor(asked, "was removed")
-        assert ("empty data directory" in report, "Start it" in report) == (True, False), report
+        assert ("data directory aside" in report, "Start it" in report) == (True, False), report
     assert "the node was removed" in str(node.status()["reasons"])
 
 
@@ -252,7 +252,7 @@ def test_old_volume_is_reported_as_removed_after_all_members_were_replaced(
     node.start(wait=False)
     wait_for_doctor(node, "the node was removed")
     others[0].stop()
-    assert "empty data directory" not in wait_for_doctor(node, "keep all volumes")
+    assert "data directory aside" not in wait_for_doctor(node, "keep all volumes")
 
 
 @pytest.mark.long
@@ -313,7 +313,7 @@ def test_reattached_old_observer_volume_is_reported_as_removed(three: list[Clust
     start_all(voter, observer)
     return_to_old_volume(observer, tmp_path)
     for asked in (observer, voter):
-        report = wait_for_doctor(asked, "empty data directory")
-        assert report.count("empty data directory") == 1, report
+        report = wait_for_doctor(asked, "data directory aside")
+        assert report.count("data directory aside") == 1, report
         assert "Start it" not in report
         assert "Restart no node" not in report

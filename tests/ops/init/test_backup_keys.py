@@ -6,7 +6,7 @@ import asyncio
 import os
 import re
 import shlex
-from datetime import date, datetime, timezone
+from datetime import datetime, timezone
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,13 +29,12 @@ def recipients(node: Path) -> list[str]:
 
 @pytest.mark.parametrize("has_second", [False, True])
 def test_rotated_backup_key_is_used_by_existing_added_and_restored_nodes(tmp_path: Path, has_second: bool) -> None:
-    """The old key stays in the file for as long as `keep` says, and a colleague's key stays a recipient."""
+    """The old key stays in the file, and a colleague's key stays a recipient."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     [old], others = recipients(folder / "node1"), [cli_operations.make_key()[1]] * has_second
     listed = f"recipients = {[old, *others]}\n" * has_second
-    (folder / "raftkv.toml").write_text(f'[service.backup]\nkeep = "daily for 100 days"\n{listed}')
-    [until] = re.findall(r"needed until ([\d-]+)", init(folder, "--rotate-backup-key").stdout)
-    assert 99 <= (date.fromisoformat(until) - date.today()).days <= 102
+    (folder / "raftkv.toml").write_text(f"[service.backup]\n{listed}")
+    assert "as long as `raftkv backups list` shows" in init(folder, "--rotate-backup-key").stdout
     first, new = cli_operations.public_keys(folder / "backup.key")
     init(folder, "--add", "kv2")
     init(folder, "--restore", BACKUP, "--hosts", "kv3")
@@ -168,7 +167,7 @@ def test_backup_key_can_be_read_from_a_pipe(tmp_path: Path, command: str) -> Non
         with os.fdopen(writing, "wb") as pipe:
             pipe.write(key := rig.key_file.read_bytes())
         if command == "verify":
-            assert rig.command("backups", "verify", "--key-file", f"/dev/fd/{reading}")[0] == 0
+            assert rig.command("backups", "verify", "--max-age", "1h", "--key-file", f"/dev/fd/{reading}")[0] == 0
         else:
             init(tmp_path / "c", "--restore", rig.target, "--hosts", "kv1", "--key-file", f"/dev/fd/{reading}")
             assert (tmp_path / "c/backup.key").read_bytes() == key

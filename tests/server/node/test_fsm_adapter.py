@@ -335,7 +335,7 @@ def test_snapshot_from_another_cluster_history_is_refused(run: Run, tmp_path: Pa
         entry = Entry(1, 1, EntryKind.COMMAND, b"")
         genesis = commands.genesis(b"d" * 16, b"i" * 16, dict(bench.state.settings))
         bench.apply(entry._replace(data=encode_entry(b"i" * 16, ProposalId("n", 1, 1), [genesis])))
-        with pytest.raises(IdentityMismatch, match="empty data directory"):
+        with pytest.raises(IdentityMismatch, match="data directory aside"):
             await bench.machine.restore(feed(chunks))
         assert bench.storage.generation == 1
         await bench.close()
