@@ -19,6 +19,7 @@ from raftkv_client.connections.local import LocalStore, is_local
 from raftkv_client.connections.request_log import OUTAGE_MIN_S, REMINDER_S, OutageLog, log_change_of_node
 from raftkv_client.connections.tls import CERTIFICATE_FILE, TlsFiles
 from raftkv_client.system import clock
+from raftkv_client.text_files import NotText, decode_text
 
 __all__ = [
     "CERTIFICATE_FILE",
@@ -284,11 +285,11 @@ def _read_token_file(path: str) -> str:
     from pathlib import Path  # noqa: PLC0415 - slow to import, and few clients have a token file
 
     try:
-        text = Path(path).read_text("utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
-        system_reason = error.strerror if isinstance(error, OSError) else ""
-        reason = system_reason or "it is not UTF-8 text"
-        raise OSError(f"token file {path} cannot be read: {reason}") from error
+        text = decode_text(Path(path).read_bytes())
+    except OSError as error:
+        raise OSError(f"token file {path} cannot be read: {error.strerror}") from error
+    except NotText as error:
+        raise OSError(f"token file {path} cannot be read: {error}; save it as UTF-8") from error
 
     lines = (line.strip() for line in text.splitlines())
     tokens = [line for line in lines if line and not line.startswith("#")]
