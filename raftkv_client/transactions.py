@@ -26,6 +26,7 @@ Compare = Mapping[str, Any]
 """A condition: the result of `compare`, or the `fence` of a lock."""
 Operation = Mapping[str, Any]
 """The result of `put`, `delete`, `get` or `add`."""
+_NO_LEASE: Final = 0
 _TEXT_BYTES_MAX: Final = 256 << 10
 """Longer values are sent as base64: JSON's escapes can make text six times as long, and too large for a request."""
 
@@ -34,9 +35,14 @@ def compare(
     key: Data,
     target: Literal["value", "mod_revision", "create_revision", "version", "lease"],
     operator: Literal["=", "!=", "<", ">"],
-    value: Data | int,
+    value: Data | int | Leased | None,
 ) -> Compare:
-    """Make a condition. For a key that does not exist, the revisions and the version are 0."""
+    """Make a condition. For a key that does not exist, the revisions and the version are 0.
+
+    For the target `lease`, pass what `put` accepts: a lease, a lock, a lease's id, or None for no lease.
+    """
+    if target == "lease" and not isinstance(value, bytes | int):
+        value = _NO_LEASE if value is None else lease_id(value)
     row = _row(key, target=target, operator=operator, value=value)
     return RelativeCondition(row) if is_fence(row) else row
 

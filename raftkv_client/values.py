@@ -8,7 +8,6 @@ name the same key when passed back.
 from __future__ import annotations
 
 import json
-import warnings
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from contextlib import suppress
@@ -30,7 +29,6 @@ __all__ = [
     "put_octets",
     "seconds",
     "value_of",
-    "warn_of_truth",
 ]
 
 Data = str | bytes
@@ -122,19 +120,20 @@ class Change(NamedTuple):
 
 
 class Line(NamedTuple):
-    """The names of a lock's holders and of the clients waiting for it, both in order of arrival."""
+    """The names of a lock's holders and of the clients waiting for it, both in order of arrival.
+
+    It is false if the lock is free.
+    """
 
     holders: list[str]
     waiting: list[str]
 
     def __bool__(self) -> bool:
-        if not self.holders:
-            warn_of_truth("a Line is true even though the lock has no holder; test its `.holders`")
-        return True
+        return bool(self.holders)
 
 
 class Transacted(NamedTuple):
-    """The result of a transaction."""
+    """The result of a transaction. It is false if a condition did not hold."""
 
     succeeded: bool
     """Whether all conditions held."""
@@ -143,14 +142,7 @@ class Transacted(NamedTuple):
     """One per operation: the entries of a get, the sum of an add, the number of keys a delete removed, else None."""
 
     def __bool__(self) -> bool:
-        if not self.succeeded:
-            warn_of_truth("the result of a transaction is true even though a condition failed; test its `.succeeded`")
-        return True
-
-
-def warn_of_truth(message: str) -> None:
-    """Warn that a result is truthy although it is empty or failed. Returning False instead would break programs."""
-    warnings.warn(message, RuntimeWarning, stacklevel=3)
+        return self.succeeded
 
 
 def lease_id(lease: str | Leased | None) -> str | None:

@@ -1,4 +1,4 @@
-"""The client logs what it does, and warns of tests of truth that mislead."""
+"""The client logs what it does, and its failed or empty results are false."""
 
 from __future__ import annotations
 
@@ -32,20 +32,51 @@ def test_request_attempts_and_failovers_are_logged(served, store_url, caplog):
     ]
 
 
-def test_misleading_truth_test_of_a_result_emits_a_warning(db, served, store_url):
-    """The warning points at the caller's file, and names what to test instead."""
+def test_failed_or_empty_results_are_false(db):
+    """A transaction with a lost fence, a free lock's line, a plan without changes and an empty range are false."""
     revision = db.put("a", "1")
-    assert db.txn([compare("a", "version", "=", 1)])
-    for result, remedy in (
-        (db.txn([compare("a", "version", "=", 2)]), "`.succeeded`"),
-        (db.line("free"), "`.holders`"),
-        (db.plan_revert("a", revision), "`.changes`"),
-        (db.range("b"), "`next"),
-        (AsyncClient(store_url).range("b"), "`await anext"),
-    ):
-        with pytest.warns(RuntimeWarning, match=remedy) as caught:
-            assert result
-        assert caught[0].filename == __file__
+    with db.lock("order") as lock:
+        fence = lock.fence
+        assert db.txn([fence])
+        assert db.line("order")
+    assert not db.txn([fence])
+    assert not db.line("order")
+    assert not db.plan_revert("a", revision)
+    assert not db.range("b")
+    db.put("a", "2")
+    assert db.plan_revert("a", revision)
+
+
+def test_truth_test_of_a_range_consumes_no_key(db):
+    """Like a list, a range with keys is true both before and after a loop over it."""
+    db.put("a", "1")
+    entries = db.range("a")
+    assert (bool(entries), [entry.key for entry in entries], bool(entries)) == (True, ["a"], True)
+
+
+def test_truth_test_of_an_async_range_raises():
+    """The error names what to test instead. A watch is true."""
+    db = AsyncClient("127.0.0.1:1")
+    with pytest.raises(TypeError, match="await anext"):
+        bool(db.range("a"))
+    assert db.watch("a")
+
+
+def test_lease_condition_accepts_what_put_accepts(db):
+    """A lease, its id and None can each be compared with a key's lease."""
+    db.put("plain", "1")
+    with db.lease(600) as lease:
+        db.put("leased", "1", lease=lease)
+        for value, key in ((lease, "leased"), (lease.lease, "leased"), (None, "plain")):
+            matches = [each for each in ("leased", "plain") if db.txn([compare(each, "lease", "=", value)])]
+            assert matches == [key]
+
+
+def test_token_file_that_is_not_utf_8_is_refused(tmp_path):
+    """The error names the line and the remedy."""
+    (tmp_path / "token").write_bytes("# mine\ntoken".encode("utf-16-le"))
+    with pytest.raises(OSError, match=r"line 1 has a NUL.*save it as UTF-8"):
+        Client("127.0.0.1:1", token_file=str(tmp_path / "token"))
 
 
 def test_dry_run_escapes_invisible_characters(capsys):
