@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing
 from inspect import isawaitable
-from typing import TypeVar
+from typing import Final, TypeVar, cast
 
 from raftkv_client.base_view import BaseView
 from raftkv_client.connections.async_pool import AsyncPool
+from raftkv_client.connections.blocking_pool import BlockingPool
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.snapshots import Snapshot
@@ -19,6 +21,7 @@ from raftkv_client.values import Seconds, seconds
 __all__ = ["AsyncView"]
 
 V = TypeVar("V")
+_REMEDY: Final = "use the blocking view, `Client.view()`, which needs no event loop"
 
 
 class AsyncView(BaseView[V]):
@@ -26,7 +29,8 @@ class AsyncView(BaseView[V]):
 
     Reads are not awaited; callbacks may be async.
 
-    If its event loop has ended, or belongs to the parent process, it continues in the next loop that uses it.
+    If its event loop has ended, or belongs to the parent process, it continues in the next loop that uses it. The
+    first read there blocks until it has fetched the changes that the view has missed.
     """
 
     def __init__(self, follower: Follower[V]) -> None:
@@ -36,6 +40,7 @@ class AsyncView(BaseView[V]):
         self._callback: asyncio.Task[None] | None = None
         self._waiters: set[asyncio.Future[None]] = set()
         self._inherited: list[object] = []
+        self._restart_mutex = threading.RLock()
         super().__init__(follower)
 
     async def begin(self) -> AsyncView[V]:
@@ -63,7 +68,7 @@ class AsyncView(BaseView[V]):
             if self._task is None:
                 self._notified_state = self._follower.state
 
-        self._resume()
+        self._start_task()
         return self
 
     async def __aenter__(self) -> AsyncView[V]:
@@ -93,16 +98,19 @@ class AsyncView(BaseView[V]):
     def snapshot(self) -> Snapshot[V]:
         """Return the cached keys as they are now, as a mapping that never changes. See `View.snapshot`.
 
-        Raises RuntimeError before the view has been started, as every read does.
+        Raises RuntimeError, as every read does, before the view has been started, and if no event loop updates the
+        view and it cannot catch up.
         """
-        if not self._is_started:
-            raise RuntimeError("the view has not read its keys yet; use it in `async with`, or await `begin()`")
-        return super().snapshot()
+        self._require_start()
+        self._notice_fork()
+        if not self._is_closed and not self._is_updating:
+            self._refresh_for_read()
+        return cast("Snapshot[V]", self._follower.state.snapshot)
 
     async def wait_for(self, revision: int | None = None, timeout: Seconds = 30.0) -> None:
         """Wait until the view has reached `revision`, and its callbacks have run. See `View.wait_for`."""
-        # This raises if the view was not started, and restarts its task if that has stopped.
-        self.snapshot()
+        self._require_start()
+        self._start_task()
         timeout = seconds(timeout)
         is_reached = self._make_catch_up_check(revision, is_in_callback=asyncio.current_task() is self._callback)
         loop = asyncio.get_running_loop()
@@ -122,17 +130,70 @@ class AsyncView(BaseView[V]):
         self._inherited.append(self._task)
         self._task = None
         self._waiters = set()
+        self._restart_mutex = threading.RLock()
+
+    def _require_start(self) -> None:
+        if not self._is_started:
+            raise RuntimeError("the view has not read its keys yet; use it in `async with`, or await `begin()`")
 
     @property
     def _is_following(self) -> bool:
         return not (self._task is None or self._task.done() or self._task.get_loop().is_closed())
 
+    @property
+    def _is_updating(self) -> bool:
+        """Whether the view has a task, and that task's event loop is running."""
+        task = self._task
+        return task is not None and not task.done() and task.get_loop().is_running()
+
+    @property
+    def _needs_task(self) -> bool:
+        return self._is_started and not self._is_closed and not self._is_following
+
+    def _refresh_for_read(self) -> None:
+        """Bring the keys up to date, although no event loop has been updating them. Raises RuntimeError."""
+        follower = self._follower
+        if self._is_following:
+            # The task continues if its loop runs again, so nothing else may update the keys.
+            if not follower.is_connected:
+                raise RuntimeError(f"the view is out of date, because its event loop is not running; {_REMEDY}")
+            return
+
+        # Outside an event loop no task can start, so without the interval each read would send a request.
+        if _is_in_event_loop() or follower.age > follower.interval:
+            self._restart()
+            if follower.error is not None:
+                raise RuntimeError(
+                    f"the view's event loop has ended, and the view cannot catch up: {follower.error}. "
+                    f"To keep reading during an outage, {_REMEDY}"
+                ) from follower.error
+
     def _resume(self) -> None:
-        """Start the task that watches for changes, if the view is open and has no running task."""
         self._notice_fork()
-        if not self._is_following and self._is_started and not self._is_closed:
-            # A thread without an event loop cannot start the task.
-            with suppress(RuntimeError):
+        if self._needs_task and _is_in_event_loop():
+            self._restart()
+
+    def _restart(self) -> None:
+        """Fetch the changes that the view has missed, and then start its task if this thread runs an event loop.
+
+        The requests block, because reads are not awaited, and a short-lived loop may end before the task has run.
+        """
+        with self._restart_mutex:
+            if not self._needs_task:
+                # Another thread has restarted the view meanwhile.
+                return
+            state = self._follower.state
+            unannounced = frozenset() if state is self._notified_state else state.changed
+            with closing(BlockingPool()) as pool, background_work():
+                pool.run(self._follower.catch_up(unannounced))
+            if _is_in_event_loop():
+                self._start_task()
+
+    def _start_task(self) -> None:
+        """Start the task that watches for changes, if the view is open and has no such task."""
+        self._notice_fork()
+        with self._restart_mutex:
+            if self._needs_task:
                 self._task = asyncio.get_running_loop().create_task(self._follow())
 
     async def _follow(self) -> None:
@@ -172,3 +233,11 @@ class AsyncView(BaseView[V]):
     def _wake(self) -> None:
         while self._waiters:
             self._waiters.pop().set_result(None)
+
+
+def _is_in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

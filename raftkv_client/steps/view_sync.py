@@ -130,6 +130,23 @@ class Follower(Generic[V]):
                 return
             yield from self._disconnect_and_back_off(error)
 
+    def catch_up(self, unannounced: frozenset[str]) -> Steps[None]:
+        """Apply every write that was acknowledged before this call, or stop at the first failure, which sets `error`.
+
+        The resulting state lists all keys that have changed meanwhile, and those in `unannounced`.
+        """
+        called_at = clock()
+        self._check_at = 0.0
+        changed = unannounced
+        while self.state.fresh_at < called_at:
+            previous = self.state
+            yield from self.advance()
+            if self.state is not previous:
+                changed |= self.state.changed
+                self.state = self.state._replace(changed=changed)
+            if self.error is not None:
+                return
+
     def _disconnect_and_back_off(self, error: RequestError) -> Steps[None]:
         """Store the error that interrupts the updates, log the start of an outage, and pause before the next try."""
         if self.error is None:

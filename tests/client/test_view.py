@@ -356,6 +356,64 @@ def test_an_async_view_can_be_closed_by_a_callback_and_entered_again(db: Client,
     assert seen == [{"a": "1"}, {"a": "2"}, {"a": "3"}]
 
 
+def test_async_view_is_current_in_each_short_event_loop(db: Client, served: Any, run_loop: Any) -> None:
+    """Each job's first read shows the latest write, and a later loop runs the callbacks for all missed changes."""
+    flags = AsyncClient(f"127.0.0.1:{served.port}").view("f/")
+    run_loop(flags.begin())
+    announced: set[str] = set()
+    flags.on_change(announced.update)
+
+    async def job(name: str) -> bool:
+        return flags.connected and name in flags
+
+    for name in "abc":
+        db.put(f"f/{name}", "1")
+        assert run_loop(job(name))
+    run_loop(flags.wait_for())
+    assert announced == set("abc")
+
+
+def test_async_view_catches_up_outside_an_event_loop(db: Client, served: Any) -> None:
+    """The changes of several reads are announced together once a loop runs again."""
+    flags = AsyncClient(f"127.0.0.1:{served.port}").view("f/", interval=0.001)
+    asyncio.run(flags.begin())
+    announced: list[frozenset[str]] = []
+    flags.on_change(announced.append)
+    for name in "ab":
+        db.put(f"f/{name}", "1")
+        wait_for(lambda name=name: name in flags, "the view has the key")
+    asyncio.run(flags.wait_for())
+    assert announced == [{"a", "b"}]
+
+
+def test_async_view_raises_if_it_cannot_catch_up(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a new event loop during an outage, the error names the blocking view."""
+    flags = AsyncClient(f"127.0.0.1:{served.port}").view("f/", interval=0.001)
+    asyncio.run(flags.begin())
+
+    def fail(*_arguments: object) -> None:
+        raise Unavailable("no leader", retryable=True)
+
+    async def job() -> None:
+        flags.get("a")
+
+    monkeypatch.setattr(view_sync, "attempts", fail)
+    with pytest.raises(RuntimeError, match=r"no leader.*Client\.view"):
+        asyncio.run(job())
+
+
+def test_async_view_of_an_idle_event_loop_raises_once_it_is_stale(served: Any, monkeypatch: Any) -> None:
+    """A loop that is neither running nor closed updates nothing, so the error names the blocking view."""
+    loop = asyncio.new_event_loop()
+    flags = loop.run_until_complete(AsyncClient(f"127.0.0.1:{served.port}").view("f/").begin())
+    assert flags.get("a") is None
+    monkeypatch.setattr(view_sync, "clock", lambda: clock() + 3_600)
+    with pytest.raises(RuntimeError, match=r"not running.*Client\.view"):
+        flags.get("a")
+    loop.run_until_complete(flags.close())
+    loop.close()
+
+
 FORKING_CALLBACK = """
 import os, sys
 from raftkv_client import Client
