@@ -10,6 +10,8 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, TypeVar
 
+from raftkv_client.forks import process_mutex
+
 __all__ = ["convert_by_library"]
 
 
@@ -50,7 +52,10 @@ def _read_by_msgspec(text: str, kind: Any) -> Any:
     import msgspec  # noqa: PLC0415 - optional
 
     try:
-        return msgspec.json.decode(text, type=kind, dec_hook=_read_model)
+        # Before 0.23, msgspec can crash the process if two threads analyze the same type at once.
+        with process_mutex():
+            decoder = msgspec.json.Decoder(kind, dec_hook=_read_model)
+        return decoder.decode(text)
     except msgspec.DecodeError as error:
         # In some releases of msgspec, this error is not a ValueError.
         raise ValueError(str(error)) from error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import date, datetime, time, timezone
 from enum import Enum
@@ -10,9 +11,11 @@ from itertools import count
 from typing import Any, Literal, NamedTuple, NewType, TypedDict
 from uuid import UUID
 
+import msgspec
 import pytest
 
 from raftkv_client import Entry
+from raftkv_client.forks import process_mutex
 from raftkv_client.transactions import put
 from raftkv_client.values import value_of
 
@@ -156,6 +159,21 @@ def test_newtype_typeddict_and_namedtuple_decode_via_pydantic_or_msgspec(monkeyp
     with pytest.raises(ValueError, match=r"^the value is a list that does not fit Point$") as raised:
         entry(b'["7"]').json(Point)
     assert raised.value.__context__ is None
+
+
+def test_only_one_thread_at_a_time_lets_msgspec_analyze_a_type(monkeypatch):
+    """Before 0.23, msgspec could crash the process otherwise."""
+    make_decoder = msgspec.json.Decoder
+    could_enter = []
+
+    def probe(*arguments, **options):
+        with ThreadPoolExecutor(1) as other_thread:
+            could_enter.append(other_thread.submit(process_mutex().acquire, blocking=False).result())
+        return make_decoder(*arguments, **options)
+
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    monkeypatch.setattr(msgspec.json, "Decoder", probe)
+    assert (entry(b"[1]").json(Point), could_enter) == (Point(1), [False])
 
 
 def test_unsupported_type_error_names_pydantic_and_msgspec(monkeypatch):
