@@ -31,7 +31,7 @@ Read it in this order:
     status, status_exchange       status and readiness; the other members' statuses
     removal_detection             whether the other members have removed this node
     catch_up_monitor              how far a member that is behind has come
-    offline_lease_clock           letting leases age while a store inside a program is closed
+    offline_lease_clock           letting leases age while a store inside a program is closed or suspended
     history_window_report         how far back in time the history reaches, and who used it up
     findings                      problems that an operator must act on
     quota_upkeep                  counting new quotas; the warning for full ones

@@ -4,6 +4,9 @@ While leases exist, the node writes a checkpoint of its lease clock and the syst
 start it proposes ticks until the lease clock has caught up, before it serves requests. The checkpoint defines a
 target and not an increment, so a crash meanwhile counts nothing twice. If the checkpoint may be outdated, no time is
 counted, and leases expire late.
+
+The time for which the program was suspended counts too. Writes wait until the ticks for such a pause are applied, or
+those ticks would also shorten the leases that are granted or renewed after the pause.
 """
 
 from __future__ import annotations
@@ -33,6 +36,8 @@ TICKS_MAX: Final = 250
 """Ticks in one entry, which leaves room for two changes of `tick_ms`."""
 TIMEOUT_S: Final = 30.0
 POLL_INTERVAL_S: Final = 0.002
+PAUSE_MIN_S: Final = 1.0
+"""A longer time between two readings of `running_time` is a pause. A running node reads it ten times a second."""
 _TICK_MS: Final = SETTINGS["tick_ms"]
 _BOOT_ID_FILE: Final = Path("/proc/sys/kernel/random/boot_id")
 _CHECKPOINT: Final = Struct(">16sQQQdd36p")
@@ -58,10 +63,10 @@ class _ClockReading(NamedTuple):
 
 
 class OfflineLeaseClock:
-    """Advances the lease clock by the time an embedded store was closed.
+    """Advances the lease clock by the time an embedded store was closed or suspended.
 
     Create it before the engine starts. Call `write_checkpoint` after the replay and before each response, and
-    `catch_up` once.
+    `catch_up` once. Then run `count_pauses`, and call `wait_until_pauses_are_counted` before each write.
     """
 
     def __init__(self, env: NodeEnvironment, machine: StateMachine, proposer: Proposer, opened: ExitStack) -> None:
@@ -81,6 +86,13 @@ class OfflineLeaseClock:
         self._descriptor: int | None = None
         self._has_leases = False
         self._has_failed = False
+
+        self._last_running_s = self._reading_at_start.boottime_s
+        self._paused_s = 0.0
+        self._uncounted_pause_s = 0.0
+        self._has_paused = asyncio.Event()
+        self._are_pauses_counted = asyncio.Event()
+        self._are_pauses_counted.set()
 
     def _read_clocks(self) -> _ClockReading:
         return _ClockReading(
@@ -163,6 +175,46 @@ class OfflineLeaseClock:
                 break
             await self._wait_for_expiries()
         await self._wait_for_expiries()
+
+    def running_time(self) -> float:
+        """Return the boot time minus all pauses, for the `Ticker`. A new pause is passed on to `count_pauses`."""
+        now_s = self._env.clock.boottime()
+        gap_s = now_s - self._last_running_s
+        self._last_running_s = now_s
+        # Until `catch_up` is done, the gaps are the node's start, which has its own goal for the lease clock.
+        is_starting = not self._has_replayed or self._reading_at_close is not None
+        if gap_s > PAUSE_MIN_S and self._machine.state.leases and not is_starting:
+            self._paused_s += gap_s
+            self._uncounted_pause_s += gap_s
+            self._are_pauses_counted.clear()
+            self._has_paused.set()
+        return now_s - self._paused_s
+
+    async def wait_until_pauses_are_counted(self) -> None:
+        """Check for a pause of the program, and return once the lease clock includes all pauses."""
+        self.running_time()
+        await self._are_pauses_counted.wait()
+
+    async def count_pauses(self) -> None:
+        """Advance the lease clock by each pause that `running_time` finds, until cancelled."""
+        while True:
+            await self._has_paused.wait()
+            self._has_paused.clear()
+            goal_ms = self._machine.state.clock_ms + int(self._uncounted_pause_s * 1_000)
+            self._uncounted_pause_s = 0.0
+            try:
+                await self._advance_clock_to(goal_ms)
+            except RequestError as error:
+                self._env.logger.warning("cannot deduct the program's full pause from lease TTLs", reason=str(error))
+            if not self._has_paused.is_set():
+                self._are_pauses_counted.set()
+
+    async def _advance_clock_to(self, goal_ms: int) -> None:
+        """Advance the lease clock without waiting for the expiries, so that the waiting renewals follow at once."""
+        machine = self._machine
+        has_advanced = True
+        while has_advanced and machine.state.leases:
+            has_advanced = await self._advance_clock(machine.applied.term, goal_ms - machine.state.clock_ms)
 
     async def _advance_clock(self, term: int, left_ms: int) -> bool:
         """Propose one log entry that advances the lease clock by up to `left_ms`; return whether the clock advanced.

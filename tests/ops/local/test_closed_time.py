@@ -1,4 +1,4 @@
-"""Leases age while a `file:` store is closed, and a small store needs little disk."""
+"""Leases age while a `file:` store is closed or suspended, and a small store needs little disk."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ import pytest
 from raftkv_client import Client, NoSpace
 from raftkv_client.connections import local, retry_loop
 from raftkv_core import system
+from raftkv_server._util import pause_detector
 from raftkv_server.node import offline_lease_clock
 from raftkv_server.node.engine_dependencies import SystemClock
+from raftkv_testing.waiting import wait_for
 
 HOUR_S, DAY_S = 3_600, 86_400
 
@@ -34,6 +36,16 @@ def pass_time(db, monkeypatch):
         passed.append(seconds)
 
     return close_for
+
+
+@pytest.fixture
+def suspend(monkeypatch):
+    """`suspend(seconds)` moves the boot clock of the running node, as if its program had been stopped that long."""
+    passed = [0]
+    monkeypatch.setattr(SystemClock, "boottime", staticmethod(lambda: system.boottime() + sum(passed)))
+    # The node would refuse writes for a second, in which the lease clock catches up whether they wait or not.
+    monkeypatch.setattr(pause_detector, "DISTRUST_S", 0.0)
+    return passed.append
 
 
 def change_note(tmp_path, **changes):
@@ -62,6 +74,27 @@ def test_lease_ttls_keep_running_while_the_store_is_closed(db, pass_time):
     db.put("short", "1", ttl=HOUR_S)
     pass_time(1.01 * HOUR_S + 2)  # if `tick_ms` had stayed raised, the key would get a minute more
     assert (db.get("short"), hours_left(db, "long")) == (None, 47)
+
+
+def test_lease_ttls_keep_running_while_the_program_is_suspended(suspend, db):
+    """An expired key goes without any write, a lock with time left is kept, and the pause is counted once."""
+    db.put("short", "1", ttl=HOUR_S)
+    db.put("long", "1", ttl=DAY_S + HOUR_S / 2)
+    with db.lock("job", ttl=DAY_S) as lock:
+        suspend(10 * HOUR_S)
+        wait_for(lambda: db.get("short") is None, "the key has expired")
+        assert db.txn([lock.fence])
+        db.put("other", "1")
+        assert hours_left(db, "long") == 14
+
+
+def test_pause_does_not_shorten_a_lease_that_is_granted_right_after_it(suspend, db):
+    """The write waits until the lease clock has caught up."""
+    db.put("before", "1", ttl=2 * DAY_S + HOUR_S / 2)
+    suspend(DAY_S)
+    db.put("after", "1", ttl=1.5 * HOUR_S)
+    wait_for(lambda: hours_left(db, "before") == 24, "the pause is counted")
+    assert hours_left(db, "after") == 1
 
 
 @pytest.mark.long
