@@ -12,6 +12,7 @@ from time import monotonic
 from typing import Any, Final
 
 from celery import beat
+from celery.exceptions import ImproperlyConfigured
 
 from raftkv_client import values
 from raftkv_client.client import Client, Lock
@@ -88,18 +89,18 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._may_share_prefix_with_other_apps = app.main in (None, "", "__main__") and not app.conf.get(
             "raftkv_prefix"
         )
-        if self._may_share_prefix_with_other_apps and not options.get("lazy"):
-            log.warning(
-                "this Celery app has no name, so it shares %r with every other such app, and only one of them sends "
-                "tasks. Name it, as in Celery('shop'), or set `raftkv_prefix`; stop all its beats for that deploy",
-                self._prefix,
-            )
 
         super().__init__(app, *arguments, **options)
 
     @property
     def info(self) -> str:
         return f"    . db -> {self._client!r}, {self._prefix}"
+
+    def setup_schedule(self) -> None:
+        """Load the app's `beat_schedule`, and add Celery's own task that deletes expired results."""
+        self.merge_inplace(self.app.conf.beat_schedule)
+        # The base class adds that task first, and the merge then removes it.
+        self.install_default_entries(self.schedule)
 
     def merge_inplace(self, b: Mapping[Any, Any]) -> None:
         """Merge the app's `beat_schedule`, skipping invalid entries that would crash beat."""
@@ -119,14 +120,21 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         return True
 
     def tick(self, *arguments: Any, **options: Any) -> float:
-        """Send one task that is due, if this process leads. Returns the seconds until the next call."""
+        """Send one task that is due, if this process leads. Returns the seconds until the next call.
+
+        Raises ImproperlyConfigured, which stops beat, if this app and the leader are different apps without names.
+        """
         self._is_ticking = True
         try:
             with background_work(self._leadership.has_reached_store):
                 term = self._leadership.poll(self._check_broker)
                 if term is not None and term is not self._loaded_in:
                     self._load_last_runs()
+                    if self._may_share_prefix_with_other_apps:
+                        self._publish_tasks()
                     self._loaded_in = term
+                if term is None and self._may_share_prefix_with_other_apps:
+                    self._refuse_leader_of_another_app()
 
                 last_runs = ((self._prefix + name, entry.last_run_at) for name, entry in self.schedule.items())
                 self._future_runs.warn(self.app.now().timestamp(), last_runs)
@@ -190,6 +198,38 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 raise _CannotLead(f"the broker is unreachable, so another host may take over: {error}") from error
 
         self._broker_trusted_until = monotonic() + _BROKER_TRUSTED_S
+
+    def _scheduled_tasks(self) -> set[str]:
+        """Return the names of the tasks in the schedule, except Celery's own, which all apps have in common."""
+        tasks = (str(entry.task) for entry in self.schedule.values())
+        return {task for task in tasks if not task.startswith("celery.")}
+
+    def _publish_tasks(self) -> None:
+        """Store this leader's name and tasks, for the standbys, in the key that equals the prefix."""
+        published = {"leader": self._leadership.candidate, "tasks": sorted(self._scheduled_tasks())}
+        try:
+            self._leadership.write([put(self._prefix, json=published)])
+        except (InvalidRequest, QuotaExceeded) as error:
+            log.warning("the store refuses the list of this app's tasks in %r: %s", self._prefix, error)
+
+    def _refuse_leader_of_another_app(self) -> None:
+        """Raise ImproperlyConfigured if the leader sends none of this app's tasks.
+
+        One common task counts as the same app, because a deploy may add and remove tasks.
+        """
+        stored = self._client.get(self._prefix)
+        published = stored.json() if stored else None
+        if published is None or published["leader"] != self._leadership.leader:
+            # The current leader has not listed its tasks yet.
+            return
+
+        own_tasks = self._scheduled_tasks()
+        if own_tasks and own_tasks.isdisjoint(published["tasks"]):
+            raise ImproperlyConfigured(
+                f"another Celery app without a name already uses {self._prefix!r}, so this app would send no tasks. "
+                "Name this app, as in Celery('shop'), or set `raftkv_prefix`. If you have only replaced all of its "
+                "tasks, stop its old beats first"
+            )
 
     def _load_last_runs(self) -> None:
         """Load the scheduled tasks' last run times from the store, after this scheduler has become the leader."""

@@ -34,11 +34,17 @@ class Leadership:
         self._client = client
         self._name = prefix.removesuffix("/")
         self._ttl = ttl
-        self._leader: str | None = None
+        self.leader: str | None = None
+        """The name of the process that led when `poll` last checked, as a standby; None if there was none."""
         self.has_reached_store = False
         """Once this is true, the scheduler's requests count as background work, which creates no `file:` store."""
         self.term: Lock | None = None
         """The leadership that `poll` last found. Each term is a new object."""
+
+    @property
+    def candidate(self) -> str:
+        """The name under which this process campaigns."""
+        return f"{gethostname()}:{os.getpid()}"
 
     def poll(self, check: Callable[[], None] = lambda: None) -> Lock | None:
         """Return the election's lock if this process leads or can win now; otherwise None. Raises RequestError.
@@ -51,7 +57,7 @@ class Leadership:
 
         if self.term is None and self._is_vacant():
             check()
-            term = self._client.elect(self._name, f"{gethostname()}:{os.getpid()}", ttl=self._ttl)
+            term = self._client.elect(self._name, self.candidate, ttl=self._ttl)
             if term.acquire(blocking=False):
                 self.term = term
                 atexit.register(self.resign)
@@ -60,12 +66,12 @@ class Leadership:
         return self.term
 
     def _is_vacant(self) -> bool:
-        known = self._leader
-        self._leader = self._client.leader(self._name)
+        known = self.leader
+        self.leader = self._client.leader(self._name)
         self.has_reached_store = True
-        if self._leader not in (None, known):
-            log.info("standing by: %r is the leader of the election %r", self._leader, self._name)
-        return self._leader is None
+        if self.leader not in (None, known):
+            log.info("standing by: %r is the leader of the election %r", self.leader, self._name)
+        return self.leader is None
 
     def write(self, changes: Iterable[Operation]) -> bool:
         """Apply the changes if this process still leads. Returns whether it did."""

@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from celery import Celery
+from celery.exceptions import ImproperlyConfigured
 from celery.schedules import crontab
 
 from raftkv_client import Client, Forbidden, Unavailable
@@ -161,12 +162,51 @@ def test_a_failed_send_is_not_repeated(hosts: Hosts, caplog: pytest.LogCaptureFi
     assert (beat.send_task.call_count, "'report' may or may not" in caplog.text) == (1, True)
 
 
-def test_app_without_a_name_logs_a_warning(db: Client, caplog: pytest.LogCaptureFixture) -> None:
-    """It would share its election with other projects."""
-    app = Celery(broker="memory://", set_as_current=False)
-    app.conf.raftkv_client = db
-    Scheduler(app).close()
-    assert "set `raftkv_prefix`" in caplog.text
+def test_second_app_without_a_name_is_refused(hosts: Hosts) -> None:
+    """The second app's beat exits with the remedy, and the first app still sends its task."""
+    first, second = hosts.start(name=None), hosts.start(name=None, task="other")
+    hosts.tick(0, first)
+    with pytest.raises(ImproperlyConfigured, match="set `raftkv_prefix`"):
+        second.tick()
+    hosts.tick(61, first)
+    assert hosts.sent == [first]
+
+
+def test_app_without_a_name_fails_over_during_a_deploy(hosts: Hosts) -> None:
+    """A beat with an added task stands by, and then continues from the recorded runs."""
+    old = hosts.start(name=None)
+    hosts.tick(0, old)
+    hosts.tick(30)
+    new = hosts.start(name=None)
+    new.add(name="added", task="added", schedule=86_400)
+    hosts.tick(30, new)
+    old.close()
+    hosts.tick(61, new)
+    assert hosts.sent == [new]
+
+
+def test_task_list_of_a_former_leader_refuses_no_beat(hosts: Hosts) -> None:
+    """A beat stands by while the current leader has not listed its tasks."""
+    hosts.db.put("celery-beat/default/", json={"leader": "former:1", "tasks": ["other"]})
+    with hosts.db.elect("celery-beat/default", "current:1"):
+        hosts.tick(0, standby := hosts.start(name=None))
+        hosts.tick(61, standby)
+    assert hosts.sent == []
+
+
+def test_expired_results_are_cleaned_up_daily(db: Client, tmp_path: Path) -> None:
+    """Celery's own task is sent at 04:00 if the result backend expires nothing by itself."""
+    app = Celery("shop", broker="memory://", backend=f"file://{tmp_path}", set_as_current=False)
+    app.conf.update(raftkv_client=db, raftkv_ttl=600)
+    now = NOON.replace(hour=3, minute=59)
+    app.now = lambda: now
+    beat, sent = Scheduler(app), []
+    beat.apply_async = lambda entry, **_options: sent.append(entry.task)
+    beat.tick()
+    now += timedelta(minutes=2)
+    beat.tick()
+    beat.close()
+    assert sent == ["celery.backend_cleanup"]
 
 
 def test_records_of_the_previous_release_are_used(hosts: Hosts) -> None:
