@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from raftkv_server.frontend.prometheus import encode_metrics, node_metrics
 from raftkv_server.frontend.shared_metrics import SharedRows, report_refused
+from raftkv_transport_http_falcon.accept_weights import weigh
 
 __all__ = ["BUCKETS_S", "Counters", "WorkerMetrics", "exposition"]
 
@@ -158,4 +159,8 @@ def exposition(
 
     `status`: None if the node is down. `further`: more families of metrics.
     """
+    openmetrics_weight, text_weight = weigh(accept, "application/openmetrics-text", "text/plain")
+    if openmetrics_weight == 0 or openmetrics_weight < text_weight:
+        # prometheus-client ignores weights, and would choose OpenMetrics wherever the header lists it.
+        accept = ",".join(entry for entry in accept.split(",") if "openmetrics" not in entry)
     return encode_metrics([*_http_metrics(counters), *node_metrics(status), *further], accept)

@@ -171,16 +171,47 @@ def test_msgpack_response_has_raw_bytes(served: Any) -> None:
         ("application/x-msgpack", "application/msgpack"),
         ("application/msgpack;q=1, */*", "application/msgpack"),
         ("application/json, application/msgpack", "application/json"),
+        ("application/json;q=0.5, application/x-msgpack", "application/msgpack"),
+        ("application/msgpack; Q=0.1, */*", "application/json"),
+        ("application/json;q=0, */*", "application/msgpack"),
+        ("application/msgpack;q=0.5, application/json;q=0.5", "application/msgpack"),
+        ("application/msgpack;q=high", "application/msgpack"),
+        ("text/html, image/gif, *; q=.2, */*; q=.2", "application/json"),
+        ("text/html;q=0.9", "application/json"),
     ],
 )
-def test_accept_header_selects_the_first_supported_format(served: Any, accept: str, expected: str) -> None:
-    """The first supported format in Accept is used, and JSON by default."""
+def test_accept_header_selects_the_preferred_format(served: Any, accept: str, expected: str) -> None:
+    """The format with the highest weight is used, or else the first that is listed, and JSON by default."""
     assert served.get("/v1/kv", Accept=accept).headers["content-type"] == expected
 
 
-def test_unsupported_accept_header_gets_406(served: Any) -> None:
-    """Unsupported formats are answered 406."""
-    served.get("/v1/kv", Accept="image/png").assert_problem(406, "not_acceptable")
+@pytest.mark.parametrize("accept", ["image/png", "application/msgpack;q=0", "*/*;q=0"])
+def test_unsupported_accept_header_gets_406(served: Any, accept: str) -> None:
+    """A header that allows neither format is answered 406."""
+    served.get("/v1/kv", Accept=accept).assert_problem(406, "not_acceptable")
+
+
+@pytest.mark.parametrize(
+    ("accept", "expected"),
+    [
+        (
+            "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3",
+            "application/openmetrics",
+        ),
+        ("application/openmetrics-text;version=1.0.0;q=0.5,text/plain", "text/plain"),
+        ("application/openmetrics-text;version=1.0.0;q=0", "text/plain"),
+    ],
+)
+def test_metrics_follow_the_weights_in_accept(served: Any, accept: str, expected: str) -> None:
+    """OpenMetrics is not used if the header prefers plain text."""
+    assert served.get("/metrics", Accept=accept).headers["content-type"].startswith(expected)
+
+
+def test_deeply_nested_msgpack_gets_an_error_with_its_cause(served: Any) -> None:
+    """The library's own error has no message."""
+    response = served.request("POST", "/v1/txn", b"\x91" * 5_000, {"Content-Type": "application/msgpack"})
+    response.assert_problem(400, "malformed_body")
+    assert b"nested too deeply" in response.body
 
 
 def test_count_parameter_counts_all_remaining_keys_regardless_of_the_limit(filled: Any) -> None:

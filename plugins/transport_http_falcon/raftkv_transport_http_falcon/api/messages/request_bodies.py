@@ -81,13 +81,19 @@ def decode_msgpack(data: bytes, **limits: int) -> Any:
         _check_number(maps=next(maps), fields=fields)
         return unique_fields(pairs)
 
-    return msgpack.unpackb(
-        data,
-        ext_hook=no_extension,
-        list_hook=few_lists,
-        object_pairs_hook=few_maps,
-        **{"max_map_len": _FIELDS_MAX, **limits},
-    )
+    try:
+        return msgpack.unpackb(
+            data,
+            ext_hook=no_extension,
+            list_hook=few_lists,
+            object_pairs_hook=few_maps,
+            **{"max_map_len": _FIELDS_MAX, **limits},
+        )
+    except msgpack.StackError as error:
+        # This error and the next have no message.
+        raise ValueError("its lists or maps are nested too deeply") from error
+    except msgpack.FormatError as error:
+        raise ValueError("it has a byte that begins no msgpack value") from error
 
 
 def _check_number(lists: int = 0, maps: int = 0, fields: int = 0, elements: int = 0) -> None:

@@ -14,6 +14,7 @@ import falcon.asgi
 import msgspec
 
 from raftkv_core.interfaces.transport import Change, ReadInfo, Record
+from raftkv_transport_http_falcon.accept_weights import weigh
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.problems import Problem
 
@@ -46,6 +47,7 @@ CONTENT_TYPE: Final = "content_type"
 """The record attribute with the content type."""
 
 _TYPES_THAT_ALLOW_JSON: Final = ("*/*", "application/*", JSON, "application/problem+json")
+_TYPES_THAT_MATCH_A_FORMAT: Final = frozenset(("*/*", "application/*", JSON, MSGPACK, "application/x-msgpack"))
 
 
 class Response(falcon.asgi.Response):
@@ -65,6 +67,15 @@ def wants_msgpack(req: Request) -> bool:
         return False
 
     types = [entry.partition(";")[0].strip() for entry in accept.split(",")]
+    if "q=" in accept:
+        json_weight, msgpack_weight = weigh(accept.replace("/x-msgpack", "/msgpack"), JSON, MSGPACK)
+        if json_weight != msgpack_weight:
+            return msgpack_weight > json_weight
+        are_both_refused = json_weight == 0 and not _TYPES_THAT_MATCH_A_FORMAT.isdisjoint(types)
+        if are_both_refused:
+            raise _not_acceptable()
+
+    # Without weights, or with equal ones, the first type decides.
     for media_type in types:
         if media_type in (MSGPACK, "application/x-msgpack"):
             return True
@@ -74,7 +85,11 @@ def wants_msgpack(req: Request) -> bool:
     if any(media_type.startswith(("text/", "*")) for media_type in types):
         # A browser, or a client with a careless default, is better served with JSON than with an error.
         return False
-    raise Problem(406, "not_acceptable", f"the response is only available as {JSON} or {MSGPACK}")
+    raise _not_acceptable()
+
+
+def _not_acceptable() -> Problem:
+    return Problem(406, "not_acceptable", f"the response is only available as {JSON} or {MSGPACK}")
 
 
 def respond(req: Request, resp: falcon.asgi.Response, document: Mapping[str, Any]) -> None:
