@@ -10,14 +10,19 @@ from raftkv_client.errors import InvalidRequest
 
 __all__ = ["parse_size"]
 
-_SIZE: Final = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,18})?) ?(?:([kmgt])(i?)b|b?)", re.IGNORECASE | re.ASCII)
+_SIZE: Final = re.compile(
+    r"(?P<number>\d{1,20}(?P<fraction>\.\d{1,20})?)\s*((?P<unit>[KMGTP]i?)?B)?",
+    re.IGNORECASE | re.ASCII,
+)
+"""The configuration accepts the same sizes, in `raftkv_core/_util/schema.py`."""
+_POWER: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 
 
 def parse_size(text: str) -> int:
     """Return the bytes of `512`, `100KiB` or `1.5GB`. Raises InvalidRequest."""
-    found = _SIZE.fullmatch(text)
-    if found is None:
+    match = _SIZE.fullmatch(text.strip())
+    if match is None or (match["fraction"] and not match["unit"]):
         raise InvalidRequest(f"a size is a number of bytes, or has a unit as in 100KiB, 1.5GiB or 20MB; got {text!r}")
-    number, unit, is_binary = found.groups()
-    power = "kmgt".index(unit.lower()) + 1 if unit else 0
-    return int(Decimal(number) * (1_024 if is_binary else 1_000) ** power)
+    unit: str = (match["unit"] or "").lower()
+    step = 1024 if unit.endswith("i") else 1000
+    return int(Decimal(match["number"]) * step ** _POWER[unit[:1]])

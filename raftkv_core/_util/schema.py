@@ -18,6 +18,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from decimal import Decimal
 from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, Final
@@ -43,7 +44,11 @@ __all__ = [
     "with_absolute_paths",
 ]
 
-_SIZE = re.compile(r"(?P<number>-?\d+)\s*((?P<unit>[KMGTP]i?)?B)?", re.IGNORECASE)
+_SIZE = re.compile(
+    r"(?P<number>-?\d{1,20}(?P<fraction>\.\d{1,20})?)\s*((?P<unit>[KMGTP]i?)?B)?",
+    re.IGNORECASE | re.ASCII,
+)
+"""The client's commands accept the same sizes, in `raftkv_client/cli/sizes.py`."""
 _SIZED = re.compile(r"(^|_)(bytes|size)(_max|_min)?$")
 _POWER: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 
@@ -232,13 +237,13 @@ def size_text(size: int) -> str:
 
 
 def _parse_size(field: Field, value: str) -> int:
-    """Parse a size such as "64MiB" or "64MB" into bytes. Raises ValueError."""
+    """Parse a size such as "64MiB" or "1.5GB" into bytes. Raises ValueError."""
     match = _SIZE.fullmatch(value.strip())
-    if match is None:
+    if match is None or (match["fraction"] and not match["unit"]):
         raise ValueError(f"expected {expected(field)}")
     unit: str = (match["unit"] or "").lower()
     step = 1024 if unit.endswith("i") else 1000
-    return int(match["number"]) * int(step ** _POWER[unit[:1]])
+    return int(Decimal(match["number"]) * step ** _POWER[unit[:1]])
 
 
 def _parse_text(option_type: inspect.Type, text: str) -> Any:

@@ -9,21 +9,11 @@ because a wrong guess would result in a different secret.
 
 from __future__ import annotations
 
-import codecs
 from pathlib import Path
-from typing import Final
 
 from raftkv_core.errors import ConfigError
 
 __all__ = ["read_text", "read_tokens"]
-
-# UTF-32 comes first, because its byte-order mark begins with that of UTF-16.
-_BYTE_ORDER_MARKS: Final = (
-    (codecs.BOM_UTF32_LE, "UTF-32"),
-    (codecs.BOM_UTF32_BE, "UTF-32"),
-    (codecs.BOM_UTF16_LE, "UTF-16"),
-    (codecs.BOM_UTF16_BE, "UTF-16"),
-)
 
 
 def read_text(path: Path) -> str:
@@ -33,20 +23,17 @@ def read_text(path: Path) -> str:
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
 
-    for mark, encoding in _BYTE_ORDER_MARKS:
-        if data.startswith(mark):
-            raise ConfigError(f"{path} is {encoding}, not UTF-8 text; save it as UTF-8")
-
-    if b"\0" in data:
-        raise ConfigError(f"{path} is not UTF-8 text but binary, or UTF-16 without a BOM; save it as UTF-8")
+    data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     try:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        raise ConfigError(
-            f"{path} is not UTF-8 text: byte {error.start} cannot be decoded; save it as UTF-8"
-        ) from None
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"line {line} of {path} is not UTF-8 text; save the file as UTF-8") from None
 
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    if "\0" in text:
+        line = text.count("\n", 0, text.index("\0")) + 1
+        raise ConfigError(f"line {line} of {path} has a NUL character; save the file as UTF-8 text")
+    return text
 
 
 def read_tokens(path: Path, *, may_be_empty: bool = False) -> list[bytes]:

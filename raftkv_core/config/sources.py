@@ -71,6 +71,8 @@ SHORT_VARIABLES: Final[Mapping[str, str]] = {
 }
 """Short names of three keys, kept from RaftKV's predecessor. `RAFTKV_NODE__ID` overrides NODE_ID."""
 
+_DEPTH_MAX: Final = 100
+"""The deepest nesting of arrays and tables in a file. The code that validates them recurses."""
 _PREFIX: Final = "RAFTKV_"
 _PLUGINS_HINT: Final = "put `plugins = [...]` above the first table, or write `files = [...]` in [plugins]"
 _SERVICE_LINK = re.compile(r"RAFTKV_(SERVICE_(HOST|PORT)|PORT)(_|$)")
@@ -130,6 +132,12 @@ class File:
             self.table: dict[str, Any] = toml.loads(self._text)
         except toml.TOMLDecodeError as error:
             raise ConfigError(f"{path} is not valid TOML: {error}{_remedy(self._text, str(error))}") from None
+        except ValueError:
+            raise ConfigError(f"{path} has a number with too many digits; correct it") from None
+        except RecursionError:
+            raise _nesting_error(path) from None
+        if _is_nested_too_deeply(self.table):
+            raise _nesting_error(path)
 
         # `plugins = [...]` is short for `files = [...]` in the table `[plugins]`.
         if isinstance(self.table.get("plugins"), list):
@@ -268,6 +276,18 @@ def refuse(given: Given, error: ValueError) -> ConfigError:
     """Build the ConfigError for an invalid value, leaving secrets out of the message."""
     shown = "" if is_secret(given.path[-1]) else f" = {mask_secrets(given.value, given.path[-1])!r}"
     return ConfigError(f"{given.origin}: {'.'.join(given.path)}{shown}: {error or expected(given.field)}")
+
+
+def _is_nested_too_deeply(value: Any, depth: int = 0) -> bool:
+    """Return whether a value exceeds `_DEPTH_MAX`. Dotted keys can, as the parser nests them without recursion."""
+    if not isinstance(value, dict | list):
+        return False
+    members = value.values() if isinstance(value, dict) else value
+    return depth > _DEPTH_MAX or any(_is_nested_too_deeply(each, depth + 1) for each in members)
+
+
+def _nesting_error(path: Path) -> ConfigError:
+    return ConfigError(f"{path} has arrays or tables that are nested too deeply; flatten them")
 
 
 def _remedy(text: str, error: str) -> str:

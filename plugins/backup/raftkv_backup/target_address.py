@@ -89,9 +89,12 @@ def read_credentials(address: str, file: Path | None) -> dict[str, str]:
     if file is None or is_folder(address):
         return {}
     try:
-        text = read_secret(file).decode("utf-8-sig", "replace")
+        text = read_secret(file).decode("utf-8-sig")
     except OSError as error:
         raise ConfigError(f"cannot read the credentials file {file}: {error.strerror}") from None
+    except UnicodeDecodeError as error:
+        line_number = error.object.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"line {line_number} of {file} is not UTF-8 text; save the file as UTF-8") from None
 
     prefix = variable_prefix(address)
     variables = {}

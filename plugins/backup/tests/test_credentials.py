@@ -30,3 +30,10 @@ def test_credentials_from_a_pipe_can_be_read_twice() -> None:
             pipe.write(b"AWS_REGION=here\r\n")
         found = [read_credentials("s3://bucket", Path(f"/dev/fd/{reading}")) for _ in range(2)]
     assert found == [{"AWS_REGION": "here"}] * 2
+
+
+def test_credentials_file_that_is_not_utf_8_is_refused(tmp_path):
+    """The error names the line, instead of a secret being used with a replaced character."""
+    (file := tmp_path / "backup.env").write_bytes(b"AWS_REGION=here\nAWS_SECRET_ACCESS_KEY=s\xe9cret\n")
+    with pytest.raises(ConfigError, match=r"line 2 of .* save the file as UTF-8"):
+        read_credentials("s3://bucket", file)

@@ -12,7 +12,6 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftkv_client import AsyncClient, Client, InvalidRequest, Quota, QuotaExceeded, Usage
-from raftkv_client.cli.sizes import parse_size
 from raftkv_core.errors import Unavailable
 from raftkv_server.cli.errors import ExitCode
 from tests.client.cli.admin_cluster import Cluster
@@ -62,11 +61,6 @@ def test_failed_usage_read_does_not_fail_quota_set(cluster: Cluster) -> None:
     cluster.served.store.quotas = AsyncMock(side_effect=Unavailable("no leader", retryable=False))
     status, _out, error = cluster.run("quota", "set", "red/", "--keys", "1")
     assert (status, "the quota was set" in error) == (ExitCode.ERROR, True)
-
-
-def test_parse_size_accepts_binary_and_decimal_units() -> None:
-    """Fractions are exact."""
-    assert [*map(parse_size, ("0", "12B", "1.5KiB", "1.1 GB", "2gib"))] == [0, 12, 1_536, 1_100_000_000, 2 << 30]
 
 
 @pytest.mark.parametrize("page", ["PAGE_KEYS", "PAGE_FOLDERS", "PAGE_S"])

@@ -53,9 +53,9 @@ def test_a_size_may_have_a_unit(written: object, size: int) -> None:
     assert convert_value(FIELDS["map_size"], written, text=isinstance(written, str)) == size
 
 
-@pytest.mark.parametrize("written", ["64M", "MiB", "1.5GiB", "-1KiB", True, 1.5, "", "1B"])
+@pytest.mark.parametrize("written", ["64M", "MiB", "1.5", "-1KiB", True, 1.5, "", "1B"])
 def test_invalid_size_is_refused_with_an_example(written: object) -> None:
-    """An ambiguous unit, a fraction or a value out of range is an error that shows a valid example."""
+    """An ambiguous unit, a fraction of a byte or a value out of range is an error that shows a valid example."""
     with pytest.raises(ValueError, match='a size like "64MiB" from 1KiB to 1TiB'):
         convert_value(FIELDS["map_size"], written)
 

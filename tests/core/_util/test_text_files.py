@@ -25,10 +25,9 @@ def test_byte_order_mark_and_line_endings_are_normalized(tmp_path: Path, content
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        ("token".encode("utf-16"), "is UTF-16, not UTF-8 text; save it as UTF-8"),
-        ("token".encode("utf-32"), "is UTF-32, not"),
-        ("token".encode("utf-16-be"), "UTF-16 without a BOM; save it as UTF-8"),
-        ("jetón".encode("latin-1"), "is not UTF-8 text: byte 3 cannot be decoded; save it as UTF-8"),
+        ("token".encode("utf-16"), "line 1 of .* is not UTF-8 text; save the file as UTF-8"),
+        ("token".encode("utf-16-be"), "line 1 of .* has a NUL character; save the file as UTF-8"),
+        (MARK + "a\r\nb\ré".encode("latin-1"), "line 3 of .* is not UTF-8 text; save the file as UTF-8"),
         (None, "cannot be read: No such file"),
     ],
 )
@@ -68,7 +67,7 @@ def test_secret_ignores_bytes_added_by_editors(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("content", "said"),
-    [(b"too short\n", "has 9 bytes; at least 16"), (None, "cannot be read"), (b"\xff\xfet\0o\0o\0", "is UTF-16")],
+    [(b"too short\n", "has 9 bytes; at least 16"), (None, "cannot be read"), (b"\xff\xfet\0o\0o\0", "not UTF-8")],
 )
 def test_unusable_secret_is_refused_without_being_shown(tmp_path: Path, content: bytes | None, said: str) -> None:
     """The error names the key, the file and the command that makes a secret, and never shows the secret."""
