@@ -16,7 +16,7 @@ from enum import EnumMeta
 from itertools import accumulate
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, NewType, TypeVar, Union, get_args, get_origin
 
 from pydantic import AliasChoices, AliasPath, BaseModel, Json, SecretBytes, SecretStr
 from pydantic.fields import FieldInfo
@@ -106,10 +106,25 @@ class TypedDocument:
         value = json.loads(text)
         if isinstance(value, str):
             return self._decode_string(value, kinds)
+        if isinstance(value, dict):
+            self._restore_digits(value, json.loads(text, parse_int=str, parse_float=str), kinds)
 
         # A text field would reject or round a parsed number, so it gets the stored text. So does a `NoDecode` field.
         wants_text = all(map(_is_text_type, kinds)) or (_Undecoded in kinds and not isinstance(value, list | dict))
         return text if wants_text and value is not None else value
+
+    def _restore_digits(self, table: dict[str, Any], as_text: dict[str, Any], kinds: list[Any]) -> None:
+        """Give the text fields in a JSON object the stored digits of their numbers, as if each had its own key.
+
+        `as_text` is the same object as `table`, with its numbers as text.
+        """
+        for name, value in table.items():
+            _field, annotation = self._find_member(name, kinds)
+            member_kinds = list(_alternatives(annotation))
+            if isinstance(value, dict):
+                self._restore_digits(value, as_text[name], member_kinds)
+            elif isinstance(value, int | float) and all(map(_is_text_type, member_kinds)):
+                table[name] = json.dumps(value) if isinstance(value, bool) else as_text[name]
 
     def _decode_string(self, value: str, kinds: list[Any]) -> Any:
         """Convert a string to a container or enum member, if the field's types `kinds` and the settings allow it."""
@@ -151,8 +166,10 @@ def input_type(field: FieldInfo) -> Any:
 
     A field that parses its own input gets `str` (for `Json`) or the marker `_Undecoded` (for `NoDecode`).
     """
-    markers = [*field.metadata, *map(type, field.metadata)]
-    if Json in markers or field.annotation is Json:
+    annotation = _resolve_alias(field.annotation)
+    metadata = [*field.metadata, *getattr(annotation, "__metadata__", ())]
+    markers = [*metadata, *map(type, metadata)]
+    if Json in markers or annotation is Json:
         return str
     if NoDecode in markers and not all(map(_is_text_type, _alternatives(field.annotation))):
         return _Undecoded
@@ -188,7 +205,8 @@ def _may_have(kind: Any, name: str) -> bool:
 
 
 def _alternatives(annotation: Any) -> Iterator[Any]:
-    """Yield the types that an annotation allows, unwrapping `Annotated` and unions and leaving out None."""
+    """Yield the types that an annotation allows, unwrapping aliases, `Annotated` and unions, and leaving out None."""
+    annotation = _resolve_alias(annotation)
     origin = get_origin(annotation)
     arguments = get_args(annotation)
     if origin is Annotated:
@@ -198,6 +216,26 @@ def _alternatives(annotation: Any) -> Iterator[Any]:
             yield from _alternatives(argument)
     elif annotation is not NoneType:
         yield annotation
+
+
+def _resolve_alias(annotation: Any) -> Any:
+    """Return the type that a `NewType` or a `type` alias stands for. Any other annotation is returned as it is."""
+    if isinstance(annotation, NewType):
+        return _resolve_alias(annotation.__supertype__)
+
+    alias = get_origin(annotation) or annotation
+    # `typing` has this class only since Python 3.12, and `typing_extensions` may have another of the same name.
+    if type(alias).__name__ != "TypeAliasType":
+        return annotation
+
+    value = alias.__value__
+    arguments = dict(zip(alias.__type_params__, get_args(annotation), strict=False))
+    parameters: tuple[Any, ...] = getattr(value, "__parameters__", ())
+    if isinstance(value, TypeVar):
+        value = arguments.get(value, Any)
+    elif arguments and parameters:
+        value = value[tuple(arguments.get(each, each) for each in parameters)]
+    return _resolve_alias(value)
 
 
 def _fields(kind: Any) -> Iterator[tuple[str, Any]]:

@@ -19,10 +19,18 @@ from types import ModuleType
 from typing import Final
 
 from raftkv_client.cli.formats import properties_file
-from raftkv_client.cli.formats.detection import decode, detect, is_properties, warn_of_base64, warn_of_java_escapes
-from raftkv_client.cli.formats.nesting import nest
+from raftkv_client.cli.formats.detection import (
+    detect,
+    format_of_name,
+    is_properties,
+    refuse_other_files,
+    warn_of_base64,
+    warn_of_java_escapes,
+)
+from raftkv_client.cli.formats.nesting import check_typed_row, nest
 from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, Unfit, key_name
 from raftkv_client.errors import ClientError
+from raftkv_client.text_files import NotText, decode_text
 
 __all__ = ["read", "warn_of_readers", "write"]
 
@@ -33,40 +41,75 @@ _INVISIBLE_CHARACTERS: Final = {
 _PADDED: Final = re.compile(r"(^|/)\s|\s(/|$)")
 
 
-def read(data: bytes, name: str, given: Format | None, *, typed: bool = False) -> Contents:
+def read(data: bytes, name: str, given: Format | None, *, typed: bool = False, encoding: str = "UTF-8") -> Contents:
     """Parse a whole file to import. Without a `given` format, its name and content decide. Raises BadFile.
 
     With `typed`, each value is stored as JSON, so that numbers and booleans keep their types.
     """
-    may_detect_properties = not given and not typed
-    # Java's properties files may be in Latin-1, so they must be recognized before the text is decoded.
-    is_named_properties = may_detect_properties and is_properties(data.decode("latin-1"), name)
-    text = decode(data, may_be_latin_1=given is Format.properties or is_named_properties)
+    refuse_other_files(data)
+    text = _decode(data, encoding)
     if not text.strip():
         # An empty file shows no format, but it is a valid .env file.
         return Contents(Format.env, [])
 
-    if may_detect_properties:
+    if not given and not typed:
         contents = _read_detecting_properties(text, name)
     else:
         contents = _read_as(text, given or detect(text, name), is_given=given is not None, typed=typed)
 
-    if typed and contents.rows and not contents.format.has_types:
+    has_only_comments = contents.format is Format.env and not contents.rows
+    if typed and not contents.format.has_types and not has_only_comments:
         raise BadFile(
-            f"the file was read as {contents.format.value}, which has no types; --typed needs JSON, YAML or TOML"
+            f"the file was read as {contents.format.value}, which has no types; --typed needs JSON, YAML or TOML, "
+            "which --format can choose"
         )
+    if typed:
+        for row in contents.rows:
+            check_typed_row(row)
     _note_likely_mistakes(contents, text, is_format_given=given is not None)
     return contents
 
 
+def _decode(data: bytes, encoding: str) -> str:
+    """Return the file's text. Raises BadFile."""
+    try:
+        return decode_text(data, encoding)
+    except NotText as error:
+        raise BadFile(
+            f"{error}; if the file has another encoding, pass it with --encoding, such as utf-16 or iso-8859-1"
+        ) from error
+    except (LookupError, UnicodeError) as error:
+        raise BadFile(
+            f"--encoding {encoding!r} is not a text encoding that Python knows; try utf-16, iso-8859-1 or cp1252"
+        ) from error
+
+
 def _read_detecting_properties(text: str, name: str) -> Contents:
-    """Parse a file in its detected format, which may be Java's properties. Warn if it only resembles that format."""
+    """Parse a file in its detected format, which may be Java's properties. Raises BadFile if that is ambiguous."""
     if is_properties(text, name):
         return _read_properties(text, name)
-    java_warning = warn_of_java_escapes(text, name)
-    if java_warning:
-        return _read_with_warning(text, name, java_warning)
-    return _read_as(text, detect(text, name), is_given=False, typed=False)
+
+    detected = detect(text, name)
+    if detected is Format.env:
+        if format_of_name(name) is None:
+            _refuse_unquoted_backslash(text)
+    elif java_warning := warn_of_java_escapes(text, name):
+        return _read_with_warning(text, detected, java_warning)
+    return _read_as(text, detected, is_given=False, typed=False)
+
+
+def _refuse_unquoted_backslash(text: str) -> None:
+    """Raise BadFile if the text has a backslash that Java's properties would decode, and a .env file would keep."""
+    line = None
+    # `_read_as` reports a syntax error, together with its likely causes.
+    with suppress(BadFile):
+        line = _module(Format.env).find_unquoted_backslash(text) if "\\" in text else None
+    if line is not None:
+        raise BadFile(
+            "a backslash begins an escape in Java's properties, but is kept in a .env file; pass --format properties "
+            "or --format env",
+            line,
+        )
 
 
 def _note_likely_mistakes(contents: Contents, text: str, *, is_format_given: bool) -> None:
@@ -93,7 +136,7 @@ def _note_invisible_characters(contents: Contents) -> None:
     marked = [row.key for row in contents.rows if BOM_UTF8 in row.key + row.value]
     if marked:
         contents.notes.append(
-            f"{key_name(marked[0])} or its value has a byte order mark; joined files need a line break between"
+            f"{key_name(marked[0])} or its value has a byte order mark; import joined files one by one"
         )
 
 
@@ -127,10 +170,10 @@ def _read_as(text: str, chosen: Format, *, is_given: bool, typed: bool) -> Conte
         raise BadFile(f"{error}{hint}") from error
 
 
-def _read_with_warning(text: str, name: str, warning: str) -> Contents:
+def _read_with_warning(text: str, detected: Format, warning: str) -> Contents:
     """Parse a file in its detected format, and add a warning about that format to the result or to the error."""
     try:
-        contents = _read_as(text, detect(text, name), is_given=False, typed=False)
+        contents = _read_as(text, detected, is_given=False, typed=False)
     except BadFile as error:
         raise BadFile(f"{error}. Note that {warning}") from error
     contents.notes.append(f"warning: {warning}")

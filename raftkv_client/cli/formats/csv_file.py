@@ -96,15 +96,8 @@ def _records(text: str, delimiter: str, *, is_padded: bool = False) -> Iterator[
     With `is_padded`, the spaces around each cell are removed.
     """
     record_start_line = 1
-
-    def lines() -> Iterator[str]:
-        """Yield the lines, without the byte order mark that joining files may leave at the start of a record."""
-        source = _unpad(text, delimiter) if is_padded else text
-        for number, line in enumerate(io.StringIO(source, newline=""), 1):
-            # The reader fetches lines on demand, so the loop below has updated `record_start_line` by now.
-            yield line.lstrip("\ufeff") if number == record_start_line else line
-
-    reader = csv.reader(lines(), delimiter=delimiter, strict=True)
+    source = _unpad(text, delimiter) if is_padded else text
+    reader = csv.reader(io.StringIO(source, newline=""), delimiter=delimiter, strict=True)
     try:
         for cells in reader:
             if any(map(str.strip, cells)):
@@ -118,7 +111,7 @@ def _records(text: str, delimiter: str, *, is_padded: bool = False) -> Iterator[
 def _unpad(text: str, delimiter: str) -> str:
     """Remove the spaces around each cell, but none inside its quotes."""
     ends = f"{re.escape(delimiter)}\r\n"
-    cell = rf'\ufeff?[^\S{ends}]*("[^"]*(?:""[^"]*)*")[^\S{ends}]*(?![^{ends}])|[^{ends}]+'
+    cell = rf'[^\S{ends}]*("[^"]*(?:""[^"]*)*")[^\S{ends}]*(?![^{ends}])|[^{ends}]+'
     return re.sub(cell, lambda found: found[1] or found[0].strip(), text)
 
 

@@ -1,8 +1,7 @@
-"""Detects an import file's encoding and format, and rejects archives, snapshots and backups."""
+"""Detects an import file's format, and rejects snapshots and backups."""
 
 from __future__ import annotations
 
-import codecs
 import json
 import re
 from base64 import b64decode
@@ -14,9 +13,9 @@ from raftkv_client.cli.formats.ndjson_file import FIELDS
 from raftkv_client.cli.formats.shared_types import BadFile, Format
 
 __all__ = [
-    "decode",
     "detect",
     "format_of_lines",
+    "format_of_name",
     "is_properties",
     "may_be_settings",
     "refuse_other_files",
@@ -31,27 +30,7 @@ _OTHER_FILES: Final = (
         "it is an etcd snapshot; restore it with etcd's tools, start etcd on it, and import the output of "
         "`etcdctl get '' --prefix -w json`",
     ),
-    (
-        rb"\x1f\x8b",
-        "it is compressed with gzip; use `gzip -dc FILE | raftkv import`. If it is a Consul snapshot, import the "
-        "output of `consul kv export` instead",
-    ),
-    (rb"\x28\xb5\x2f\xfd", "it is compressed with zstd; use `zstd -dc FILE | raftkv import`"),
-    (rb"\xfd7zXZ\0", "it is compressed with xz; use `xz -dc FILE | raftkv import`"),
-    (rb"BZh[1-9]1AY&SY", "it is compressed with bzip2; use `bzip2 -dc FILE | raftkv import`"),
-    (rb"\x04\x22\x4d\x18", "it is compressed with lz4; use `lz4 -dc FILE | raftkv import`"),
-    (rb"PK\x03\x04", "it is a zip archive or a spreadsheet; unpack the archive, or save the sheet as CSV"),
-    (rb"\xd0\xcf\x11\xe0", "it is an Excel or Office file; save the sheet as CSV"),
-    (rb".{257}ustar(\0|  \0)", "it is a tar archive; unpack it, and import the files in it"),
 )
-_BYTE_ORDER_MARKS: Final = (
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
-_BINARY_BYTE: Final = re.compile(rb"[\x00-\x06\x0e-\x1a\x1c-\x1f\x7f]")
-"""Matches the control characters that text files do not use."""
 _JAVA_ESCAPE: Final = re.compile(r"\\(?:[:=]|u[0-9A-Fa-f]{4})")
 _SUFFIXES: Final = {
     # The suffix `.properties` does not decide alone; see `is_properties`.
@@ -76,44 +55,10 @@ _CHANCE_BYTES_MAX: Final = 5
 
 
 def refuse_other_files(head: bytes) -> None:
-    """Raise BadFile if these are the first bytes of a backup, a snapshot or an archive."""
+    """Raise BadFile if these are the first bytes of a backup or a snapshot."""
     for magic, what in _OTHER_FILES:
         if re.match(magic, head, re.DOTALL):
             raise BadFile(what)
-
-
-def decode(data: bytes, *, may_be_latin_1: bool = False) -> str:
-    """Return a file's text, without a byte order mark. Raises BadFile if it is not text.
-
-    With `may_be_latin_1`, text that has no byte order mark and is not valid UTF-8 is read as ISO-8859-1.
-    """
-    refuse_other_files(data)
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "utf-8")
-    try:
-        text = data.decode(encoding).lstrip("\ufeff")
-    except UnicodeDecodeError as error:
-        has_byte_order_mark = encoding != "utf-8" or data.startswith(codecs.BOM_UTF8)
-        if may_be_latin_1 and not has_byte_order_mark:
-            return _decode_latin_1(data)
-
-        line = data[: error.start].decode(encoding).count("\n") + 1
-        cause = f"byte {data[error.start]:#04x} is not {encoding.upper()} text; save the file as UTF-8"
-        raise BadFile(cause, line) from error
-
-    if "\0" in text:
-        line = text.count("\n", 0, text.index("\0")) + 1
-        raise BadFile("the file has a zero byte, so it is binary, damaged or UTF-16; save the file as UTF-8", line)
-    return text
-
-
-def _decode_latin_1(data: bytes) -> str:
-    """Decode ISO-8859-1, in which all bytes are valid. Raises BadFile if control characters reveal a binary file."""
-    binary = _BINARY_BYTE.search(data)
-    if binary:
-        line = data.count(b"\n", 0, binary.start()) + 1
-        cause = f"the file has the byte {binary[0][0]:#04x}, so it is binary, damaged or UTF-16; save it as UTF-8"
-        raise BadFile(cause, line)
-    return data.decode("latin-1")
 
 
 def detect(text: str, name: str) -> Format:
@@ -124,11 +69,11 @@ def detect(text: str, name: str) -> Format:
         if not is_one_settings_object:
             return export_format
 
-    found = _format_of_name(name) or _format_of_start(text)
+    found = format_of_name(name) or _format_of_start(text)
     return _format_of_document(text) if found is Format.json else found
 
 
-def _format_of_name(name: str) -> Format | None:
+def format_of_name(name: str) -> Format | None:
     """Return the format that a file's name indicates, as `app.yaml` and `.env.local` do. A pipe's name gives None."""
     path = PurePath(name.lower())
     if path.suffix in _SUFFIXES:
@@ -143,7 +88,7 @@ def is_properties(text: str, name: str) -> bool:
 
 def warn_of_java_escapes(text: str, name: str) -> str | None:
     """Return a warning if input without a telling name, as from a pipe, has the escapes of Java's properties."""
-    if _format_of_name(name) or _starts_with_bracket(text):
+    if format_of_name(name) or _starts_with_bracket(text):
         # JSON has `\uXXXX` too, and is read correctly.
         return None
     escape = _JAVA_ESCAPE.search(text)

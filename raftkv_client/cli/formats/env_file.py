@@ -10,26 +10,61 @@ from typing import Final
 # The parser is used directly, because `dotenv_values` would skip a bad line with only a warning.
 from dotenv.parser import Reader, parse_binding
 
+from raftkv_client.cli.formats.limits import LARGE_VALUE_BYTES_MAX, check_value_size
 from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, Unfit, key_name, unix_lines
 
-__all__ = ["read", "warn_of_readers", "write"]
+__all__ = ["find_unquoted_backslash", "read", "warn_of_readers", "write"]
 
-_GAP: Final = re.compile(r"[\s\ufeff]*")
-"""Matches the whitespace between assignments. Each of several joined files may begin with a byte order mark."""
+_GAP: Final = re.compile(r"\s*")
+"""Matches the whitespace before an assignment. python-dotenv would count the assignment's line from its start."""
+_UP_TO_QUOTE: Final = re.compile(r"""(?P<name>'[^']+'[^\S\n]*|[^=#\n]*)=[^\S\n]*(?P<quote>['"])""")
+"""Matches an assignment up to the quote that opens its value."""
 _ESCAPES: Final = str.maketrans({"\\": "\\\\", '"': '\\"', "\r": "\\r"})
 
 
 def read(text: str) -> Contents:
-    rows = []
+    return Contents(Format.env, [row for row, _is_quoted in _assignments(text)])
+
+
+def find_unquoted_backslash(text: str) -> int | None:
+    """Return the first line that has a backslash outside quotes and comments, if there is one. Raises BadFile."""
+    for row, is_quoted in _assignments(text):
+        if b"\\" in row.key or (b"\\" in row.value and not is_quoted):
+            return row.line
+    return None
+
+
+def _assignments(text: str) -> Iterator[tuple[Row, bool]]:
+    """Yield each assignment, and whether its value is in quotes. Raises BadFile."""
     reader = Reader(io.StringIO(unix_lines(text)))
     while reader.has_next():
         reader.read_regex(_GAP)
+        opening = _UP_TO_QUOTE.match(reader.string, reader.position.chars)
+        if opening:
+            # python-dotenv needs over 100 bytes of memory for each character in quotes, so the limit comes first.
+            check_value_size(opening["name"].strip().encode(), _count_quoted(opening), reader.position.line)
+
         key, value, (_source, line), is_bad = parse_binding(reader)
         if is_bad or (key is not None and value is None):
             raise BadFile("expected NAME=value, with any quotes closed and nothing but a comment after them", line)
         if key is not None and value is not None:
-            rows.append(Row(key.encode(), value.encode(), line))
-    return Contents(Format.env, rows)
+            yield Row(key.encode(), value.encode(), line), opening is not None
+
+
+def _count_quoted(opening: re.Match[str]) -> int:
+    """Count the characters from an opening quote to the closing one, or to the end of the text.
+
+    An escape counts as one character. The count may stop early once it is above the limit for a value.
+    """
+    start = opening.end()
+    end = min(len(opening.string), start + 2 * (LARGE_VALUE_BYTES_MAX + 1))
+    escape_count = 0
+    for found in re.compile(rf"\\.|{opening['quote']}", re.DOTALL).finditer(opening.string, start, end):
+        if found[0] == opening["quote"]:
+            end = found.start()
+            break
+        escape_count += 1
+    return end - start - escape_count
 
 
 def write(rows: Sequence[Row]) -> str:

@@ -13,8 +13,7 @@ from raftkv_client.cli.formats.shared_types import BadFile
 
 __all__ = ["base64_field", "json_values", "row_object"]
 
-_SPACE: Final = re.compile(r"[\s\ufeff]*")
-"""Matches the whitespace between values. Each of several joined files may begin with a byte order mark."""
+_SPACE: Final = re.compile(r"\s*")
 
 
 def json_values(text: str, number: Callable[[str], Any] | None = None) -> Iterator[tuple[int, Any]]:

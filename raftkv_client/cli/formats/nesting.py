@@ -13,14 +13,17 @@ from decimal import Decimal
 from typing import Any, Final
 
 from raftkv_client.cli.formats.json_values import json_values
-from raftkv_client.cli.formats.shared_types import BadFile, Row, Unfit
+from raftkv_client.cli.formats.limits import check_key_size
+from raftkv_client.cli.formats.shared_types import BadFile, Row, Unfit, key_name
 
-__all__ = ["Bare", "Number", "flatten", "indented", "nest"]
+__all__ = ["Bare", "Number", "check_typed_row", "flatten", "has_slash_in_names", "indented", "nest"]
 
 _JSON_LITERAL: Final = re.compile(r"true|false|null|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 _PORTABLE_LITERAL: Final = re.compile(r"true|false|-?[0-9]{1,15}(\.[0-9]+)?")
 """Matches literals that JSON, YAML and TOML write identically, and that any program reads without loss."""
 _JSON_TYPE: Final = {"content_type": "application/json"}
+_TYPED_DEPTH_MAX: Final = 100
+"""The deepest nesting of a typed document. Exports and pydantic recurse, and fail at a few times this depth."""
 
 
 class Bare(str):
@@ -44,17 +47,56 @@ def flatten(tree: Any, *, typed: bool) -> list[Row]:
     if not isinstance(tree, dict):
         kind = "a list" if isinstance(tree, list) else "a single value"
         raise BadFile(f"the file holds {kind}, but the top level must map names to values")
+    if typed and has_slash_in_names(tree):
+        name = next(name for name in tree if "/" in name)
+        raise BadFile(
+            f"the name {key_name(name.encode())} has a slash, so it would be read back as nested names; rename it, "
+            "or move it from the top level into a mapping"
+        )
     return list(_rows(tree, "", typed=typed))
+
+
+def has_slash_in_names(value: Any) -> bool:
+    """Return whether a value is a mapping that cannot become one key for each name, as `nest` would split a name."""
+    return isinstance(value, dict) and any("/" in name for name in value)
+
+
+def check_typed_row(row: Row) -> None:
+    """Raise BadFile if an export or `SettingsSource` could not read a row of a typed import."""
+    try:
+        is_too_deep = row.key.count(b"/") + _depth(json.loads(row.value)) > _TYPED_DEPTH_MAX
+    except RecursionError:
+        is_too_deep = True
+    except ValueError:
+        raise _overlong_number_error(row.key.decode()) from None
+    if is_too_deep:
+        raise BadFile(f"{key_name(row.key)} is nested more than {_TYPED_DEPTH_MAX} levels deep; flatten it")
+
+
+def _overlong_number_error(name: str) -> BadFile:
+    return BadFile(f"a number in {name!r} has too many digits for Python's JSON reader; put it in quotes")
+
+
+def _depth(value: Any) -> int:
+    """Return how many levels of lists and mappings a value has."""
+    if not isinstance(value, dict | list):
+        return 0
+    members = value.values() if isinstance(value, dict) else value
+    return 1 + max(map(_depth, members), default=0)
 
 
 def _rows(tree: dict[str, Any], path: str, *, typed: bool) -> Iterator[Row]:
     """Yield a row for each leaf of `tree`, whose keys begin with `path`. An empty mapping counts as a leaf.
 
-    With `typed`, every value is stored as JSON. Otherwise text is stored as it is, and only other values as JSON.
+    With `typed`, every value is stored as JSON, and a mapping with a slash in one of its names is a leaf too.
+    Otherwise text is stored as it is, and only other values as JSON.
     """
     for name, value in tree.items():
         key = f"{path}{name}"
-        if isinstance(value, dict) and value:
+        # Each key below this one would hold a copy of it, so an overlong name must be refused first.
+        check_key_size(key.encode())
+        is_leaf = not isinstance(value, dict) or not value or (typed and has_slash_in_names(value))
+        if not is_leaf:
             yield from _rows(value, f"{key}/", typed=typed)
         elif typed:
             yield Row(key.encode(), _dump_json(_to_strict_json(value, key)).encode(), options=_JSON_TYPE)
@@ -91,7 +133,10 @@ def _scalar_to_strict_json(value: Bare, name: str) -> Any:
 
     is_hex_octal_or_binary = re.fullmatch(r"-?0(x[0-9a-f]+|o[0-7]+|b[01]+)", word)
     if is_hex_octal_or_binary:
-        return int(word, 0)
+        try:
+            return Bare(int(word, 0))
+        except ValueError:
+            raise _overlong_number_error(name) from None
 
     is_decimal_fraction = re.fullmatch(r"-?([0-9]+\.[0-9]*|\.[0-9]+)(e[-+]?[0-9]{1,4})?", word)
     if is_decimal_fraction:

@@ -12,10 +12,10 @@ from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Ro
 __all__ = ["read", "refuse_shell_syntax"]
 
 _BLANKS: Final = " \t\f"
-_ENTRY: Final = re.compile(r"((?:\\.|[^\\=: \t\f])*)[ \t\f]*[=:]?[ \t\f]*(.*)")
+_ENTRY: Final = re.compile(r"([^\\=: \t\f]*(?:\\.[^\\=: \t\f]*)*)[ \t\f]*[=:]?[ \t\f]*(.*)")
 _ESCAPE: Final = re.compile(r"\\(u[0-9A-Fa-f]{4}|.)")
 _CONTROL_CHARACTERS: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
-_QUOTED: Final = re.compile(r"""("(\\.|[^"\\])*"|'(\\.|[^'\\])*')\s*(#.*)?$""", re.MULTILINE | re.DOTALL)
+_QUOTED: Final = re.compile(r"""("[^"]*"|'[^']*')\s*(#.*)?$""", re.MULTILINE | re.DOTALL)
 
 
 def read(text: str) -> Contents:
@@ -51,7 +51,11 @@ def _split_entry(line: str) -> tuple[str, str]:
 
 def _is_quoted(value: str, lines: list[str], number: int) -> bool:
     """Return whether a .env file would have this value in quotes, which may close on a line after `number`."""
-    return value.startswith(("'", '"')) and _QUOTED.match("\n".join([value, *lines[number:]])) is not None
+    if not value.startswith(("'", '"')):
+        return False
+    # A pattern that stepped over the escapes itself would need a hundred bytes of memory for each.
+    without_escapes = re.sub(r"(?s)\\.", "_", "\n".join([value, *lines[number:]]))
+    return _QUOTED.match(without_escapes) is not None
 
 
 def _join_lines(lines: list[str]) -> Iterator[tuple[int, str]]:
@@ -62,8 +66,6 @@ def _join_lines(lines: list[str]) -> Iterator[tuple[int, str]]:
     for number, indented_line in enumerate([*lines, ""], 1):
         line = indented_line.lstrip(_BLANKS)
         if not unfinished_entry:
-            # Each of several joined files may begin with a byte order mark.
-            line = line.removeprefix("\ufeff")
             first_line_number = number
             is_comment = line.startswith(("#", "!"))
             if not line or is_comment:

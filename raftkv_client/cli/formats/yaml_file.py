@@ -34,8 +34,6 @@ _TYPED_ELSEWHERE: Final = re.compile(
 
 def read(text: str, *, typed: bool) -> Contents:
     """Parse a file with at most one YAML document into rows. Raises BadFile with the line of the mistake."""
-    # Each of several joined files may begin with a byte order mark.
-    text = re.sub(r"(?<=[\r\n])\ufeff", "", text)
     documents = _compose_documents(text)
     if len(documents) > 1:
         raise BadFile("the file has several YAML documents; import each from a file of its own", _line(documents[1]))

@@ -9,6 +9,7 @@ from typing import Annotated, Any, NamedTuple
 import typer
 
 from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command
+from raftkv_client.cli.formats.limits import LONG_KEY_BYTES_MAX
 from raftkv_client.cli.formats.shared_types import key_name
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.cli.missing_store import IfMissing
@@ -172,9 +173,9 @@ def _plan_write(new_key: bytes, source: Entry, destination: Entry | None, *, mov
 
 def _refuse_long_keys(keys: Iterable[bytes]) -> None:
     longest = max(keys, key=len)
-    if len(longest) > syncing.LONG_KEY_BYTES_MAX:
+    if len(longest) > LONG_KEY_BYTES_MAX:
         raise InvalidRequest(
-            f"the key {key_name(longest)} would have more than {syncing.LONG_KEY_BYTES_MAX} bytes; choose a shorter "
+            f"the key {key_name(longest)} would have more than {LONG_KEY_BYTES_MAX} bytes; choose a shorter "
             "destination"
         )
 

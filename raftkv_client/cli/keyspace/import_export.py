@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import sys
@@ -25,6 +24,7 @@ from raftkv_client.cli.formats.shared_types import BadFile, ExportFormat, Format
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.cli.keyspace.etcd_json_import import import_etcd, skip_revisions
 from raftkv_client.cli.keyspace.ndjson_streams import stream_export, stream_import
+from raftkv_client.cli.keyspace.typed_layout import refuse_mixed_layout
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.point_in_time import At, Revision, resolve_revision
 from raftkv_client.cli.printing import printable, progress, write
@@ -133,6 +133,14 @@ def import_keys(
             "--format", help="The file's format, if its name and content do not show it.", show_default=False
         ),
     ] = None,
+    encoding: Annotated[
+        str | None,
+        typer.Option(
+            "--encoding",
+            help="The file's encoding, such as utf-16 or iso-8859-1; default: UTF-8.",
+            show_default=False,
+        ),
+    ] = None,
     typed: Annotated[
         bool, typer.Option("--typed", help="Store each value as JSON, so that text and numbers stay apart.")
     ] = False,
@@ -156,9 +164,9 @@ def import_keys(
     Only keys that differ are written, in one transaction if they fit. Keys that
     have a time to live or a lease in the file are skipped.
 
-    The whole file is checked first, except NDJSON without --prefix or --dry-run.
-    That may have any length, and is written as it arrives. If it fails, the error
-    names the line to continue from; starting over is safe, too.
+    The whole file is checked first, except NDJSON without --prefix, --encoding or
+    --dry-run. That may have any length, and is written as it arrives. If it fails,
+    the error names the line to continue from; starting over is safe, too.
     """
     if prune and not prefix:
         raise InvalidRequest("--prune needs --prefix, which says where keys may be removed")
@@ -170,7 +178,7 @@ def import_keys(
         chunks = chain([head], remaining_chunks)
 
         # Exports of RaftKV and etcd may not fit in memory, so they are streamed if the options allow it.
-        may_stream = prefix is None and not (dry_run or typed)
+        may_stream = prefix is None and encoding is None and not (dry_run or typed)
         if may_stream and not continue_revisions and _is_streamable_ndjson(head, file, given):
             if given is None:
                 _warn_if_base64(head)
@@ -182,9 +190,9 @@ def import_keys(
             if may_stream and given in (None, Format.etcd) and etcd_file.START.match(head):
                 import_etcd(db, chunks, continue_revisions=continue_revisions, as_json=as_json)
                 return
-            # Archives and backups are refused by their first bytes, before they can fill the memory.
+            # Snapshots and backups are refused by their first bytes, before they can fill the memory.
             refuse_other_files(head)
-            contents = formats.read(b"".join(chunks), file, given, typed=typed)
+            contents = formats.read(b"".join(chunks), file, given, typed=typed, encoding=encoding or "UTF-8")
             rows = syncing.index_rows(contents, key_prefix, prune=prune, allow_empty=allow_empty)
 
         for note in contents.notes:
@@ -193,8 +201,9 @@ def import_keys(
             skip_revisions(db, contents.revision)
 
         with progress("comparing"):
+            if typed and not prune:
+                refuse_mixed_layout(db, rows, key_prefix)
             plan = syncing.compare(db, rows, prune_prefix=key_prefix if prune else None)
-        _warn_if_json_settings_break(plan, contents.format)
         _preview_or_apply(db, plan, dry_run=dry_run, prune=prune, yes=yes, as_json=as_json)
 
 
@@ -222,31 +231,6 @@ def _warn_if_base64(head: bytes) -> None:
     warning = warn_of_base64(head.decode("utf-8-sig", "replace"))
     if warning:
         _note(warning)
-
-
-def _warn_if_json_settings_break(plan: syncing.Plan, file_format: Format) -> None:
-    """Warn if a configuration file would replace a value that is stored as JSON with text that is not JSON."""
-    is_configuration_file = file_format.is_relative
-    if not is_configuration_file:
-        return
-    broken = next(filter(_breaks_json, plan.writes), None)
-    if broken:
-        _note(
-            f"warning: {key_name(broken.difference.key)} is stored as JSON, and its new value is not JSON. If "
-            "programs read this folder as typed settings, import the file again with --typed"
-        )
-
-
-def _breaks_json(write: syncing.Write) -> bool:
-    """Return whether a write stores a value that is not JSON under the JSON content type."""
-    _key, _before, value = write.difference
-    if value is None or write.options.get("content_type") != "application/json":
-        return False
-    try:
-        json.loads(value)
-    except (ValueError, RecursionError):
-        return True
-    return False
 
 
 def _preview_or_apply(

@@ -78,7 +78,9 @@ def stream_import(db: CliClient, parts: Iterable[bytes], size: int, *, as_json: 
             response = db.transfer(transfer, "/v1/import", _IMPORT_HEADERS, document)
     except RequestError as error:
         is_first_line_malformed = error.code == "malformed_body" and error.details.get("line") == 1
-        if is_first_line_malformed:
+        if error.code == "malformed_body" and "utf-8" in str(error).lower():
+            error.args = (f"{error} (if the file is not UTF-8, pass its encoding with --encoding)",)
+        elif is_first_line_malformed:
             error.args = (f"{error} (read as ndjson; --format chooses another format)",)
         written = error.details.get("written")
         if not written:

@@ -6,12 +6,14 @@ revision, transactions = apply(db, plan, is_guarded=False, report=print)
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftkv_client import transactions
 from raftkv_client.cli.confirm_changes import Difference, difference_row, print_differences
 from raftkv_client.cli.connection_options import CliClient
+from raftkv_client.cli.formats.limits import check_key_size, check_value_size
 from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, check_prefix, key_name
 from raftkv_client.cli.keyspace.dry_run import ask_checks, operation_of
 from raftkv_client.cli.printing import print_result
@@ -22,7 +24,6 @@ from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Entry, octets
 
 __all__ = [
-    "LONG_KEY_BYTES_MAX",
     "Plan",
     "Write",
     "apply",
@@ -37,9 +38,7 @@ __all__ = [
     "read_keys",
 ]
 
-# The store's limits. With them, a file is refused before its first part is written.
-LONG_KEY_BYTES_MAX: Final = 4 << 10
-LARGE_VALUE_BYTES_MAX: Final = 3 << 19
+# The store's limits on one transaction.
 TXN_OPERATIONS_MAX: Final = 1_024
 COMMAND_BYTES_MAX: Final = 2 << 20
 
@@ -112,12 +111,8 @@ def index_rows(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: b
         key = prefix + row.key
         if not key or (has_full_keys and not row.key):
             raise BadFile("the file has a value with an empty key; give it a key", row.line)
-        if len(key) > LONG_KEY_BYTES_MAX:
-            raise BadFile(f"the key {key_name(key)} has more than {LONG_KEY_BYTES_MAX} bytes; shorten it", row.line)
-        if len(row.value) > LARGE_VALUE_BYTES_MAX:
-            raise BadFile(
-                f"the value of {key_name(key)} has more than {LARGE_VALUE_BYTES_MAX:,} bytes; split it", row.line
-            )
+        check_key_size(key, row.line)
+        check_value_size(key, len(row.value), row.line)
 
         first_with_key = rows.setdefault(key, row)
         if first_with_key.value != row.value:
@@ -144,7 +139,7 @@ def _refuse_incomplete_file(contents: Contents, *, prune: bool, allow_empty: boo
 def _choose_prefix_for_export(contents: Contents, prefix: bytes, *, prune: bool) -> bytes:
     """Return what to put before the full keys of an exported file: `prefix`, or nothing if they all have it already.
 
-    Adds warnings to `contents`. Raises BadFile if the import prunes and only some keys have the prefix.
+    Adds warnings to `contents`. Raises BadFile if the import prunes, and the keys seem meant for another prefix.
     """
     outside = [row for row in contents.rows if not row.key.startswith(prefix)]
     if not outside:
@@ -161,10 +156,11 @@ def _choose_prefix_for_export(contents: Contents, prefix: bytes, *, prune: bool)
 
     top_folder = example.key.partition(b"/")[0] + b"/"
     if all(row.key.startswith(top_folder) for row in contents.rows):
-        contents.notes.append(
-            f"warning: the keys keep their folder, so {key_name(example.key)} becomes "
-            f"{key_name(prefix + example.key)}. To leave it out, export with --format json or --typed"
-        )
+        problem = f"the keys keep their folder, so {key_name(example.key)} becomes {key_name(prefix + example.key)}"
+        remedy = "To leave the folder out, export with --format json or --typed"
+        if prune:
+            raise BadFile(f"{problem}, and --prune would remove the keys that are there now. {remedy}")
+        contents.notes.append(f"warning: {problem}. {remedy}")
     return prefix
 
 
@@ -173,6 +169,7 @@ def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | N
 
     The plan also deletes the keys under `prune_prefix` that are not in `rows`. It skips keys that have a lease in the
     file. When it prunes, it also skips those with a lease in the store, unless the file gives them a time to live.
+    Raises InvalidRequest if a key that holds JSON would get other text.
     """
     stored, revision = _read(db, rows, prune_prefix)
     writes = []
@@ -190,6 +187,8 @@ def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | N
         elif entry and has_content and entry.lease is None and not sets_ttl:
             unchanged += 1
         else:
+            if "content_type" not in row.options:
+                _refuse_text_as_json(key, row.value, options["content_type"])
             writes.append(plan_write(key, entry, row.value, options))
 
     # The loop above has popped all keys of `rows`, so the remaining ones are to be pruned.
@@ -200,6 +199,19 @@ def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | N
             writes.append(Write(Difference(key, before=entry.value, after=None), entry.revision))
 
     return Plan(writes, unchanged, leased, revision)
+
+
+def _refuse_text_as_json(key: bytes, value: bytes, content_type: str) -> None:
+    """Raise InvalidRequest if a key would keep the content type of JSON with a value that is not JSON."""
+    if content_type != "application/json":
+        return
+    try:
+        json.loads(value, parse_int=str)
+    except (ValueError, RecursionError):
+        raise InvalidRequest(
+            f"{key_name(key)} is stored as JSON, but its new value is not JSON. Import a JSON, YAML or TOML file "
+            "with --typed; or, to store plain text, delete the key first"
+        ) from None
 
 
 def plan_write(key: bytes, current: Entry | None, value: bytes | None, options: Mapping[str, Any]) -> Write:

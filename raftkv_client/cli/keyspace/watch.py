@@ -13,6 +13,7 @@ from typing import Annotated, Final
 import typer
 
 from raftkv_client.cli.connection_options import CliClient, Connect, JsonLines, client_command
+from raftkv_client.cli.formats.shared_types import check_prefix
 from raftkv_client.cli.printing import one_line, write
 from raftkv_client.errors import InvalidRequest
 from raftkv_client.values import Change, octets, put_octets
@@ -59,6 +60,8 @@ def watch(
     """
     if state and after is not None:
         raise InvalidRequest("--state starts with the current keys; leave --after out")
+    if state:
+        check_prefix(os.fsencode(prefix))
     if command:
         # Import the code that runs commands now. By the first change, an upgrade may have replaced its files.
         import_module("raftkv_client.cli.locks.child_process")

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import bz2
 import csv
 import gzip
 import io
 import json
-import lzma
 import subprocess
 import sys
+import tracemalloc
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -29,13 +29,13 @@ def read(name: str, data: str | bytes, chosen: Format | None = None) -> dict[str
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_format_is_detected_for_any_encoding_and_line_ending(name: str) -> None:
-    """Its name may be missing, and encoding, line breaks and empty lines make no difference."""
+def test_format_is_detected_for_any_line_ending(name: str) -> None:
+    """Its name may be missing, and a byte order mark, line breaks and empty lines make no difference."""
     text = SAMPLES[name]
     for data in (
         text.encode(),
         text.encode("utf-8-sig"),
-        text.replace("\n", "\r\n").encode("utf-16"),
+        text.replace("\n", "\r\n").encode(),
         text.replace("\n", "\r").encode(),
         f"\n\n{text.rstrip()}".encode(),
     ):
@@ -77,10 +77,6 @@ def test_untyped_import_does_not_convert_values(name: str, text: str, expected: 
         ("a.csv", "Rome, Italy;1\n", {"Rome, Italy": "1"}),
         ("a.csv", "a|b,1\nc,2\n", {"a|b": "1", "c": "2"}),
         ("a.csv", 'key, value\na, "  "\n" b" , "> "" " \nc , x \n', {"a": "  ", " b": '> " ', "c": "x"}),
-        ("a.csv", '\ufeffa,1\n\ufeff"b","2\n\ufeff"\n', {"a": "1", "b": "2\n\ufeff"}),
-        (".env", "\ufeffA=1\r\n\ufeff# x\n\ufeffexport B='\n\ufeff'\n\ufeff", {"A": "1", "B": "\n\ufeff"}),
-        ("a.yaml", "\ufeffa: 1\n\ufeffb: 2\n", {"a": "1", "b": "2"}),
-        ("-", '\ufeff{"key":"a","value":"1"}\n\ufeff{"key":"b","value":"2"}', {"a": "1", "b": "2"}),
         ("a.json", '{"error":"/oops.html"}\n', {"error": "/oops.html"}),
         ("a.json", '{"end":true,"start":false}', {"end": "true", "start": "false"}),
         ("a.json", '{"key":"abc","flags":3}', {"key": "abc", "flags": "3"}),
@@ -92,7 +88,7 @@ def test_untyped_import_does_not_convert_values(name: str, text: str, expected: 
 def test_files_with_irregular_formatting_parse_to_the_same_values(
     name: str, text: str, expected: dict[str, str]
 ) -> None:
-    """Commas in a TSV, quoted spaces, joined files and settings on one line give what a clean file gives."""
+    """Commas in a TSV, quoted spaces and settings on one line give what a clean file gives."""
     assert read(name, text) == expected
 
 
@@ -114,14 +110,9 @@ def test_import_warns_of_guessed_headers_and_columns() -> None:
     [
         ("a.toml", "a = 1\n\ufeffb = 2", "Line 2 has a byte order mark"),
         ("a.json", '{"error":{"code":"x","outcome":"unknown"}}', "export is truncated"),
-        ("a.json", gzip.compress(b"{}", mtime=0), "gzip -dc"),
-        ("a", bz2.compress(b"{}"), "bzip2 -dc"),
-        ("a", lzma.compress(b"{}"), "xz -dc"),
-        ("a.xlsx", b"PK\x03\x04", "save the sheet as CSV"),
+        ("a.json", gzip.compress(b"{}", mtime=0), "line 1 is not UTF-8 text"),
         ("a", b"RAFTKVST\0\1", "backup.*raftkv restore"),
         ("a.db", bytes(16) + b"\xed\xda\x0c\xed", "etcd snapshot.*etcdctl get"),
-        ("a.csv", "key,value\na,é\n".encode("cp1252"), "line 2: .*save the file as UTF-8"),
-        ("a.csv", "key,value\n".encode("utf-16-le"), "UTF-16"),
         ("-", "app/colour\nblue\n", "pass --format.*-w json"),
         (".env", "A=1\n\n\nB='x\n", "line 4: expected NAME=value"),
         (".env", "A=1\nB\n", "line 2: expected NAME=value"),
@@ -289,7 +280,6 @@ def test_missing_yaml_library_error_names_the_extra_to_install(monkeypatch: pyte
         ("! x\\\n # y\na.b = c d\ne: f\n\tg h\ni\nj==", {"a.b": "c d", "e": "f", "g": "h", "i": "", "j": "="}),
         ("a=1,\\\r\n   #2,\\\r  3\nb=C:\\\\\nc=\\\n\nd=x\\", {"a": "1,#2,3", "b": "C:\\", "c": "", "d": "x"}),
         ('a\\ b\\:c=\\t\\n\\q\\\\u0041\nd=\\"x"\nexport=1', {"a b:c": "\t\nq\\u0041", "d": '"x"', "export": "1"}),
-        ("\ufeffa=1\n\ufeffb=é\n", {"a": "1", "b": "é"}),
         ("a='{0}' is bad\nb='90s\nc=it's", {"a": "'{0}' is bad", "b": "'90s", "c": "it's"}),
         ('{"a": {"b": 1}}', {"a/b": "1"}),
     ],
@@ -334,49 +324,110 @@ def test_format_properties_applies_javas_rules_whatever_the_name(name: str) -> N
 
 
 @pytest.mark.parametrize("name", ["-", "/dev/fd/63"])
-@pytest.mark.parametrize("value", ["a\\:b", "a\\=b", "M\\u00fcller"])
-def test_piped_java_escapes_are_kept_and_warned_of(name: str, value: str) -> None:
-    """The warning names the option, and so does the error if the guessed format does not fit."""
-    contents = formats.read(f"a={value}\n".encode(), name, None)
-    assert [row.value.decode() for row in contents.rows] == [value]
-    (note,) = contents.notes
-    assert "--format properties" in note
+@pytest.mark.parametrize("line", [r"a=b\:c", r"a=M\u00fcller", r"a=logs\\app", r"a=it's\t", r"a\:b=c", "a=1,\\\n 2"])
+def test_piped_env_with_an_unquoted_backslash_is_refused(name: str, line: str) -> None:
+    """Java would read another value, so the error names the line and asks for the format."""
+    with pytest.raises(BadFile, match=r"line 2: .*--format properties or --format env"):
+        read(name, f"first=1\n{line}\n")
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "chosen", "value"),
+    [
+        ("-", r'{"a": "M\u00fcller"}', None, "Müller"),
+        ("-", r'a="b\tc"', None, "b\tc"),
+        ("-", r"export a='C:\users'", None, r"C:\users"),
+        ("-", "a='one\ntwo=\\:'", None, "one\ntwo=\\:"),
+        ("-", "# C:\\users\na=1 # or \\:", None, "1"),
+        ("-", r"a=b\:c", Format.env, r"b\:c"),
+        (".env", r"a=b\:c", None, r"b\:c"),
+    ],
+)
+def test_unambiguous_backslash_is_accepted(name: str, text: str, chosen: Format | None, value: str) -> None:
+    """Backslashes in JSON, quotes and comments, or with a known format, are imported without a warning."""
+    contents = formats.read(text.encode(), name, chosen)
+    assert ([row.value.decode() for row in contents.rows], contents.notes) == ([value], [])
+
+
+def test_java_escapes_in_other_piped_formats_are_reported() -> None:
+    """The warning for YAML and the syntax error for TOML both name the option."""
+    assert "--format properties" in formats.read(b"a: b\\:c\n", "-", None).notes[0]
     with pytest.raises(BadFile, match="--format properties"):
-        read(name, f"a = {value}\n")
+        read("-", "a = b\\:c\n")
 
 
-@pytest.mark.parametrize(
-    ("name", "data", "chosen"),
-    [
-        ("-", b'{"a": "M\\u00fcller"}', None),
-        ("-", b"a=C:\\users\n", None),
-        ("-", b"a=b\\:c\n", Format.env),
-        (".env", b"a=b\\:c\n", None),
-    ],
-)
-def test_no_warning_of_java_escapes_if_the_format_is_clear(name: str, data: bytes, chosen: Format | None) -> None:
-    """JSON, other backslashes, a given format and a known name are imported silently."""
-    assert formats.read(data, name, chosen).notes == []
-
-
-@pytest.mark.parametrize("encoding", ["latin-1", "utf-8", "utf-8-sig", "utf-16"])
-def test_properties_are_read_in_each_encoding(encoding: str) -> None:
-    """ISO-8859-1 gives the same values as Unicode, from a named file and from a pipe."""
+@pytest.mark.parametrize("encoding", ["iso-8859-1", "cp1252", "utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_file_is_read_in_the_given_encoding(encoding: str) -> None:
+    """Each encoding gives the same UTF-8 values."""
     data = "# für\r\ngreeting=Grüße\r\n".encode(encoding)
-    assert read("a.properties", data) == read("-", data, Format.properties) == {"greeting": "Grüße"}
+    (row,) = formats.read(data, "a.properties", None, encoding=encoding).rows
+    assert (row.key, row.value) == (b"greeting", "Grüße".encode())
 
 
 @pytest.mark.parametrize(
-    ("name", "data", "cause"),
+    ("data", "encoding", "cause"),
     [
-        ("a.properties", b"\xef\xbb\xbfa=\xfc\n", "not UTF-8"),
-        ("a.properties", b'{"a": "\xfc"}', "not UTF-8"),
-        ("a.env", b"a=\xfc\n", "not UTF-8"),
-        ("a.properties", b"\xff\xd8\xff\xe0\x10JFIF\x01", "binary"),
-        ("a.properties", "a=ü\n".encode("utf-16-le"), "UTF-16"),
+        ("city=München\n".encode() + b"# ge\xe4ndert\n", "UTF-8", "line 2 is not UTF-8 text; .*--encoding"),
+        (b"\xef\xbb\xbfa=1\rb=2\r\n\xfc", "UTF-8", "line 3 is not UTF-8 text"),
+        ("a=1\n".encode("utf-16"), "UTF-8", "line 1 is not UTF-8 text; .*--encoding"),
+        ("a=1\n".encode("utf-16-le"), "UTF-8", "line 1 has a NUL.*--encoding"),
+        ("a=\u010a\nb=2".encode("utf-16")[:-1], "utf-16", "line 2 is not utf-16 text"),
+        (b"a=1\nb=\0", "latin-1", "line 2 has a NUL"),
+        (b"a=1", "klingon", "'klingon' is not a text encoding"),
+        (b"a=1", "hex", "'hex' is not a text encoding"),
     ],
 )
-def test_latin_1_is_only_a_fallback_for_properties_text(name: str, data: bytes, cause: str) -> None:
-    """A byte order mark, another format and binary content each rule it out."""
+def test_file_that_does_not_decode_is_refused(data: bytes, encoding: str, cause: str) -> None:
+    """No other encoding is tried, even for Java's properties."""
     with pytest.raises(BadFile, match=cause):
-        read(name, data)
+        formats.read(data, "a.properties", None, encoding=encoding)
+
+
+@pytest.mark.parametrize(
+    ("name", "make_text", "cause"),
+    [
+        ("a.json", lambda: json.dumps({"x" * 150_000: dict.fromkeys(range(1_000))}), "key 'xx.* more than 4096"),
+        (".env", lambda: f'B=1\nA="{"x" * 2_000_000}"', "line 2: the value of 'A' has more than"),
+        (".env", lambda: f"A='{'x' * 2_000_000}", "line 1: the value of 'A' has more than"),
+        ("a.properties", lambda: f'A="{"x" * 2_000_000}"', "keeps the quotes"),
+    ],
+    ids=["long name", "long value", "open quote", "properties"],
+)
+def test_oversized_input_is_refused_with_little_memory(name: str, make_text: Callable[[], str], cause: str) -> None:
+    """The limit is checked before a parser multiplies the input's size."""
+    data = make_text().encode()
+    tracemalloc.start()
+    try:
+        with pytest.raises(BadFile, match=cause):
+            read(name, data)
+        _current_bytes, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 50 << 20
+
+
+def test_escapes_do_not_count_twice_against_the_limit_of_a_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A quoted value of exactly the limit is accepted, although its text in the file is longer."""
+    for module in ("limits", "env_file"):
+        monkeypatch.setattr(f"raftkv_client.cli.formats.{module}.LARGE_VALUE_BYTES_MAX", 4)
+    assert read(".env", 'A="\\"\\n\\n\\\\"\nB=12') == {"A": '"\n\n\\', "B": "12"}
+    with pytest.raises(BadFile, match="more than 4 bytes"):
+        read(".env", 'A="\\"\\n\\n\\\\5"')
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "cause"),
+    [
+        ("a.json", '{"image/png": 5}', "'image/png' has a slash"),
+        ("a.json", f'{{"a": [{"9" * 10_000}]}}', "number in 'a' has too many digits"),
+        ("a.yaml", f"a: 0x{'9' * 10_000}", "number in 'a' has too many digits"),
+        ("a.json", '{"a":' * 200 + "1" + "}" * 200, "more than 100 levels"),
+        ("a.json", '{"a":' + "[" * 200 + "]" * 200 + "}", "more than 100 levels"),
+        ("-", '{"end": true}', "read as ndjson.*--format"),
+    ],
+    ids=["slash", "decimal", "hexadecimal", "deep mappings", "deep lists", "like an export"],
+)
+def test_typed_document_that_would_not_come_back_is_refused(name: str, text: str, cause: str) -> None:
+    """The error names the cause."""
+    with pytest.raises(BadFile, match=cause):
+        formats.read(text.encode(), name, None, typed=True)

@@ -15,6 +15,7 @@ import pytest
 from plugins.transport_http_falcon.tests.conftest import Run
 from raftkv_client import Client
 from raftkv_client.cli.confirm_changes import Difference, print_differences
+from raftkv_client.cli.formats import limits as import_limits
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.transactions import get
 from raftkv_core import limits
@@ -190,7 +191,9 @@ def test_prune_needs_confirmation_and_removes_only_previewed_keys(
 
 def test_import_is_one_transaction_if_it_fits(run: Run) -> None:
     """Beyond the store's limit, the import says that it writes in parts."""
-    for name in ("LONG_KEY_BYTES_MAX", "LARGE_VALUE_BYTES_MAX", "TXN_OPERATIONS_MAX", "COMMAND_BYTES_MAX"):
+    for name in ("LONG_KEY_BYTES_MAX", "LARGE_VALUE_BYTES_MAX"):
+        assert getattr(import_limits, name) == getattr(limits, name)
+    for name in ("TXN_OPERATIONS_MAX", "COMMAND_BYTES_MAX"):
         assert getattr(syncing, name) == getattr(limits, name)
     assert run(*PRUNE, "--yes", stdin=variables(1_024)).stdout.endswith(b" unchanged, revision 1\n")
     larger = run("import", stdin=variables(1_025))
@@ -289,16 +292,61 @@ def test_documented_recipe_copies_keys_from_a_live_etcd(run: Run, db: Client, tm
     assert b"it is an etcd snapshot" in run("import", str(tmp_path / "snapshot.db")).stderr
 
 
-@pytest.mark.parametrize(("kind", "key"), [("ndjson", "prod/staging/db/port"), ("json", "prod/db/port")])
-def test_import_warns_if_the_prefix_is_prepended_to_already_prefixed_keys(
-    run: Run, db: Client, kind: str, key: str
-) -> None:
-    """The format that the warning recommends promotes the folder, without a warning."""
+@pytest.mark.parametrize("kind", ["ndjson", "csv"])
+def test_prune_is_refused_if_the_keys_keep_their_folder(run: Run, db: Client, kind: str) -> None:
+    """Nothing is removed. The format that the error recommends copies the folder."""
     db.put_many({"staging/db/port": "1", "prod/old": "2"})
-    exported = run("export", "staging/", "--format", kind).stdout
-    result = run("import", "--prefix", "prod/", "--prune", "--yes", stdin=exported)
-    assert [entry.key for entry in db.range("prod/")] == [key]
-    assert (b"'staging/db/port' becomes 'prod/staging/db/port'" in result.stderr) == (kind == "ndjson")
+    words = ("import", "--prefix", "prod/", "--prune", "--yes")
+    refused = run(*words, stdin=run("export", "staging/", "--format", kind).stdout)
+    assert (refused.returncode, b"--format json" in refused.stderr) == (ExitCode.CONFIGURATION, True)
+    assert [entry.key for entry in db.range("prod/")] == ["prod/old"]
+
+    run(*words, stdin=run("export", "staging/", "--format", "json").stdout)
+    assert [entry.key for entry in db.range("prod/")] == ["prod/db/port"]
+
+
+def test_import_without_prune_warns_if_the_keys_keep_their_folder(run: Run, db: Client) -> None:
+    """The keys are added below the prefix."""
+    db.put("staging/port", "1")
+    result = run("import", "--prefix", "prod/", stdin=run("export", "staging/").stdout)
+    assert b"'staging/port' becomes 'prod/staging/port'" in result.stderr
+    assert db.get("prod/staging/port").text == "1"
+
+
+@pytest.mark.parametrize("plain", [b'{"banner": "Sale", "size": 6}', b"key,value\nbanner,Sale\nsize,6\n"])
+def test_plain_import_does_not_store_text_as_json(run: Run, db: Client, plain: bytes) -> None:
+    """The whole file is refused. A value that is still JSON, or that brings its own content type, is accepted."""
+    run("import", "--typed", stdin=b'{"banner": "Sale", "size": 5}')
+    refused = run("import", stdin=plain)
+    assert (refused.returncode, b"--typed" in refused.stderr) == (ExitCode.CONFIGURATION, True)
+    assert stored(db) == {"banner": b'"Sale"', "size": b"5"}
+
+    run("import", stdin=b"size=7\n")
+    run("import", "--prefix", "", stdin=b'{"key": "banner", "value": "Sale"}\n')
+    assert stored(db) == {"banner": b"Sale", "size": b"7"}
+
+
+@pytest.mark.parametrize(("old", "new"), [("png", "image/png"), ("image/png", "png")])
+def test_typed_import_does_not_mix_the_layouts_of_a_mapping(run: Run, old: str, new: str) -> None:
+    """If a mapping gains or loses a name with a slash, its old keys must be pruned."""
+    words = ("import", "--typed", "--prefix", "app/")
+    run(*words, stdin=json.dumps({"limits": {old: 1, "csv": 1}}).encode())
+    document = {"limits": {new: 2, "csv": 2}}
+    refused = run(*words, stdin=json.dumps(document).encode())
+    assert (refused.returncode, b"'app/limits'" in refused.stderr) == (ExitCode.CONFIGURATION, True)
+
+    run(*words, "--prune", "--yes", stdin=json.dumps(document).encode())
+    assert run(*words, stdin=json.dumps(document).encode()).returncode == 0
+    assert json.loads(run("export", "app/", "--typed").stdout) == document
+
+
+def test_encoding_option_applies_to_ndjson(run: Run, db: Client) -> None:
+    """A streamed file that is not UTF-8 gets the advice to pass the option."""
+    data = '{"key":"a","value":"1"}\n{"key":"city","value":"München"}\n'.encode("iso-8859-1")
+    refused = run("import", stdin=data).stderr
+    assert (b"line 2" in refused, b"--encoding" in refused) == (True, True)
+    run("import", "--encoding", "iso-8859-1", stdin=data)
+    assert db.get("city").text == "München"
 
 
 @pytest.mark.parametrize("name", ["pool-size", "pool.size", "pool_size"])
@@ -311,7 +359,7 @@ def test_env_export_warns_of_names_that_a_shell_cannot_set(run: Run, db: Client,
 
 def test_format_properties_is_offered_only_for_import(run: Run, db: Client) -> None:
     """Piped properties get Java's values below the prefix, and an export lists its other choices."""
-    run("import", "--format", "properties", "--prefix", "app/", stdin=b"name=M\\u00fcller \xe4\n")
+    run("import", "--format", "properties", "--prefix", "app/", stdin="name=M\\u00fcller ä\n".encode())
     assert db.get("app/name").text == "Müller ä"
     refused = run("export", "--format", "properties")
     assert refused.returncode == ExitCode.CONFIGURATION

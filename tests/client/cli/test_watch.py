@@ -129,6 +129,12 @@ def test_state_option_prints_the_current_keys_at_startup(run: Run, db: Client) -
     assert run(*words, "--after", "0").returncode == ExitCode.CONFIGURATION
 
 
+def test_state_option_refuses_a_prefix_without_a_separator(run: Run) -> None:
+    """`services/web` would also deliver the keys of `services/web-admin/`."""
+    refused = run("watch", "services/web", "--state", "--limit", "1")
+    assert (refused.returncode, b"'services/web/'" in refused.stderr) == (ExitCode.CONFIGURATION, True)
+
+
 def test_state_option_retries_a_failed_command(run: Run, db: Client, tmp_path: Path, monkeypatch: Any) -> None:
     """The command gets the same state again, although no key has changed."""
     monkeypatch.setattr(watch, "_STATE_INTERVAL_S", 0.01)

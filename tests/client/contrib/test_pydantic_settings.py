@@ -10,17 +10,17 @@ from dataclasses import dataclass
 from decimal import Decimal
 from http import HTTPStatus
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NewType, TypeVar
 
 import pytest
 from pydantic import BaseModel, BeforeValidator, Field, Json, PositiveInt, StrictInt, ValidationError, create_model
 from pydantic_settings import BaseSettings, NoDecode, SettingsError
+from typing_extensions import TypeAliasType
 
 from raftkv_client import Client
 from raftkv_client.contrib.pydantic_settings import LiveSettings, SettingsSource, _warn_once
 from raftkv_client.transactions import put
 from raftkv_testing.deployment import DEADLINE_S
-from tests.support.commands import run_here
 
 
 class Database(BaseModel):
@@ -66,6 +66,7 @@ def test_typed_source_decodes_values_as_json(db: Client, stored: str, banner: st
         settings()
 
 
+T = TypeVar("T")
 WithCommas = Annotated[list[str], NoDecode, BeforeValidator(lambda x: x.split(",") if isinstance(x, str) else x)]
 
 
@@ -103,6 +104,16 @@ class Pool(BaseModel):
         (WithCommas, {"x": "80"}, ["80"]),
         (Annotated[dict[str, int], NoDecode], {"x": '{"a": 1}', "x/b": "2"}, {"a": 1, "b": 2}),
         (Literal["5"], {"x": "5"}, "5"),
+        (NewType("Price", Decimal), {"x": "19.90"}, Decimal("19.90")),
+        (TypeAliasType("Price", Decimal | None), {"x": "19.90"}, Decimal("19.90")),
+        (TypeAliasType("Version", NewType("Text", str)), {"x": "1.10"}, "1.10"),
+        (TypeAliasType("Ports", list[int]), {"x": '"[80]"'}, [80]),
+        (TypeAliasType("Same", T, type_params=(T,))[str], {"x": "1.10"}, "1.10"),
+        (TypeAliasType("ByName", dict[str, T], type_params=(T,))[str], {"x/a": "1.10"}, {"a": "1.10"}),
+        (TypeAliasType("Names", WithCommas), {"x": "80"}, ["80"]),
+        (TypeAliasType("Encoded", Json[list[int]]), {"x": "[80]"}, [80]),
+        (dict[str, Decimal], {"x": '{"EUR/USD": 1.10}'}, {"EUR/USD": Decimal("1.10")}),
+        (dict[str, dict[str, str]], {"x": '{"a/b": {"c": 1.10, "d": true}}'}, {"a/b": {"c": "1.10", "d": "true"}}),
         (dict[str, HTTPStatus], {"x/a": '"OK"', "x/b": '""'}, {"a": HTTPStatus.OK}),
     ],
 )
@@ -178,15 +189,6 @@ def test_stored_keys_that_match_no_settings_field_log_a_warning(
     assert f"2 stored keys: '{name}/database/prot', '{name}/pool-size'" in caplog.text
     settings_of(db, name, typed=typed)()
     assert f"Did you mean the prefix '{name}/'" in caplog.text
-
-
-def test_import_without_the_typed_option_warns_when_it_overwrites_json_values(db: Client, served: Any) -> None:
-    """The next start of the program would fail."""
-    db.put("shop/banner", json="old")
-    done = run_here(
-        "import", "--prefix=shop/", f"--url=127.0.0.1:{served.port}", environ={}, stdin=b'{"banner": "a"}'
-    )
-    assert (done.returncode, b"again with --typed" in done.stderr) == (0, True)
 
 
 def test_async_callback_runs_on_the_event_loop_that_registered_it(db: Client) -> None:
