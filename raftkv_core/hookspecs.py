@@ -180,13 +180,15 @@ class Listener:
     bind: str
     """`host:port` or `unix:/path`."""
     protected: bool = False
-    """Whether the listener requires a credential or uses TLS."""
+    """Whether the listener requires a credential. With TLS, also set `asks_for_credential`."""
     insecure: bool = False
-    """Whether the configuration allows a non-loopback address without a credential or TLS."""
+    """Whether the configuration allows the listener to lack a credential, even beyond loopback or beside a listener
+    that requires one."""
     advertise: str = ""
     """The address for clients, `host:port`; empty: `bind`."""
     asks_for_credential: bool | None = None
-    """Whether clients must authenticate; TLS alone does not count. None: inferred from the plugin's settings."""
+    """Whether clients must authenticate; TLS alone does not count. None: as `protected` says, but with TLS only if
+    `access`, `token_file` or `tls_client_ca_file` requires a credential."""
     is_encrypted: bool | None = None
     """Whether the listener uses TLS. None: inferred from the plugin's settings."""
 

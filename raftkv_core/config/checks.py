@@ -6,11 +6,13 @@ key, for the message.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import combinations
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, NamedTuple
 
 from raftkv_core._util.suggest import did_you_mean
 from raftkv_core.addresses import Address
@@ -75,18 +77,15 @@ def listeners(config: Config, registry: Registry) -> list[tuple[str, Listener]]:
 
 def _guess_protection(listener: Listener, settings: Mapping[str, Any]) -> Listener:
     """Return the listener with `asks_for_credential` and `is_encrypted` inferred, where its plugin left them None."""
-    has_standard_listener_settings = "access" in settings
-    if has_standard_listener_settings:
-        asks_for_credential = _requires_credential(listener, settings)
-        is_encrypted = bool(settings.get("tls_cert_file"))
-    else:
-        asks_for_credential = listener.protected
-        is_encrypted = None
+    is_encrypted = listener.is_encrypted
+    if is_encrypted is None and "tls_cert_file" in settings:
+        is_encrypted = bool(settings["tls_cert_file"])
 
-    if listener.asks_for_credential is not None:
-        asks_for_credential = listener.asks_for_credential
-    if listener.is_encrypted is not None:
-        is_encrypted = listener.is_encrypted
+    asks_for_credential = listener.asks_for_credential
+    if asks_for_credential is None:
+        # A plugin may call a listener `protected` although it has only TLS, which admits everybody.
+        has_only_tls = is_encrypted and not _requires_credential(listener, settings)
+        asks_for_credential = listener.protected and not has_only_tls
     return replace(listener, asks_for_credential=asks_for_credential, is_encrypted=is_encrypted)
 
 
@@ -95,7 +94,7 @@ def _requires_credential(listener: Listener, settings: Mapping[str, Any]) -> boo
     credential_keys = ["token_file", "tls_client_ca_file"]
     if listener.name == "management":
         credential_keys.append("join_token_file")
-    return settings["access"] == "names" or any(map(settings.get, credential_keys))
+    return settings.get("access") == "names" or any(map(settings.get, credential_keys))
 
 
 def insecure_listeners(config: Config, registry: Registry) -> list[str]:
@@ -103,7 +102,7 @@ def insecure_listeners(config: Config, registry: Registry) -> list[str]:
     found = [
         f"{transport}.{listener.name} ({listener.bind})"
         for transport, listener in listeners(config, registry)
-        if not listener.protected and not Address.parse(listener.bind).is_loopback
+        if not listener.asks_for_credential and not Address.parse(listener.bind).is_loopback
     ]
     return found + ([f"raft ({config.node.raft_bind})"] if _accepts_unauthenticated_peers(config, registry) else [])
 
@@ -156,9 +155,12 @@ def _check_secret_files(config: Config) -> None:
         )
 
 
-def check_config(config: Config, registry: Registry, where: Where) -> list[str]:
-    """Validate the whole configuration: raise ConfigError for the first error, or return the warnings."""
-    for problem in _run_checks(config, registry, where):
+def check_config(config: Config, registry: Registry, where: Where, directory: Path) -> list[str]:
+    """Validate the whole configuration: raise ConfigError for the first error, or return the warnings.
+
+    `directory` is the base of the relative paths in the configuration file.
+    """
+    for problem in _run_checks(config, registry, where, directory):
         if problem:
             raise ConfigError(problem)
 
@@ -170,7 +172,7 @@ def initial_settings_warnings(config: Config) -> list[str]:
     return [f"cluster.settings.{warning}" for warning in settings_warnings(config.cluster.settings).values()]
 
 
-def _run_checks(config: Config, registry: Registry, where: Where) -> Iterator[str]:
+def _run_checks(config: Config, registry: Registry, where: Where, directory: Path) -> Iterator[str]:
     """Yield each check's error message, or "". Later checks rely on earlier ones having passed."""
     replicated = "replicated" in capabilities(config, registry)
     yield _check_addresses(config, where)
@@ -181,8 +183,8 @@ def _run_checks(config: Config, registry: Registry, where: Where) -> Iterator[st
     yield _check_log_sync(config, where)
     yield _check_cluster_settings(config, where)
     yield _check_ports(config, registry, replicated)
-    yield _check_exposure(config, registry, where)
     yield _check_users_are_not_bypassed(config, registry)
+    yield _check_exposure(config, registry, where, directory)
     yield _check_write_checks_are_not_bypassed(config, registry)
 
 
@@ -388,7 +390,9 @@ def _check_users_are_not_bypassed(config: Config, registry: Registry) -> str:
                 f'set transport.{transport.name}.access = "names" too'
             )
 
-    open_addresses = [listener.bind for listener in _engine_listeners(config, registry) if not listener.protected]
+    open_addresses = [
+        listener.bind for listener in _engine_listeners(config, registry) if not listener.asks_for_credential
+    ]
     if not open_addresses:
         return ""
 
@@ -424,9 +428,12 @@ def _check_write_checks_are_not_bypassed(config: Config, registry: Registry) -> 
     )
 
 
-def _check_exposure(config: Config, registry: Registry, where: Where) -> str:
-    """Return one error message that lists every listener exposed to the network without authentication, or ""."""
-    problems = [*_describe_exposed_listeners(config, registry, where)]
+def _check_exposure(config: Config, registry: Registry, where: Where, directory: Path) -> str:
+    """Return one error message that lists every port that needs a credential but has none, or ""."""
+    problems = [
+        *_describe_open_raft_port(config, registry, where),
+        *_describe_open_listeners(_listener_tables(config, registry), where, directory),
+    ]
     if len(problems) < 2:
         return "".join(problems)
 
@@ -436,11 +443,8 @@ def _check_exposure(config: Config, registry: Registry, where: Where) -> str:
     return " ".join(f"({number}) {problem}." for number, problem in enumerate(problems, 1))
 
 
-def _describe_exposed_listeners(config: Config, registry: Registry, where: Where) -> Iterator[str]:
-    """Yield a message with remedies for each port that other machines can use without a credential.
-
-    If the environment set the address, as in a container, the remedies name environment variables too.
-    """
+def _describe_open_raft_port(config: Config, registry: Registry, where: Where) -> Iterator[str]:
+    """Yield a message with remedies if other machines can use the Raft port without a credential."""
     if not config.node.raft_insecure and _accepts_unauthenticated_peers(config, registry):
         secret = _spell_like("cluster.secret_file", "node.raft_bind", where)
         insecure = _spell_like("node.raft_insecure", "node.raft_bind", where)
@@ -450,13 +454,86 @@ def _describe_exposed_listeners(config: Config, registry: Registry, where: Where
             f"bind it to 127.0.0.1, or set {insecure} to true if the network is trusted"
         )
 
-    for transport, listener in listeners(config, registry):
-        if not (listener.protected or listener.insecure or Address.parse(listener.bind).is_loopback):
-            remedies = _listener_remedies(transport, listener, registry, where)
-            yield (
-                f"transport.{transport} listener {listener.name!r} on {listener.bind} accepts clients from other "
-                f"machines without a credential: {', or '.join(['bind it to 127.0.0.1', *remedies])}"
-            )
+
+class _ListenerTable(NamedTuple):
+    """The table of a transport or consensus engine, such as `transport.http`, and its listeners."""
+
+    name: str
+    settings: Mapping[str, Any]
+    listeners: Sequence[Listener]
+
+    @property
+    def asks_for_credential(self) -> bool:
+        return any(listener.asks_for_credential for listener in self.listeners)
+
+    def option_of(self, listener: Listener, option: str) -> str:
+        """Return the listener's own option, such as `management_insecure`, or else the general one, or else ""."""
+        return next((name for name in (f"{listener.name}_{option}", option) if name in self.settings), "")
+
+
+def _listener_tables(config: Config, registry: Registry) -> list[_ListenerTable]:
+    """Return the tables of all transports and of the consensus engine."""
+    transport_listeners = listeners(config, registry)
+    tables = []
+    for transport in config.transports:
+        own_listeners = [listener for name, listener in transport_listeners if name == transport.name]
+        tables.append(_ListenerTable(f"transport.{transport.name}", transport.settings, own_listeners))
+
+    engine = config.consensus
+    return [*tables, _ListenerTable(f"consensus.{engine.name}", engine.settings, _engine_listeners(config, registry))]
+
+
+def _describe_open_listeners(tables: Sequence[_ListenerTable], where: Where, directory: Path) -> Iterator[str]:
+    """Yield a message with remedies for each listener that needs a credential, but neither has one nor is `insecure`.
+
+    A listener needs a credential if other machines can reach it, or if it would bypass another table's credential.
+    """
+    for table in tables:
+        bypassed = next((other for other in tables if other is not table and other.asks_for_credential), None)
+        for listener in table.listeners:
+            if listener.asks_for_credential or listener.insecure:
+                continue
+
+            if bypassed:
+                problem = f"gives every client admin access, although {bypassed.name} requires a credential"
+                last_resort = "turn it off"
+            elif not Address.parse(listener.bind).is_loopback:
+                problem = "accepts clients from other machines without a credential"
+                last_resort = "bind it to 127.0.0.1"
+            else:
+                continue
+
+            remedies = [*_listener_remedies(table, listener, bypassed, where, directory), last_resort]
+            yield f"{table.name} listener {listener.name!r} on {listener.bind} {problem}: {', or '.join(remedies)}"
+
+
+def _listener_remedies(
+    table: _ListenerTable, listener: Listener, bypassed: _ListenerTable | None, where: Where, directory: Path
+) -> Iterator[str]:
+    """Yield the settings that would let an open listener start, as far as its plugin has them.
+
+    If the environment configures the listener, as in a container, they are environment variables too.
+    """
+    uses_environment = _is_from_environment(f"{table.name}.{table.option_of(listener, 'bind')}", where)
+
+    def advise(option: str, value: str | bool) -> str:
+        if uses_environment:
+            text = value if isinstance(value, str) else json.dumps(value)
+            return f"set {variable((*table.name.split('.'), option))}={text}"
+        return f"add `{option} = {json.dumps(value, ensure_ascii=False)}` to [{table.name}]"
+
+    if option := table.option_of(listener, "token_file"):
+        existing_file = Path(bypassed.settings.get("token_file") or "") if bypassed else Path()
+        if not existing_file.name:
+            yield f"write a token into a file `tokens` and {advise(option, 'tokens')}"
+        elif existing_file.is_relative_to(directory) and not uses_environment:
+            # `raftkv deploy` checks a copy of the files, whose absolute path the node must not use.
+            yield advise(option, str(existing_file.relative_to(directory)))
+        else:
+            yield advise(option, str(existing_file))
+
+    if option := table.option_of(listener, "insecure"):
+        yield f"{advise(option, value=True)} if you trust everybody who can connect"
 
 
 def _advise_bootstrap(config: Config, where: Where) -> str:
@@ -469,32 +546,13 @@ def _advise_bootstrap(config: Config, where: Where) -> str:
     return advice
 
 
-_REMEDIES: Final = {
-    "token_file": "set {}",
-    "tls_cert_file": "set {}",
-    "insecure": "set {} to true if the network is trusted",
-}
-"""Hints for securing a listener, keyed by the setting they mention. A transport may lack some of these settings."""
-
-
-def _listener_remedies(transport: str, listener: Listener, registry: Registry, where: Where) -> list[str]:
-    """Return the hints in `_REMEDIES` for which the listener's transport has a setting."""
-    fields = registry.transport(transport).settings.__struct_fields__
-    # A listener's own key, such as management_insecure, replaces the general one.
-    keys = {
-        key: f"transport.{transport}.{name}"
-        for key in ("bind", *_REMEDIES)
-        for name in (key, f"{listener.name}_{key}")
-        if name in fields
-    }
-
-    bind_key = keys.get("bind", "")
-    return [text.format(_spell_like(keys[key], bind_key, where)) for key, text in _REMEDIES.items() if key in keys]
-
-
 def _spell_like(key: str, other_key: str, where: Where) -> str:
     """Return `key`, or its environment variable if the environment set `other_key`."""
-    return variable(tuple(key.split("."))) if where(other_key).startswith(" (environment ") else key
+    return variable(tuple(key.split("."))) if _is_from_environment(other_key, where) else key
+
+
+def _is_from_environment(key: str, where: Where) -> bool:
+    return where(key).startswith(" (environment ")
 
 
 def _advertises_wildcard(config: Config) -> bool:
@@ -502,53 +560,20 @@ def _advertises_wildcard(config: Config) -> bool:
     return Address.parse(config.node.raft_advertise or config.node.raft_bind).is_wildcard
 
 
-def _warn_of_unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[str]:
-    """Yield a warning for each transport or engine that needs no authentication while another one does."""
-    tables = _listeners_by_table(config, registry)
-    open_addresses_by_table = {
-        table: _open_addresses(settings, table_listeners) for table, (settings, table_listeners) in tables.items()
-    }
-    secured_tables = [table for table, addresses in open_addresses_by_table.items() if not addresses]
-    if not secured_tables:
-        # A node that is open everywhere is consistent, unless it configures a sign-in that nobody would need.
-        if tables and "sign_in" in config.extensions:
-            yield 'sign_in.use has no effect: EVERYBODY has admin access; set access = "names" for each transport'
+def _warn_of_unused_sign_in(config: Config, registry: Registry) -> Iterator[str]:
+    """Yield a warning if a sign-in is configured, but no listener for clients requires a login."""
+    if "sign_in" not in config.extensions:
         return
-
-    for table, addresses in open_addresses_by_table.items():
-        if addresses:
-            settings, _listeners = tables[table]
-            remedy = f"set {table}.token_file" if "token_file" in settings else "protect it too"
-            yield (
-                f"{table} gives EVERYBODY admin access at {' and '.join(addresses)}, although {secured_tables[0]} "
-                f"requires a credential; {remedy}, or turn it off"
-            )
-
-
-def _listeners_by_table(config: Config, registry: Registry) -> dict[str, tuple[Mapping[str, Any], list[Listener]]]:
-    """Map the table of each plugin that has listeners, such as `transport.http`, to its settings and listeners."""
-    transport_listeners = listeners(config, registry)
-    tables: dict[str, tuple[Mapping[str, Any], list[Listener]]] = {}
-    for transport in config.transports:
-        own_listeners = [listener for name, listener in transport_listeners if name == transport.name]
-        if own_listeners:
-            tables[f"transport.{transport.name}"] = transport.settings, own_listeners
-
-    engine_listeners = list(_engine_listeners(config, registry))
-    if engine_listeners:
-        tables[f"consensus.{config.consensus.name}"] = config.consensus.settings, engine_listeners
-    return tables
-
-
-def _open_addresses(settings: Mapping[str, Any], bound: Sequence[Listener]) -> list[str]:
-    """Return the addresses that need no authentication; only the first if one setting secures them all."""
-    addresses = [listener.bind for listener in bound if not listener.asks_for_credential]
-    return addresses[:1] if "access" in settings else addresses
+    client_listeners = [
+        listener for _transport, listener in listeners(config, registry) if listener.name != "management"
+    ]
+    if client_listeners and not any(listener.asks_for_credential for listener in client_listeners):
+        yield 'sign_in.use has no effect: EVERYBODY has admin access; set access = "names" for each transport'
 
 
 def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
     """Yield a warning for each risky setting in a valid configuration."""
-    yield from _warn_of_unauthenticated_listeners(config, registry)
+    yield from _warn_of_unused_sign_in(config, registry)
     for listener in insecure_listeners(config, registry):
         yield f"listener {listener} is open to the network without a credential (insecure = true)"
     if "replicated" in capabilities(config, registry):

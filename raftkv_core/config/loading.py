@@ -107,7 +107,7 @@ class Loader:
 
         chosen = {"storage": storage, "consensus": consensus, "transports": transports, **plugins}
         config = msgspec.convert({**tables, **chosen}, Config)
-        self._warnings += check_config(config, self._registry, self._where)
+        self._warnings += check_config(config, self._registry, self._where, self._base)
         return Resolution(config, self._origins, self._warnings)
 
     def _read_core_tables(self) -> dict[str, Any]:

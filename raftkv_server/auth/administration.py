@@ -9,7 +9,7 @@ from math import inf
 from typing import Any, Final, cast, get_args
 
 from raftkv_core import commands
-from raftkv_core.commands.key_permissions import ROOT_ROLE, TOKEN_ID_BYTES, Permission
+from raftkv_core.commands.key_permissions import ROOT_ROLE, TOKEN_ID_BYTES, Permission, Rules
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest, Refused, RequestError, Unavailable
 from raftkv_core.interfaces.transport import Store
@@ -55,8 +55,9 @@ class Administration:
         """Create a user, or add permissions or credentials to an existing user.
 
         `read` and `write` are key patterns, and `subject` is the common name of a client certificate. With `token`, a
-        new token is issued, which appears only in this result; with `ttl_s`, it expires. The result's `unconfirmed`
-        lists the cluster members that may not enforce the change yet.
+        new token is issued, which appears only in this result; with `ttl_s`, it expires, and an existing user must
+        have all the permissions already. The result's `unconfirmed` lists the cluster members that may not enforce
+        the change yet.
         """
         if ttl_s is not None and not token:
             raise InvalidRequest(
@@ -64,6 +65,9 @@ class Administration:
             )
         if ttl_s is not None and not 1 <= ttl_s <= TTL_MAX_S:
             raise InvalidRequest(f"a token's TTL must be 1 second to 100 years, not {ttl_s} s", code="bad_ttl")
+        if ttl_s is not None:
+            flags = {"admin": admin, "metrics": metrics, "backup": backup}
+            await self._refuse_new_permissions(name, read, write, flags)
 
         now_s = int(time.time())
         expires_s = now_s + ttl_s if ttl_s else _NEVER_EXPIRES
@@ -74,6 +78,24 @@ class Administration:
         unconfirmed = await self.change(command)
         token_fields = {"token": secret.decode(), "id": digest[:TOKEN_ID_BYTES].hex(), **_expiry(expires_s)}
         return {"name": name, **token_fields, "unconfirmed": unconfirmed}
+
+    async def _refuse_new_permissions(
+        self, name: str, read: Sequence[str], write: Sequence[str], flags: Mapping[str, bool]
+    ) -> None:
+        """Raise InvalidRequest if the user exists and lacks one of the permissions, which would outlast a token."""
+        table = await self._read_table()
+        if name not in table.users:
+            return
+
+        caller = Caller(Validity(until=inf), name, table.users[name], roles=table.roles)
+        gains_flag = any(is_wanted and not caller.flags()[flag] for flag, is_wanted in flags.items())
+        if gains_flag or not (_covers(caller.readable, read) and _covers(caller.writable, write)):
+            raise InvalidRequest(
+                f"only the token would expire, and the user {name} would keep the new permissions for ever; nothing "
+                f"was changed. For temporary access, make a new user: raftkv token add {name}-temp PERMISSIONS "
+                f"--expires TIME. To grant them for good, first run: raftkv token add {name} PERMISSIONS --no-token",
+                code="bad_ttl",
+            )
 
     async def remove(
         self,
@@ -266,6 +288,11 @@ async def await_reachable(store: Store, users_version: int, timeout_s: float) ->
             if boottime() >= deadline:
                 raise
             await asyncio.sleep(RETRY_INTERVAL_S)
+
+
+def _covers(allowed: Rules, patterns: Sequence[str]) -> bool:
+    """Return whether every key that the key patterns match is allowed. Raises InvalidRequest for a bad pattern."""
+    return all(allowed.cover(*Permission.of_rule(pattern, writes=False).bounds()) for pattern in patterns)
 
 
 def _permissions_of(role: str, read: Sequence[str], write: Sequence[str]) -> list[Permission]:

@@ -51,7 +51,10 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
     bind: Annotated[str, Meta(description="The address (host:port) on which clients connect.")]
     insecure: Annotated[
         bool,
-        Meta(description="Allow bind to be an address beyond loopback without token_file, access = names or TLS."),
+        Meta(
+            description="Allow clients without a credential, although bind is beyond loopback or another "
+            "transport requires one."
+        ),
     ] = False
     access: Annotated[
         Literal["auto", "names"],

@@ -63,15 +63,14 @@ def in_workers(settings: type[ServingSettings], *, load: str, summary: str = "")
     """Return the descriptor of a transport that runs `load`, an `InProcessTransport`, in worker processes."""
 
     def listeners(chosen: ServingSettings) -> list[Listener]:
-        asks_for_token = bool(chosen.token_file) or chosen.access == "names"
-        is_encrypted = bool(chosen.tls_cert_file)
+        asks_for_credential = chosen.access == "names" or bool(chosen.token_file or chosen.tls_client_ca_file)
         clients = Listener(
             "clients",
             chosen.bind,
-            protected=asks_for_token or is_encrypted,
+            protected=asks_for_credential,
             insecure=chosen.insecure,
-            asks_for_credential=asks_for_token or bool(chosen.tls_client_ca_file),
-            is_encrypted=is_encrypted,
+            asks_for_credential=asks_for_credential,
+            is_encrypted=bool(chosen.tls_cert_file),
         )
         return [clients]
 

@@ -107,6 +107,8 @@ class Cluster:
             options |= section("sign_in.jwt", **jwts.table(jwks_url=self._issuer.url))
         for transport in self.row["transport"]:
             options |= section(f"transport.{transport}", **listener)
+        if clients != "open" and self.row["consensus"] == "sidecar":
+            options["consensus.sidecar.token_file"] = listener["token_file"]
 
         if peers != "open":
             options["cluster.secret_file"] = self.folder / "secret"

@@ -211,7 +211,7 @@ def test_api_token_works_as_the_etcdctl_password(etcdctl: Etcdctl, tmp_path: Pat
     token = "a-token-of-sufficient-length-0123456789"
     (tmp_path / "token").write_text(token)
     (tmp_path / "token").chmod(0o600)
-    with EtcdNode(tmp_path, options={"transport.etcd.token_file": tmp_path / "token"}).started() as node:
+    with EtcdNode(tmp_path, options=both_transports(token_file=tmp_path / "token")).started() as node:
         guarded = etcdctl.at(node.url)
         assert "user name is empty" in guarded("put", "a", "1", fails=True)
         assert "authentication failed" in guarded("--user=me:wrong", "put", "a", "1", fails=True)

@@ -13,6 +13,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from plugins.auth_jwt.tests.issuer import signing_key
 from raftkv_core import __version__
 from raftkv_ops.deploy.rollout import run_in_parallel
 from raftkv_ops.init.toml_editing import edit, parse
@@ -74,7 +75,7 @@ def begin(lab: Lab) -> None:
     build_wheel(lab.home / "plugin", lab.home / "ours")
     key = Ed25519PrivateKey.generate()
     claims = {"iss": "https://issuer.example.org", "aud": "raftkv", "sub": "job", "exp": int(time.time()) + 86_400}
-    (lab.home / "job.token").write_text(jwt.encode(claims, key, "EdDSA"))
+    (lab.home / "job.token").write_text(jwt.encode(claims, signing_key(key, "EdDSA"), "EdDSA"))
     (lab.home / "issuer.pem").write_bytes(
         key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     )

@@ -206,6 +206,7 @@ def test_service_environments_are_valid_configurations() -> None:
         resolution = load_config(None, environ=environment(name), options={}, registry=registry)
         assert (resolution.config.storage.name, resolution.config.consensus.name) == ("lmdb", "pysyncobj")
         assert resolution.config.node.id == name
+        assert {*resolution.config.transports[0].settings["hosts"]} >= {*NODES}
         assert "".join(resolution.warnings).count("is open to the network without a credential") == 2
     for key in ("RAFTKV_TRANSPORT__HTTP__INSECURE", "RAFTKV_TRANSPORT__HTTP__MANAGEMENT_INSECURE"):
         with pytest.raises(ConfigError, match="without a credential"):

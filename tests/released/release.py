@@ -62,7 +62,8 @@ class ReleaseNode(EtcdNode):
         """By round of `write`: the token of its name, and one that was removed. The store has only their hashes."""
         tokens = folder / "tokens"
         etcd = section("transport.etcd", advertise="node1.example:2379", token_file=tokens)
-        super().__init__(folder, options={**etcd, **(options or {})}, **arguments)
+        http = section("transport.http", insecure=True, management_insecure=True)
+        super().__init__(folder, options={**etcd, **http, **(options or {})}, **arguments)
         tokens.touch(0o600)
         tokens.write_text(ADMIN)
 

@@ -18,8 +18,8 @@ from raftkv_core.errors import Unavailable
 
 __all__ = ["KeyCache"]
 
-UNKNOWN_KID_INTERVAL_S: Final = 10.0
-"""The minimum time between fetches triggered by an unknown `kid`, which anybody can send."""
+EARLY_FETCH_INTERVAL_S: Final = 10.0
+"""The minimum time between fetches triggered by a token that no key verifies, which anybody can send."""
 FILE_INTERVAL_S: Final = 2.0
 
 
@@ -35,47 +35,53 @@ class KeyCache:
                 self._keys = read_keys(settings)
         self._wake: asyncio.Future[None] | None = None
         """Resolve this to make `refresh` fetch now. None while it is not sleeping."""
+        self._may_lack_keys = False
+        """Whether a fetch is pending, or the last one has failed."""
         self._is_fetching_early = False
-        """Whether the fetch in progress was triggered by an unknown `kid`."""
+        """Whether a token has triggered a fetch, and none has succeeded since."""
         self._early_fetch_at = -inf
 
     def find(self, kid: str | None) -> list[Key]:
         """Return the issuer's public keys that match a JWT's key id. A token or key without an id matches any.
 
-        Raises Unavailable while the keys are being fetched.
+        Raises Unavailable until the keys have been fetched once.
         """
         if self._keys is None:
             raise Unavailable("this node has not fetched the issuer's keys yet; retry", code="issuer_keys_missing")
-        matching = [key for key in self._keys if kid is None or key.kid in (None, kid)]
-        if matching:
-            return matching
+        return [key for key in self._keys if kid is None or key.kid in (None, kid)]
+
+    def check_for_rotation(self) -> None:
+        """Fetch the keys early, because none of them verifies a token, so the issuer may have a new one.
+
+        Raises Unavailable while a fetch is pending, or the last one has failed.
+        """
         if self._settings.keys_file:
             # A local file is reread every few seconds anyway.
-            return []
+            return
 
-        # The issuer may have rotated its keys since the last fetch.
-        self._request_early_fetch()
-        if self._is_fetching_early:
-            raise Unavailable("this node is fetching the JWT issuer's keys; retry", code="issuer_keys_missing")
-        return []
-
-    def _request_early_fetch(self) -> None:
-        """Wake `refresh` if it is sleeping, but at most once per `UNKNOWN_KID_INTERVAL_S`."""
-        if self._wake and not self._wake.done() and monotonic() >= self._early_fetch_at + UNKNOWN_KID_INTERVAL_S:
-            self._is_fetching_early = True
-            self._early_fetch_at = monotonic()
+        if self._wake and not self._wake.done() and monotonic() >= self._early_fetch_at + EARLY_FETCH_INTERVAL_S:
+            self._may_lack_keys = self._is_fetching_early = True
             self._wake.set_result(None)
+        if self._may_lack_keys:
+            raise Unavailable(
+                "no known key verifies the token, and this node is fetching the JWT issuer's keys; retry",
+                code="issuer_keys_missing",
+            )
 
     async def refresh(self) -> None:
         """Reload the issuer's public keys until cancelled. Raises ConfigError if their source fails."""
         settings = self._settings
         while True:
-            try:
-                self._keys = await self._read()
-            finally:
+            self._may_lack_keys = True
+            self._keys = await self._read()
+            self._may_lack_keys = False
+            if self._is_fetching_early:
+                # If the interval began with the fetch, a slow issuer would be queried without a pause.
+                self._early_fetch_at = monotonic()
                 self._is_fetching_early = False
             if not self._keys:
                 raise no_keys(settings)
+
             self._wake = asyncio.get_running_loop().create_future()
             await asyncio.wait([self._wake], timeout=FILE_INTERVAL_S if settings.keys_file else settings.refresh_s)
             self._wake = None

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
-from jwt import PyJWK, PyJWTError
+from jwt import PyJWK, PyJWTError, get_algorithm_by_name
 
 __all__ = ["Key", "parse_keys"]
 
@@ -22,9 +22,8 @@ _CURVES: Final = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES51
 class Key(NamedTuple):
     kid: str | None
     """The key id. If None, the key is tried for every token."""
-    algorithms: list[str]
-    """The configured algorithms that fit this key."""
-    public: Any
+    by_algorithm: dict[str, PyJWK]
+    """The public key, bound to each of the configured algorithms that fit it."""
 
 
 def parse_keys(data: bytes, algorithms: Sequence[str]) -> list[Key]:
@@ -38,7 +37,7 @@ def parse_keys(data: bytes, algorithms: Sequence[str]) -> list[Key]:
             keys = [_from_jwk(jwk, algorithms) for jwk in json.loads(data)["keys"]]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, UnsupportedAlgorithm):
         raise ValueError('the key data is neither a JWKS, {"keys": [...]}, nor public keys in PEM') from None
-    return [key for key in keys if key.algorithms]
+    return [key for key in keys if key.by_algorithm]
 
 
 def _from_jwk(jwk: dict[str, Any], algorithms: Sequence[str]) -> Key:
@@ -59,4 +58,9 @@ def _key(kid: str | None, public: Any, algorithms: Sequence[str]) -> Key:
         fitting = (_CURVES[public.curve.name],)
     elif isinstance(public, ed25519.Ed25519PublicKey | ed448.Ed448PublicKey):
         fitting = ("EdDSA",)
-    return Key(kid, [each for each in algorithms if each.startswith(fitting)], public)
+    return Key(kid, {each: _bind(public, each) for each in algorithms if each.startswith(fitting)})
+
+
+def _bind(public: Any, algorithm: str) -> PyJWK:
+    """Return a key that verifies only `algorithm`. Unlike `jwt.Key`, a PyJWK also works before PyJWT 2.16."""
+    return PyJWK(get_algorithm_by_name(algorithm).to_jwk(public, as_dict=True), algorithm)

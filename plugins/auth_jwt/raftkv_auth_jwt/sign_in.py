@@ -115,18 +115,23 @@ class _Issuer:
         return InvalidRequest(f"the token's {quoted} maps to no user; an admin lists it in sign_in.jwt.{setting}")
 
     def _verify(self, token: bytes, header: dict[str, Any]) -> dict[str, Any]:
-        """Check a token's signature, issuer and audience, and return its claims. Raises InvalidRequest."""
+        """Check a token's signature, issuer and audience, and return its claims.
+
+        Raises InvalidRequest, or Unavailable if the token's key may be one that this node has yet to fetch.
+        """
         settings = self._settings
         algorithm = header.get("alg")
         if algorithm not in settings.algorithms:
             raise InvalidRequest(f"the token must be signed with {' or '.join(settings.algorithms)}")
 
         for key in self.keys.find(header.get("kid")):
+            if algorithm not in key.by_algorithm:
+                continue
             try:
                 claims = jwt.decode(
                     token,
-                    key.public,
-                    key.algorithms,
+                    key.by_algorithm[algorithm],
+                    [algorithm],
                     # RaftKV checks the expiry itself, because a token from an exchange may outlive the JWT.
                     {"require": ["exp", "iss", "aud"], "verify_exp": False},
                     audience=settings.audience,
@@ -134,7 +139,7 @@ class _Issuer:
                     leeway=CLOCK_SKEW_S,
                 )
                 return {**claims, "exp": int(claims["exp"])}
-            except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
+            except jwt.InvalidSignatureError:
                 # Another of the issuer's keys may have signed the token.
                 continue
             except jwt.InvalidAudienceError:
@@ -142,6 +147,7 @@ class _Issuer:
             except _MALFORMED as error:
                 raise InvalidRequest(f"the token is not valid: {error!s:.{SHOWN_MAX}}") from None
 
+        self.keys.check_for_rotation()
         raise InvalidRequest("the token is not signed by a key of its issuer")
 
 

@@ -22,17 +22,24 @@ def private_key(kid, algorithm="RS256"):
     return rsa.generate_private_key(65537, 2048)
 
 
+@cache
+def signing_key(private, algorithm):
+    """Return a private key in a form that every supported release of PyJWT takes without a warning."""
+    return jwt.PyJWK(jwt.get_algorithm_by_name(algorithm).to_jwk(private, as_dict=True), algorithm)
+
+
 def jwk(kid, algorithm="RS256", **fields):
     public = private_key(kid, algorithm).public_key()
     return {**jwt.get_algorithm_by_name(algorithm).to_jwk(public, as_dict=True), "kid": kid, **fields}
 
 
 def token(kid="first", algorithm="RS256", *, signer=None, headers=None, **claims):
-    """A claim that is None is left out."""
+    """A claim or a `kid` that is None is left out."""
     claims = {"iss": NAME, "aud": "raftkv", "sub": SUBJECT, "exp": int(time.time()) + 3_600, **claims}
     payload = json.dumps({name: value for name, value in claims.items() if value is not None}).encode()
-    key = private_key(signer or kid, algorithm)
-    return jwt.PyJWS().encode(payload, key, algorithm, {"kid": kid, **(headers or {})}).encode()
+    key = signing_key(private_key(signer or kid, algorithm), algorithm)
+    key_id = {} if kid is None else {"kid": kid}
+    return jwt.PyJWS().encode(payload, key, algorithm, key_id | (headers or {})).encode()
 
 
 def table(**changes):

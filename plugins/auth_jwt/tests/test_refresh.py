@@ -69,6 +69,53 @@ def test_unknown_key_id_refetches_jwks_at_most_every_ten_seconds(issuer, monkeyp
     run(scenario)
 
 
+@pytest.mark.parametrize("kid", ["first", None])
+def test_rotation_without_a_new_key_id_triggers_one_fetch(issuer, monkeypatch, kid):
+    """Tokens with a bad signature trigger no further fetch within the interval, and are refused for good."""
+    monkeypatch.setattr(key_cache, "monotonic", lambda: 0.0)
+
+    async def scenario():
+        issuer.keys = [jwk("first") | {"kid": kid}]
+        async with running(jwks_url=issuer.url) as (sign_in, _task):
+            assert await name_of(sign_in, token(kid, signer="first")) == "deploy"
+            issuer.keys = [jwk("other") | {"kid": kid}]
+            assert await name_of(sign_in, token(kid, signer="other")) == "deploy"
+            for _ in range(5):
+                assert await name_of(sign_in, token(kid, signer="first")) is None
+            assert len(issuer.requests) == 2
+
+    run(scenario)
+
+
+def test_unknown_key_is_retryable_until_a_fetch_succeeds(issuer, monkeypatch):
+    """After a failed fetch, tokens that a known key verifies are judged as usual, and no token causes a fetch."""
+    monkeypatch.setattr(key_cache, "monotonic", lambda: 0.0)
+
+    async def scenario():
+        async with running(jwks_url=issuer.url) as (sign_in, task):
+            assert await name_of(sign_in, token()) == "deploy"
+            issuer.keys.append(jwk("other"))
+            issuer.answer = 429, {}, b""
+            with pytest.raises(Unavailable):
+                sign_in.identify(token("other"))
+            with pytest.raises(ConfigError, match="429"):
+                await task
+
+            with pytest.raises(Unavailable):
+                sign_in.identify(token("other"))
+            assert await name_of(sign_in, token()) == "deploy"
+            assert await name_of(sign_in, token(aud="another")) is None
+
+            issuer.answer = None
+            restarted = asyncio.ensure_future(sign_in.run())
+            assert await name_of(sign_in, token("other")) == "deploy"
+            assert await name_of(sign_in, token("forged", signer="first")) is None
+            assert len(issuer.requests) == 3
+            restarted.cancel()
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("source", ["jwks_url", "keys_file"])
 def test_key_removed_from_the_jwks_is_rejected_after_a_refresh(issuer, tmp_path, monkeypatch, source):
     """The refresh is periodic: no token has to trigger it."""

@@ -142,6 +142,14 @@ def test_cross_origin_post_to_an_unauthenticated_listener_is_refused(server, hea
     assert not server.store.commands
 
 
+@pytest.mark.parametrize("path", ["/v3/kv/put", "/v3/kv/range", "/v3/watch", "/v3/maintenance/snapshot"])
+def test_page_that_rebinds_its_name_can_neither_read_nor_write(server, path):
+    """The gateway takes only POST, for which a browser sends Origin even to the page's own origin."""
+    page = {"Host": "page.example:2379", "Origin": "http://page.example:2379"}
+    assert ask(server, "POST", path, b'{"key":"YQ=="}', **page).status == 403
+    assert ask(server, "GET", path, None, Host=page["Host"]).status == 404
+
+
 def test_json_stream_handles_messages_as_they_arrive(server):
     """Each response is one chunk, which etcd3gw parses by itself."""
     connection = server.keep(open_socket(server.address))

@@ -41,13 +41,13 @@ class HttpSettings(ListenerSettings, kw_only=True):
         ),
     ] = "127.0.0.1:6000"
     management_insecure: Annotated[
-        bool, Meta(description="Allow management_bind to be an address beyond loopback without a token or TLS.")
+        bool, Meta(description="The same as insecure, for the listener at management_bind.")
     ] = False
     hosts: Annotated[
         list[str],
         Meta(
-            description="Further host names that are allowed in the Host header. Only loopback listeners "
-            "without a token check that header."
+            description="Further host names that are allowed in the Host header. A listener without tokens "
+            "checks that header if it is on loopback, or if this option is set."
         ),
     ] = msgspec.field(default_factory=list)
     join_token_file: Annotated[
@@ -168,7 +168,7 @@ def _listeners(settings: HttpSettings) -> Sequence[Listener]:
     clients = Listener(
         "http",
         settings.bind,
-        protected=asks or is_encrypted,
+        protected=asks,
         insecure=settings.insecure,
         advertise=settings.advertise,
         asks_for_credential=asks,
@@ -181,7 +181,7 @@ def _listeners(settings: HttpSettings) -> Sequence[Listener]:
     management = Listener(
         "management",
         settings.management_bind,
-        protected=asks or is_encrypted,
+        protected=asks,
         insecure=settings.management_insecure,
         asks_for_credential=asks,
         is_encrypted=is_encrypted,

@@ -137,6 +137,18 @@ class TestBrowsers:
         assert answer.startswith(b"HTTP/1.1 200" if is_known else b"HTTP/1.1 421")
         assert (b'"unknown_host"' in answer) != is_known
 
+    def test_non_loopback_listeners_check_the_host_name_if_hosts_is_set(self, serve: Callable[..., Any]) -> None:
+        """This protects a container whose ports are published on loopback. The advertised name needs no entry."""
+        served = serve(bind="0.0.0.0:8080", management_bind="0.0.0.0:6000", hosts=["node1"], advertise="own:8080")
+        for endpoint in (served, served.management):
+            for host, status in {
+                b"node1:80": b"200",
+                b"own": b"200",
+                b"10.0.0.1": b"200",
+                b"a.example": b"421",
+            }.items():
+                assert endpoint.raw(b"GET /openapi.json HTTP/1.1\r\nHost: %b\r\n\r\n" % host).split()[1] == status
+
     def test_non_loopback_listener_accepts_any_host_name(self, serve: Callable[..., Any], protected: Any) -> None:
         """Other listeners may have names that we cannot know, and a token protects them."""
         request = b"GET /version HTTP/1.1\r\nHost: anything.example\r\nAuthorization: Bearer first\r\n\r\n"

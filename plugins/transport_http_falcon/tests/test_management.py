@@ -202,6 +202,37 @@ def test_cross_origin_join_request_is_refused(served: Any) -> None:
     answer.assert_problem(403, "cross_origin")
 
 
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"User-Agent": "Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.0.0"},
+        {"User-Agent": "Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0"},
+        {"User-Agent": "Mozilla/5.0 (compatible; MSIE 10.0; Windows NT 6.2; Trident/6.0)"},
+        {"Sec-Fetch-Site": "none"},
+    ],
+)
+def test_browser_cannot_change_members_with_get(served: Any, headers: dict[str, str]) -> None:
+    """An image or a link may carry no Origin, or claim that the user typed it. POST and reads still work."""
+    for change in ("/join?peerID=node2&peerAddress=10.0.0.2:8088", "/remove?peerID=node2"):
+        served.management.request("GET", change, None, headers).assert_problem(403, "cross_origin")
+        assert served.management.request("POST", change, b"", headers).status != 403
+    assert served.management.request("GET", "/status", None, headers).status == 200
+
+
+@pytest.mark.parametrize(
+    "agent",
+    [
+        "curl/8.14.1",
+        "Mozilla/5.0 (Windows NT; Windows NT 10.0; en-US) WindowsPowerShell/5.1.19041.1682",
+        "Mozilla/5.0 (Windows NT 10.0; Microsoft Windows 10.0.19045; en-US) PowerShell/7.4.1",
+    ],
+)
+def test_script_can_join_with_get(served: Any, agent: str) -> None:
+    """PowerShell's User-Agent begins like a browser's."""
+    served.management.get("/join?peerID=node2&peerAddress=10.0.0.2:8088", User_Agent=agent)
+    assert served.store.asked[-1][1]["member"] == Member("node2", "10.0.0.2:8088")
+
+
 def test_cluster_settings_can_be_read_and_updated(served: Any) -> None:
     """Changes go through the log. Other settings stay, and one unknown name prevents all changes."""
     before = served.management.get("/v1/settings").json()["settings"]

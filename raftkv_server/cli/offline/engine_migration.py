@@ -97,6 +97,7 @@ def migrate(
                 if identity.consensus == to:
                     return False
                 raise _not_sealed(old_config)
+            _check_members_keep_tls(old_config, new_config, registry)
             migration = _plan(sealed_node, new_config, to, registry)
             confirm(sealed_node)
 
@@ -204,6 +205,18 @@ def _not_sealed(config: Config) -> DataDirectoryError:
         f"under {config.consensus.name!r} until `raftkv status` of each says it is sealed, then stop them. If the "
         f"others were migrated already, {_ADVICE_TO_REPLACE}"
     )
+
+
+def _check_members_keep_tls(old: Config, new: Config, registry: Registry) -> None:
+    """Raise ConfigError if only the old engine's table has the options for TLS between the members."""
+    had_tls = old.consensus.settings.get("tls_certificate_file")
+    will_have_tls = new.consensus.settings.get("tls_certificate_file")
+    if had_tls and not will_have_tls and "replicated" in capabilities(new, registry):
+        raise ConfigError(
+            f"the members would lose TLS, because [consensus.{new.consensus.name}] has no tls_certificate_file; "
+            "nothing was changed. On every node, copy the options that begin with tls_ from "
+            f"[consensus.{old.consensus.name}] to [consensus.{new.consensus.name}], and run this again"
+        )
 
 
 def _plan(found: SealedNode, new: Config, to: str, registry: Registry) -> Migration:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from raftkv_core.addresses import Address
@@ -17,6 +19,7 @@ from raftkv_core.hookspecs import ConsensusPlugin, Listener, TransportPlugin
 from raftkv_core.registry import Registry
 from raftkv_testing.registry import registry_of
 from tests.core.config.resolving import RAFT, refusal, registry, resolve
+from tests.support.options import section
 
 MEMBERS = "cluster.members = { node1 = '127.0.0.1:8088', node2 = '127.0.0.1:8089' }\n"
 
@@ -240,33 +243,55 @@ TCP = {"consensus.use": "sidecar", "consensus.sidecar.tcp": True}
 @pytest.mark.parametrize(
     ("options", "open_tables"),
     [
-        ({}, []),
-        (HTTP_TOKEN, ["transport.etcd"]),
-        (ETCD_TOKEN, ["transport.http"]),
-        (HTTP_TOKEN | ETCD_TOKEN, []),
         (HTTP_TOKEN | {"transport.etcd.access": "names"}, []),
-        (HTTP_TOKEN | {"transport.use": ["http"]}, []),
-        (ETCD_TLS, []),
         (HTTP_TOKEN | ETCD_TLS, ["transport.etcd"]),
         (HTTP_TOKEN | ETCD_CERTIFICATES, []),
-        (ETCD_CERTIFICATES, ["transport.http"]),
-        ({"transport.http.join_token_file": "tokens"}, []),
+        (ETCD_CERTIFICATES, ["transport.http", "transport.http"]),
+        ({"transport.http.join_token_file": "tokens", "transport.use": ["http"]}, []),
+        ({"transport.http.join_token_file": "tokens"}, ["transport.etcd"]),
         (ETCD_TOKEN | {"transport.http.join_token_file": "tokens"}, ["transport.http"]),
-        (HTTP_TOKEN | TCP, ["transport.etcd", "consensus.sidecar"]),
+        (HTTP_TOKEN | TCP, ["transport.etcd", "consensus.sidecar", "consensus.sidecar"]),
         (HTTP_TOKEN | ETCD_TOKEN | TCP | {"consensus.sidecar.token_file": "tokens"}, []),
     ],
 )
-def test_mixing_authenticated_and_unauthenticated_listeners_causes_a_warning(
+def test_error_names_every_listener_that_would_bypass_a_credential(
     options: Mapping[str, Any], open_tables: list[str]
 ) -> None:
-    """Each table that lets everybody in while another asks for a credential is named, with the key to set."""
+    """The kinds of credentials may differ between the transports."""
     options = {"transport.use": ["http", "etcd"], **options}
-    warnings = load_config(None, environ={}, options=options, registry=Registry.discover([])).warnings
-    for table, warning in zip(open_tables, warnings, strict=True):
-        assert re.fullmatch(rf"{table} gives EVERYBODY admin access at 127.*; set {table}.token_file, .*", warning)
+    said = ""
+    try:
+        load_config(None, environ={}, options=options, registry=Registry.discover([]))
+    except ConfigError as error:
+        said = str(error)
+    assert re.findall(r"(\S+) listener \S+ on \S+ gives every client admin access", said) == open_tables
+    assert bool(said) == bool(open_tables)
 
 
-def test_unauthenticated_listener_of_a_third_party_transport_causes_a_warning() -> None:
+def test_error_has_the_lines_that_let_an_open_listener_start(tmp_path: Path) -> None:
+    """The token file is spelled as in the configuration, and as a variable if the environment sets the address."""
+    path = tmp_path / "raftkv.toml"
+    text = "transport.use = ['http', 'etcd']\ntransport.http.token_file = 'secrets/tokens'\n"
+    path.write_text(text)
+    known = Registry.discover([])
+    with pytest.raises(ConfigError) as refused:
+        load_config(path, environ={}, registry=known)
+    assert str(refused.value) == (
+        "transport.etcd listener 'etcd' on 127.0.0.1:2379 gives every client admin access, although transport.http "
+        'requires a credential: add `token_file = "secrets/tokens"` to [transport.etcd], or add `insecure = true` to '
+        "[transport.etcd] if you trust everybody who can connect, or turn it off"
+    )
+    with pytest.raises(
+        ConfigError, match=f"set RAFTKV_TRANSPORT__ETCD__TOKEN_FILE={tmp_path}/secrets/tokens, or set"
+    ):
+        load_config(path, environ={"RAFTKV_TRANSPORT__ETCD__BIND": "127.0.0.1:2379"}, registry=known)
+
+    for line in re.findall("`(.*?)`", str(refused.value)):
+        path.write_text(f"{text}transport.etcd.{line}")
+        assert load_config(path, environ={}, registry=known).warnings == []
+
+
+def test_open_listener_of_a_third_party_transport_may_not_bypass_a_credential() -> None:
     """A plugin need not have `access` or `token_file`."""
 
     def transport(name: str, bind: str, *, protected: bool) -> TransportPlugin:
@@ -276,10 +301,38 @@ def test_unauthenticated_listener_of_a_third_party_transport_causes_a_warning() 
 
     known = registry_of(transport("a", "127.0.0.1:1", protected=True), transport("b", "127.0.0.1:2", protected=False))
     options = {"transport.use": ["a", "b"], "storage.use": "memory"}
-    assert load_config(None, environ={}, options=options, registry=known).warnings == [
-        "transport.b gives EVERYBODY admin access at 127.0.0.1:2, although transport.a requires a credential; "
-        "protect it too, or turn it off"
-    ]
+    with pytest.raises(
+        ConfigError, match=r"^transport\.b .* although transport\.a requires a credential: turn it off$"
+    ):
+        load_config(None, environ={}, options=options, registry=known)
+
+
+@pytest.mark.parametrize(
+    ("described", "options", "starts"),
+    [
+        ({}, {}, True),
+        ({}, {"tls_cert_file": "cert"}, False),
+        ({}, {"tls_cert_file": "cert", "token_file": "tokens"}, True),
+        ({"is_encrypted": True}, {}, False),
+        ({"asks_for_credential": False}, {}, False),
+        ({"asks_for_credential": True}, {"tls_cert_file": "cert"}, True),
+        ({"protected": False}, {"token_file": "tokens"}, False),
+    ],
+)
+def test_plugin_that_calls_tls_alone_protected_is_refused_beyond_loopback(
+    described: Mapping[str, Any], options: Mapping[str, str], starts: bool
+) -> None:
+    """What counts is whether the listener asks for a credential."""
+
+    class Settings(msgspec.Struct, forbid_unknown_fields=True):
+        token_file: str = ""
+        tls_cert_file: str = ""
+
+    listener = Listener("main", "0.0.0.0:1", **{"protected": True, **described})
+    known = registry_of(TransportPlugin("own", Settings, lambda _: ["true"], listeners=lambda _: [listener]))
+    chosen = {"transport.use": ["own"], "storage.use": "memory", **section("transport.own", **options)}
+    with nullcontext() if starts else pytest.raises(ConfigError, match="without a credential"):
+        load_config(None, environ={}, options=chosen, registry=known)
 
 
 def test_insecure_listeners_are_listed_with_their_addresses() -> None:
@@ -370,7 +423,7 @@ def test_one_error_lists_all_variables_that_a_container_lacks() -> None:
     }
     with pytest.raises(ConfigError) as caught:
         load_config(None, environ=image, registry=Registry.discover())
-    switches = dict.fromkeys(re.findall(r"(RAFTKV_\w+) to true", str(caught.value)), "true")
+    switches = dict.fromkeys(re.findall(r"(RAFTKV_\w+)(?: to |=)true", str(caught.value)), "true")
     assert load_config(None, environ={**image, **switches}, registry=Registry.discover()).config.node.bootstrap
     for other in ("CLUSTER__SECRET_FILE", "TRANSPORT__HTTP__TOKEN_FILE", "NODE__RAFT_ADVERTISE"):
         assert f"RAFTKV_{other}" in str(caught.value)

@@ -7,7 +7,7 @@ import bcrypt
 import pytest
 
 from raftkv_core import commands
-from raftkv_core.errors import Refused, Unavailable
+from raftkv_core.errors import InvalidRequest, Refused, Unavailable
 from raftkv_server.auth import Forbidden, Unauthorized, subject_of, user_cache
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.locks import HolderInfo
@@ -219,6 +219,35 @@ async def test_token_can_be_removed_before_it_expires(date, teams):
     date[0] += 7_200
     with pytest.raises(Unauthorized, match="the token expired at 20"):
         teams.door.enter(teams.tokens["green"])
+
+
+@pytest.mark.parametrize(
+    "rights",
+    [
+        {"admin": True},
+        {"metrics": True},
+        {"backup": True},
+        {"read": ["red/a", "blue/a"]},
+        {"read": ["red*"]},
+        {"write": ["red/*", "config/a"]},
+    ],
+)
+async def test_expiring_token_cannot_widen_an_existing_users_permissions(teams, rights):
+    """The user's permanent token would keep them. Nothing changes, and the error shows how to make a new user."""
+    with pytest.raises(InvalidRequest, match="raftkv token add red-temp"):
+        await teams.add("red", ttl_s=60, **rights)
+    assert not teams.store.commands
+    await teams.add("red-temp", ttl_s=60, **rights)
+
+
+async def test_expiring_token_can_be_renewed_with_permissions_that_the_user_has(teams):
+    """They may be narrower, come from a role, or be implied by those of an admin."""
+    await teams.add("red", ttl_s=60, write=["red/*", "locks/red*"], read=["config/*"])
+    await teams.names.add_role("auditors", read=["logs/*"])
+    await teams.names.grant_role("auditors", "red")
+    await teams.add("red", ttl_s=60, read=["red/a", "logs/today/*"])
+    await teams.add("boss", ttl_s=60, admin=True)
+    await teams.add("boss", ttl_s=60, admin=True, backup=True, write=["*"])
 
 
 async def test_backup_stops_when_its_admin_is_removed(teams):

@@ -135,9 +135,7 @@ def test_unprotected_public_listener_error_names_the_options(tmp_path: Path) -> 
     """The error names options that this transport has."""
     file = tmp_path / "raftkv.toml"
     file.write_text("transport.use = ['reference']\ntransport.reference.bind = '0.0.0.0:7000'")
-    with pytest.raises(
-        ConfigError, match=r"reference\.token_file, or set .*tls_cert_file, or set .*insecure to true"
-    ):
+    with pytest.raises(ConfigError, match=r"`token_file = .*` to \[transport.reference\], or add `insecure = true`"):
         load_config(file, environ={}, options={}, registry=registry_of(PROCESS))
 
 

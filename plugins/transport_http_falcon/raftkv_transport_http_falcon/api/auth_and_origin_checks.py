@@ -5,14 +5,16 @@
 - If the listener has a token file or `access = "names"`, every request except health checks needs a token
   (`Authorization: Bearer …`) or a client certificate whose subject belongs to a user.
 - Changes that a browser sends for another site (Origin, Sec-Fetch-Site) are refused: a web page must not be able to
-  write to a store on its visitor's machine.
-- On a loopback listener without tokens, Host must be an address or a known name. Otherwise, a web page could read
-  the store by pointing its own name at 127.0.0.1 (DNS rebinding).
+  write to a store on its visitor's machine. A browser may change nothing with GET, which can lack both headers.
+- On a listener without tokens, Host must be an address or a known name. Otherwise, a web page could read the store
+  by pointing its own name at 127.0.0.1 (DNS rebinding). Beyond loopback, only the option `hosts` can say which names
+  are known, so the check needs that option.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import re
 import socket
 from collections.abc import Collection, Mapping
 from typing import Final
@@ -27,21 +29,27 @@ from raftkv_transport_http_falcon.problems import Problem
 __all__ = ["AccessControl"]
 
 _CACHED_HOSTS_MAX: Final = 1_000
+_BROWSER_ENGINE: Final = re.compile(rb"Gecko|MSIE")
+"""Occurs in the User-Agent of every browser, mostly as `like Gecko`. `Mozilla/` would match PowerShell too."""
 
 
 class AccessControl:
     """Authenticates and authorizes the requests of one HTTP listener."""
 
-    def __init__(self, bind: str, authenticator: Authenticator, *, hosts: Collection[str] = ()) -> None:
+    def __init__(
+        self, bind: str, authenticator: Authenticator, *, hosts: Collection[str] = (), advertise: str = ""
+    ) -> None:
         """Set up access control for the listener at the address `bind`.
 
-        `hosts` are names allowed in the Host header, in addition to addresses, `localhost` and this machine's name.
+        `hosts` are names allowed in the Host header, in addition to addresses, `localhost`, this machine's name
+        and the name in `advertise`, the node's address for clients.
         """
         self._authenticator = authenticator
         self._anonymous_store = authenticator.enter() if authenticator.is_open else None
         address = Address.parse(bind)
-        self._checks_host = authenticator.is_open and address.is_loopback
-        self._hosts = {name.lower() for name in (*hosts, address.host, socket.gethostname(), "localhost")}
+        self._checks_host = authenticator.is_open and (address.is_loopback or bool(hosts))
+        own_names = (address.host, _host_name(advertise), socket.gethostname(), "localhost")
+        self._hosts = {name.lower() for name in (*hosts, *own_names)}
         self._accepted_hosts: set[bytes] = set()
 
     def admit(self, fields: Mapping[bytes, bytes], scope: Scope, right: Right, changes: bool) -> LimitedStore | None:
@@ -56,8 +64,12 @@ class AccessControl:
             host = fields.get(b"host", b"")
             if host not in self._accepted_hosts:
                 self._check_host(host)
-        if changes and (b"origin" in fields or b"sec-fetch-site" in fields):
-            self._reject_cross_origin(fields)
+        if changes:
+            if b"origin" in fields or b"sec-fetch-site" in fields:
+                self._reject_cross_origin(fields)
+            if scope["method"] == "GET" and _is_from_browser(fields):
+                # A browser sends neither header for an image or a link at an address such as [::ffff:127.0.0.1].
+                raise Problem(403, "cross_origin", "a browser may not change anything with GET; use POST")
 
         if self._anonymous_store is not None:
             # This listener has no authentication, so usage is attributed to the client's address.
@@ -116,6 +128,10 @@ class AccessControl:
         host = fields.get(b"host", b"").strip(b" \t").lower()
         if site.strip(b" \t") not in (b"same-origin", b"none") or authority not in (None, host):
             raise Problem(403, "cross_origin", "cross-origin browser requests may not write")
+
+
+def _is_from_browser(fields: Mapping[bytes, bytes]) -> bool:
+    return b"sec-fetch-site" in fields or bool(_BROWSER_ENGINE.search(fields.get(b"user-agent", b"")))
 
 
 def _host_name(host: str) -> str:

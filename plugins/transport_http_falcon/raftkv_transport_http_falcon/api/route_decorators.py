@@ -182,7 +182,9 @@ ERRORS: Final = (
         401, "unauthorized", "The token is missing, unknown or expired, or no user has the certificate's subject."
     ),
     ErrorCause(403, "forbidden", "You [lack a permission](#users-and-permissions)."),
-    ErrorCause(403, "cross_origin", "A web page of another origin tried to change something."),
+    ErrorCause(
+        403, "cross_origin", "A web page of another origin tried to change something, or a browser tried to with GET."
+    ),
     ErrorCause(
         404,
         "key_not_found lease_not_found claim_not_found no_such_name no_such_role no_such_quota",

@@ -162,11 +162,10 @@ class Site:
         if not (clients.is_open and managers.is_open):
             await self._access.start()
 
-        access_control = AccessControl(settings.bind, clients, hosts=_hosts(settings.hosts, settings.advertise))
-        self.data.set_up(Router(service, "http"), access_control, middleware)
+        access_control = partial(AccessControl, hosts=settings.hosts, advertise=settings.advertise)
+        self.data.set_up(Router(service, "http"), access_control(settings.bind, clients), middleware)
         if self.management is not None:
-            access_control = AccessControl(settings.management_bind, managers, hosts=settings.hosts)
-            self.management.set_up(Router(service, "management"), access_control)
+            self.management.set_up(Router(service, "management"), access_control(settings.management_bind, managers))
 
         if middleware:
             self._lifespan = Lifespan(self.data.falcon_loop)
@@ -179,7 +178,3 @@ class Site:
         finally:
             await self._access.close()
             await self.service.node.close()
-
-
-def _hosts(hosts: list[str], advertise: str) -> list[str]:
-    return [*hosts, advertise.rpartition(":")[0]] if advertise else hosts
