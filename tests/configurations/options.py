@@ -130,7 +130,7 @@ SET_BY_SHAPE = [
     *names("node", "id data_dir bootstrap raft_bind join_addr join_as_observer join_token_file join_ca_file"),
     *names("security", "audit_file"),
     *both("consensus.pysyncobj", "consensus.sidecar", "tls_certificate_file tls_key_file tls_authority_file"),
-    *names("consensus.sidecar", "node_bind sidecar_bind"),
+    *names("consensus.sidecar", "node_bind sidecar_bind token_file"),
     *both("transport.http", "transport.etcd", "bind access token_file tls_cert_file tls_key_file"),
     *names("transport.http", "management_bind"),
     *names("service.backup", "target recipients"),
@@ -140,7 +140,7 @@ SET_BY_SHAPE = [
 
 EXCLUDED: Mapping[str, list[str]] = {
     "it has one valid value": ["cluster.settings.format"],
-    "it matters only beyond loopback": [
+    "it matters only beyond loopback, or if only some listeners need a credential": [
         *names("node", "raft_advertise raft_insecure"),
         *both("transport.http", "transport.etcd", "insecure advertise"),
         "transport.http.management_insecure",
@@ -157,7 +157,6 @@ EXCLUDED: Mapping[str, list[str]] = {
     ],
     "it only names further credentials, or where to find them; its plugin's tests vary it": [
         "node.join_cert_file",
-        "consensus.sidecar.token_file",
         "transport.http.join_token_file",
         *both("transport.http", "transport.etcd", "tls_client_ca_file"),
         "service.backup.credentials_file",

@@ -18,6 +18,7 @@ from tests.etcd.gateway import Gateway, text
 from tests.etcd.third_party import ETCDCTL
 from tests.support.cluster import EtcdNode, leader_of, three_nodes
 from tests.support.commands import raftkv
+from tests.support.options import both_transports
 from tools.go.programs import build
 
 pytestmark = [pytest.mark.install, pytest.mark.timeout(1_200)]

@@ -96,11 +96,18 @@ def test_missing_client_certificate_error_suggests_a_fix(shell: Shell) -> None:
         assert expected in line
 
 
-def test_documented_rollback_command_works(shell: Shell) -> None:
-    """The manual's command copies a later write into etcd."""
+@pytest.mark.parametrize(
+    "login", ["DEST_USER=root DEST_PASSWORD=secret", "export ETCDCTL_USER=admin:$(cat new/token) ETCDCTL_PASSWORD="]
+)
+def test_documented_rollback_command_works(shell: Shell, login: str) -> None:
+    """The manual's command copies a later write into etcd, with etcd's password or with only a certificate.
+
+    In the second case, etcd would refuse RaftKV's admin token, which `admin.env` has put into ETCDCTL_USER.
+    """
     moved = int(shell(f"{MOVE} --accept --cut=true").split()[-1])
     assert "OK" in shell(f"{AT_RAFTKV} put later copied")
-    mirror = int(shell(f"MOVED={moved}; {MIRROR} >mirror.log 2>&1 & echo $!"))
+    assert "granted" in shell(f"{AT_ETCD} user add node --no-password; {AT_ETCD} user grant-role node root")
+    mirror = int(shell(f"MOVED={moved}; {login}; {MIRROR} >mirror.log 2>&1 & echo $!"))
     try:
         wait_for(lambda: "copied" in shell(f"{AT_ETCD} get later"), "the mirror")
     finally:
