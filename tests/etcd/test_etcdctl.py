@@ -18,6 +18,7 @@ from tests.etcd.gateway import Gateway, text
 from tests.etcd.third_party import ETCDCTL
 from tests.support.cluster import EtcdNode, leader_of, three_nodes
 from tests.support.commands import raftkv
+from tests.support.options import both_transports
 from tools.go.programs import build
 
 pytestmark = [pytest.mark.install, pytest.mark.timeout(1_200)]
@@ -211,7 +212,7 @@ def test_api_token_works_as_the_etcdctl_password(etcdctl: Etcdctl, tmp_path: Pat
     token = "a-token-of-sufficient-length-0123456789"
     (tmp_path / "token").write_text(token)
     (tmp_path / "token").chmod(0o600)
-    with EtcdNode(tmp_path, options={"transport.etcd.token_file": tmp_path / "token"}).started() as node:
+    with EtcdNode(tmp_path, options=both_transports(token_file=tmp_path / "token")).started() as node:
         guarded = etcdctl.at(node.url)
         assert "user name is empty" in guarded("put", "a", "1", fails=True)
         assert "authentication failed" in guarded("--user=me:wrong", "put", "a", "1", fails=True)
