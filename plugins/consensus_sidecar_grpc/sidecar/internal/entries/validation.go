@@ -32,16 +32,17 @@ func Check(data []byte) error {
 	if len(data) > BytesMax {
 		return fmt.Errorf("a log entry has %d bytes; the limit is %d", len(data), BytesMax)
 	}
+	// The checksum lies between the header and the body, and covers both. It is checked first, or a corrupt header
+	// would look like the format of a newer release.
+	sum := crc32.Update(crc32.ChecksumIEEE(data[:headerBytes]), crc32.IEEETable, data[bodyOffset:])
+	if sum != binary.BigEndian.Uint32(data[headerBytes:]) {
+		return ErrCorrupt
+	}
 	format, kind, flags := data[0], data[1], binary.BigEndian.Uint16(data[2:])
 	// The known formats define no kind and no flags other than 0.
 	if format < FormatMin || format > FormatMax || kind != 0 || flags != 0 {
 		return fmt.Errorf("log entry format %d is unknown to this release (it reads %d to %d); upgrade raftkv",
 			format, FormatMin, FormatMax)
-	}
-	// The checksum lies between the header and the body, and covers both.
-	sum := crc32.Update(crc32.ChecksumIEEE(data[:headerBytes]), crc32.IEEETable, data[bodyOffset:])
-	if sum != binary.BigEndian.Uint32(data[headerBytes:]) {
-		return ErrCorrupt
 	}
 	return nil
 }
