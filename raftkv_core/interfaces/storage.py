@@ -187,6 +187,17 @@ class ReadTransaction(ABC):
         rows = ((key, self.get(table, key)) for key in keys)
         return {key: row for key, row in rows if row is not None}
 
+    def neighbors(self, table: str, key: bytes) -> Sequence[tuple[bytes, bytes]]:  # noqa: ARG002
+        """Return the rows at which a search for `key` ends: the last one below it, and the first one at or above it.
+
+        A corrupt key can mislead a search, which then ends beside it. So the node verifies the checksums of these
+        rows when a get finds nothing, and at both ends of a range. Leave out a row that does not exist, and raise
+        StorageDamaged if the keys around `key` are out of order. `key` may be longer than any stored key.
+
+        The default returns no rows, which is right for an engine that has checksums of its own, or no files.
+        """
+        return ()
+
     @abstractmethod
     def close(self) -> None:
         """End the transaction and discard uncommitted writes. May be called twice."""

@@ -28,6 +28,7 @@ from raftkv_core.limits import KEY_BYTES_MAX
 from raftkv_core.values import Record
 from raftkv_server._util.store_threads import current_store
 from raftkv_server.fsm.storage.buffer import MISSING
+from raftkv_server.fsm.storage.checksums import get_or_verify_absence
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.node.assembly import Assembly
 
@@ -201,7 +202,7 @@ def _read_entry(view: _View, key: bytes) -> Entry | None:
     table_key = KEY_PREFIX + key
     row = view.rows.get(table_key, MISSING)
     if row is MISSING:
-        row = view.txn.get("kv", table_key)
+        row = get_or_verify_absence(view.txn, "kv", table_key)
     return None if row is None else _to_entry(key, decode_record(row))
 
 

@@ -180,6 +180,9 @@ class _CancellableTransaction(ReadTransaction):
         self._work.check(len(keys))
         return self._txn.get_many(table, keys)
 
+    def neighbors(self, table: str, key: bytes) -> Sequence[tuple[bytes, bytes]]:
+        return self._txn.neighbors(table, key)
+
     def scan(self, *table_and_range: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
         self._work.check(1)
         return chain.from_iterable(self._batches(self._txn.scan(*table_and_range, **options)))

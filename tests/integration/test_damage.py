@@ -347,15 +347,14 @@ def test_salvage_exports_the_intact_keys_of_a_corrupt_single_node(nodes, tmp_pat
 
 @pytest.mark.long
 @on_both_engines
-def test_scrub_detects_a_row_with_a_corrupt_key(nodes):
-    """A flipped bit in a key makes it seem missing until then."""
+def test_get_of_a_corrupt_key_fails_and_starts_the_repair(nodes):
+    """A key with a flipped bit is not reported as missing, and nobody has to request a scrub."""
     sick = start(nodes)[2]
     wait_for(lambda: scrub_of(sick)["passes"], "the first scrub")
     with store_file(sick).open("r+b") as file:
         for found in re.finditer(b"klimit", file.read()):
             os.pwrite(file.fileno(), b"m", found.start() + 1)
-    assert sick.request("GET", "/v1/kv/limit").status == 404
-    assert sick.request("POST", "/v1/scrub").status == 204
+    assert sick.request("GET", "/v1/kv/limit").json()["code"] == "faulty"
     wait_repaired(sick)
 
 

@@ -20,7 +20,7 @@ from typing import Final
 
 from raftkv_core.errors import StorageDamaged
 
-__all__ = ["IS_SUPPORTED", "BTreeReader", "LeafSizes", "TruncatedValue"]
+__all__ = ["IS_SUPPORTED", "BTreeReader", "LeafSizes", "TruncatedValue", "keys_out_of_order"]
 
 IS_SUPPORTED: Final = sys.maxsize > 1 << 32
 
@@ -235,15 +235,25 @@ def _index_of_first_node(page: bytes, nodes: tuple[int, ...], start: bytes, dept
 
 
 def _bisect_nodes(page: bytes, nodes: tuple[int, ...], bound: bytes, depth: int) -> int:
-    """Binary-search a page: count the leaf nodes before `bound`, or the branch nodes at or before it."""
+    """Binary-search a page: count the leaf nodes before `bound`, or the branch nodes at or before it.
+
+    Raises StorageDamaged if the keys around the result are out of order, because they may have misled the search.
+    """
 
     def key_of(node: int) -> bytes:
         return page[node + _NODE.size : node + _NODE.size + _NODE.unpack_from(page, node)[2]]
 
-    if depth == _LEAF_DEPTH:
-        return bisect_left(nodes, bound, key=key_of)
     # The search skips a branch's first node, whose key has no meaning.
-    return bisect_right(nodes, bound, 1, key=key_of)
+    first, bisect = (0, bisect_left) if depth == _LEAF_DEPTH else (1, bisect_right)
+    index = bisect(nodes, bound, first, key=key_of)
+    nearest_keys = [*map(key_of, nodes[max(first, index - 2) : index + 2])]
+    if nearest_keys != sorted(nearest_keys):
+        raise keys_out_of_order()
+    return index
+
+
+def keys_out_of_order() -> StorageDamaged:
+    return _corruption_error("the keys of a table are out of order")
 
 
 def _corruption_error(why: object) -> StorageDamaged:

@@ -152,7 +152,7 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
 
 def _mod_revision_of(buffer: WriteBuffer, key: bytes) -> int:
     """Return the key's `mod_revision`; 0 if it does not exist."""
-    row = buffer.get("kv", KEY_PREFIX + key)
+    row = buffer.get_or_verify_absence("kv", KEY_PREFIX + key)
     return 0 if row is None else _unpack_record(row)[3]
 
 

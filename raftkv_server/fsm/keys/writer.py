@@ -71,7 +71,7 @@ class KeyWriter:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the key's encoded record; None if it has none."""
-        return self._buffer.get("kv", KEY_PREFIX + key)
+        return self._buffer.get_or_verify_absence("kv", KEY_PREFIX + key)
 
     def set(
         self,

@@ -19,14 +19,21 @@ def _put(context: ApplyContext, put: keys.Put) -> bytes | None:
     if put.lease:
         raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {put.lease}")
     old = context.keys.set(put.key, put.value, 0, put.attributes)
-    return old if put.want_previous else None
+    return _verify_previous(context, put.key, old) if put.want_previous else None
 
 
 @applies(keys.PutLeased)
 def _put_leased(context: ApplyContext, put: keys.PutLeased) -> bytes | None:
     lifetime = (put.ttl_ms, context.settings["tick_ms"]) if put.ttl_ms else None
     old = context.keys.set(put.key, put.value, put.lease, put.attributes, lifetime)
-    return old if put.want_previous else None
+    return _verify_previous(context, put.key, old) if put.want_previous else None
+
+
+def _verify_previous(context: ApplyContext, key: bytes, old: bytes | None) -> bytes | None:
+    """Return the record that a put has replaced. Raises StorageDamaged if a corrupt key may have hidden one."""
+    if old is None:
+        context.buffer.txn.neighbors("kv", table_key(key))
+    return old
 
 
 @applies(keys.PutKeeping)
@@ -88,7 +95,7 @@ def _read_rows(
     range exceeds the keys or bytes that one command may touch.
     """
     if end is None:
-        record = context.buffer.get("kv", table_key(start))
+        record = context.buffer.get_or_verify_absence("kv", table_key(start))
         return [] if record is None else [(table_key(start), record)]
 
     rows: list[tuple[bytes, bytes]] = []

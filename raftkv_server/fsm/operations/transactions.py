@@ -50,7 +50,7 @@ def _txn_wide(context: ApplyContext, txn: WideTxn) -> Steps[Any]:
 def _all_hold(context: ApplyContext, compares: Sequence[TypedCompare]) -> bool:
     """Return whether all compares hold. Raises CommandRefused if they read too many bytes."""
     for compare in compares:
-        row = context.buffer.get("kv", table_key(compare.key))
+        row = context.buffer.get_or_verify_absence("kv", table_key(compare.key))
         if row is not None:
             # Storage reads the whole record, whatever part of it is compared.
             context.keys.compared_bytes += len(row)

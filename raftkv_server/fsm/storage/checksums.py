@@ -6,11 +6,16 @@
 From data format version 7 on, a stored row is `CHECKSUM_MARK`, the xxh3-64 of its key and content, and the content.
 Older rows begin with their format, a small number, and pass unchecked. No code above this layer sees a checksum, so
 digests, snapshots and sizes are the same with and without them.
+
+A corrupt key can hide rows without being read itself, because it misleads the engine's search or ends a scan. The
+search then ends beside it. So each scan verifies the *neighbors* of both its bounds. After a get that finds nothing,
+the caller decides whether to verify the key's neighbors, because that would slow down each put of a new key.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import islice
 from types import TracebackType
 from typing import Any, Final
 
@@ -20,9 +25,20 @@ from raftkv_core.commands.opcodes import Op, format_of
 from raftkv_core.commands.row_encoding import CHECKSUM_BYTES, CHECKSUM_MARK, table_key
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, Space, Storage, StorageReader, WriteTransaction
+from raftkv_core.limits import LONG_TABLE_KEY_BYTES_MAX
 from raftkv_server.fsm.storage.meta import STATE_KEY, TIMES_START
 
-__all__ = ["CheckedRead", "CheckedReader", "CheckedStorage", "has_checksum", "verify_row"]
+__all__ = [
+    "LISTED_TABLES",
+    "CheckedRead",
+    "CheckedReader",
+    "CheckedStorage",
+    "find_true_key",
+    "get_or_verify_absence",
+    "has_checksum",
+    "matches_checksum",
+    "verify_row",
+]
 
 CHECKSUMS_FORMAT: Final = format_of(Op.FORMAT_7)
 _MARK: Final = bytes((CHECKSUM_MARK,))
@@ -33,6 +49,12 @@ No single bit flip turns `CHECKSUM_MARK` into one of them, so such a flip cannot
 """
 _PROBE: Final = table_key(b"\0etcd")
 """The etcd transport reads this key only to learn the revision, or whether the node responds."""
+LISTED_TABLES: Final = ("kv", "tombstones", "lease", "lease_keys")
+"""The tables that clients can list. Gaps in the history are detected on read (`change_scan.py`)."""
+HASHED_BYTES_MAX: Final = 64 << 20
+"""The most bytes to hash when recovering a corrupt key by trying every single-bit flip against its checksum."""
+_LOWEST_KEY: Final = b"\0"
+_ABOVE_ALL_KEYS: Final = b"\xff" * (LONG_TABLE_KEY_BYTES_MAX + 1)
 
 _Rows = Iterator[tuple[bytes, bytes]]
 OnDamage = Callable[[StorageDamaged], None]
@@ -54,9 +76,42 @@ def verify_row(table: str, key: bytes, stored: bytes) -> bytes:
     raise StorageDamaged(f"a row of table {table} does not match its checksum")
 
 
+def matches_checksum(table: str, key: bytes, stored: bytes) -> bool:
+    try:
+        verify_row(table, key, stored)
+    except StorageDamaged:
+        return False
+    return True
+
+
+def find_true_key(table: str, key: bytes, stored: bytes) -> bytes | None:
+    """Return the key that a corrupt row had before one bit of that key flipped; None if there is no such key.
+
+    Also returns None if the row is too large to try each bit.
+    """
+    size = len(key)
+    if 8 * size * (size + len(stored)) > HASHED_BYTES_MAX:
+        return None
+    number = int.from_bytes(key, "big")
+    similar_keys = ((number ^ 1 << bit).to_bytes(size, "big") for bit in range(8 * size))
+    return next((each for each in similar_keys if matches_checksum(table, each, stored)), None)
+
+
+def get_or_verify_absence(txn: ReadTransaction, table: str, key: bytes) -> bytes | None:
+    """Return a row, or None if it does not exist. Raises StorageDamaged if a corrupt key may hide it."""
+    row = txn.get(table, key)
+    if row is None:
+        txn.neighbors(table, key)
+    return row
+
+
 def has_checksum(stored: bytes) -> bool:
     # The mark is the highest byte value, so a comparison tests the first byte without a slice.
     return stored >= _MARK
+
+
+def _corrupt_key(table: str) -> StorageDamaged:
+    return StorageDamaged(f"a key of table {table} is damaged, and may hide other rows")
 
 
 def _ignore(_error: StorageDamaged) -> None:
@@ -91,47 +146,132 @@ class CheckedRead(ReadTransaction):
             self._on_damage(error)
             raise
 
-    def scan(self, table: str, start: bytes = b"", end: bytes | None = None, **options: Any) -> _Rows:
-        return self._verify(table, self._txn.scan(table, start, end, **options))
+    def neighbors(self, table: str, key: bytes) -> Sequence[tuple[bytes, bytes]]:
+        """Raise StorageDamaged if a corrupt key may have misled a get of `key`. Returns no rows."""
+        try:
+            for neighbor, _stored in self._verify_neighbors(table, key):
+                if neighbor == key and self._txn.get(table, key) is None:
+                    # The row is intact, but a corrupt key in the engine's index leads a get past it.
+                    raise _corrupt_key(table)
+        except StorageDamaged as error:
+            self._on_damage(error)
+            raise
+        return ()
+
+    def scan(
+        self,
+        table: str,
+        start: bytes = b"",
+        end: bytes | None = None,
+        *,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> _Rows:
+        stored_rows = self._txn.scan(table, start, end, reverse=reverse, limit=limit)
+        rows = self._verify(table, stored_rows, start, end, reverse=reverse)
+        # Without `islice`, a scan that reaches its limit would seem to have ended too early.
+        return rows if limit is None else islice(rows, limit)
 
     def scan_heads(self, table: str, start: bytes, end: bytes, head_bytes: int, *, reverse: bool = False) -> _Rows:
-        """Scan truncated rows. Checksums are stripped but not verified, which would need the whole values."""
+        """Scan truncated rows, and raise StorageDamaged for a corrupt key, but not for a corrupt value.
+
+        A checksum covers the whole value, so only the order of the keys is verified for rows of `head_bytes` or more.
+        """
+        digest = xxh3_64_digest
+        content = slice(CHECKSUM_BYTES, None)
+        checksum = slice(1, CHECKSUM_BYTES)
+        last_key = None
         try:
+            self._verify_neighbors(table, end if reverse else start)
             for key, stored in self._txn.scan_heads(table, start, end, CHECKSUM_BYTES + head_bytes, reverse=reverse):
-                yield key, stored[CHECKSUM_BYTES:] if stored >= _MARK else verify_row(table, key, stored)
+                if last_key and (key >= last_key if reverse else key <= last_key):
+                    raise _corrupt_key(table)
+                last_key = key
+                row = stored[content] if stored >= _MARK else verify_row(table, key, stored)
+                if len(row) < head_bytes and digest(key + row) != stored[checksum]:
+                    self._verify_key(table, key, stored)
+                yield key, row
+            self._verify_end(table, start, end, last_key, reverse=reverse)
         except StorageDamaged as error:
             self._on_damage(error)
             raise
 
     def scan_sizes(self, table: str, start: bytes, end: bytes, head: int, /) -> Iterator[tuple[bytes, bytes, int]]:
-        for key, stored, size in self._txn.scan_sizes(table, start, end, CHECKSUM_BYTES + head):
-            row = stored[CHECKSUM_BYTES:] if has_checksum(stored) else stored
-            yield key, row, size - len(stored) + len(row)
+        key = None
+        try:
+            self._verify_neighbors(table, start)
+            for key, stored, size in self._txn.scan_sizes(table, start, end, CHECKSUM_BYTES + head):
+                row = stored[CHECKSUM_BYTES:] if has_checksum(stored) else stored
+                yield key, row, size - len(stored) + len(row)
+            self._verify_end(table, start, end, key, reverse=False)
+        except StorageDamaged as error:
+            self._on_damage(error)
+            raise
 
     def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
         return self._txn.scan_keys(table, start, end, limit)
 
     def count_keys(self, table: str, start: bytes, end: bytes) -> Iterator[int]:
         try:
+            self._verify_neighbors(table, start)
+            self._verify_neighbors(table, end)
             yield from self._txn.count_keys(table, start, end)
         except StorageDamaged as error:
             self._on_damage(error)
             raise
 
-    def _verify(self, table: str, rows: _Rows) -> _Rows:
-        """Verify and strip the checksum of each row. Inlines the common case of `verify_row` for speed."""
+    def _verify(self, table: str, rows: _Rows, start: bytes, end: bytes | None, *, reverse: bool) -> _Rows:
+        """Verify and strip the checksum of each row of a scan, and verify that the scan is complete.
+
+        Inlines the common case of `verify_row` for speed.
+        """
         digest = xxh3_64_digest
         content = slice(CHECKSUM_BYTES, None)
         checksum = slice(1, CHECKSUM_BYTES)
+        key = None
         try:
+            self._verify_neighbors(table, end if reverse else start)
             for key, stored in rows:
                 if stored >= _MARK and digest(key + (row := stored[content])) == stored[checksum]:
                     yield key, row
                 else:
                     yield key, verify_row(table, key, stored)
+            self._verify_end(table, start, end, key, reverse=reverse)
         except StorageDamaged as error:
             self._on_damage(error)
             raise
+
+    def _verify_end(
+        self, table: str, start: bytes, end: bytes | None, last_key: bytes | None, *, reverse: bool
+    ) -> None:
+        """Raise StorageDamaged unless a scan that ended after `last_key` (None: at once) has read its whole range."""
+        bound = (start or _LOWEST_KEY) if reverse else (end or _ABOVE_ALL_KEYS)
+        for key, _stored in self._verify_neighbors(table, bound):
+            is_in_range = start <= key and (end is None or key < end)
+            if is_in_range and key != last_key:
+                raise _corrupt_key(table)
+
+    def _verify_neighbors(self, table: str, bound: bytes | None) -> Sequence[tuple[bytes, bytes]]:
+        """Return the stored rows on both sides of `bound`. Raises StorageDamaged if one has a corrupt key."""
+        if not bound or table not in LISTED_TABLES:
+            return ()
+        rows = self._txn.neighbors(table, bound)
+        for key, stored in rows:
+            if xxh3_64_digest(key + stored[CHECKSUM_BYTES:]) != stored[1:CHECKSUM_BYTES]:
+                self._verify_key(table, key, stored, sought_key=bound)
+        return rows
+
+    def _verify_key(self, table: str, key: bytes, stored: bytes, sought_key: bytes = b"") -> None:
+        """Raise StorageDamaged if a row's checksum shows that it had another key, such as `sought_key`.
+
+        Other corruption is only reported, so that one corrupt value does not fail the reads of the keys beside it.
+        """
+        try:
+            verify_row(table, key, stored)
+        except StorageDamaged as error:
+            if matches_checksum(table, sought_key, stored) or find_true_key(table, key, stored):
+                raise _corrupt_key(table) from None
+            self._on_damage(error)
 
     def close(self) -> None:
         self._txn.close()
@@ -163,6 +303,9 @@ class _PartialRead(ReadTransaction):
     def scan(self, table: str, start: bytes = b"", end: bytes | None = None, **options: Any) -> _Rows:
         self._require_complete(table)
         return self._txn.scan(table, start, end, **options)
+
+    def neighbors(self, table: str, key: bytes) -> Sequence[tuple[bytes, bytes]]:
+        return () if table in self._unreadable_tables else self._txn.neighbors(table, key)
 
     def _require_complete(self, table: str) -> None:
         if table in self._unreadable_tables:

@@ -14,17 +14,13 @@ from typing import Final
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.storage.buffer import Rows
-from raftkv_server.fsm.storage.checksums import CheckedRead, verify_row
+from raftkv_server.fsm.storage.checksums import LISTED_TABLES, CheckedRead, find_true_key, matches_checksum
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.fsm.storage.scrub import read_step
 
 __all__ = ["CorruptionScan"]
 
-_TABLES: Final = ("kv", "tombstones", "lease", "lease_keys")
-"""The tables that clients can list. Gaps in the history are detected on read (`change_scan.py`)."""
 BAD_KEYS_MAX: Final = 256
-HASHED_BYTES_MAX: Final = 64 << 20
-"""The most bytes to hash when recovering a corrupt key by trying every single-bit flip against its checksum."""
 
 
 class CorruptionScan:
@@ -35,7 +31,7 @@ class CorruptionScan:
         """The tables in which corruption hides rows, or that cannot be read to their end."""
         self.bad_keys: list[bytes] = []
         """The table keys of the first bad records and tombstones."""
-        self._remaining_tables = [*_TABLES]
+        self._remaining_tables = [*LISTED_TABLES]
         self._cursor = b""
         self._row_count = 0
 
@@ -60,7 +56,7 @@ class CorruptionScan:
         for key, stored in rows:
             self._cursor = key + b"\0"
             self._row_count += 1
-            if not _matches_checksum(table, key, stored):
+            if not matches_checksum(table, key, stored):
                 self._record_bad_row(table, key, stored)
                 # Analyzing a bad row is slow, so the remaining rows are left for the next step.
                 return
@@ -81,14 +77,10 @@ class CorruptionScan:
 
         Such a key may still sort in order. The checksum then matches the key that the row should have.
         """
-        size = len(key)
-        number = int.from_bytes(key, "big")
-        if 8 * size * (size + len(stored)) <= HASHED_BYTES_MAX:
-            similar = ((number ^ 1 << bit).to_bytes(size, "big") for bit in range(8 * size))
-            true_key = next((each for each in similar if _matches_checksum(table, each, stored)), b"")
-            if true_key:
-                self.unreadable_tables.add(table)
-                key = true_key
+        true_key = find_true_key(table, key, stored)
+        if true_key:
+            self.unreadable_tables.add(table)
+            key = true_key
         if table in ("kv", "tombstones") and len(self.bad_keys) < BAD_KEYS_MAX:
             self.bad_keys.append(key)
 
@@ -98,11 +90,3 @@ class CorruptionScan:
         self._row_count = 0
         if is_unreadable:
             self.unreadable_tables.add(table)
-
-
-def _matches_checksum(table: str, key: bytes, stored: bytes) -> bool:
-    try:
-        verify_row(table, key, stored)
-    except StorageDamaged:
-        return False
-    return True

@@ -23,6 +23,7 @@ from raftkv_server._util.point_in_time import find_point_in_time
 from raftkv_server.fsm.revision_times import TIMES_FORMAT, read_times, time_of
 from raftkv_server.fsm.size_limits import is_key_too_long
 from raftkv_server.fsm.storage.change_scan import scan_changes
+from raftkv_server.fsm.storage.checksums import get_or_verify_absence
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import read_meta, read_state
 
@@ -77,12 +78,12 @@ def _start_of_walk(
             # A change holds the record that it replaced (preimage), and the position of the key's previous change.
             return next_change.preimage, next_change.prev
 
-    row = txn.get("kv", table_key(key))
+    row = get_or_verify_absence(txn, "kv", table_key(key))
     if row is not None:
         _format, _flags, _create, mod_revision, _version, _lease, sub_revision = RECORD_HEAD.unpack_from(row)
         return row, (mod_revision, sub_revision)
 
-    tombstone = txn.get("tombstones", table_key(key))
+    tombstone = get_or_verify_absence(txn, "tombstones", table_key(key))
     deletion = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
     return None, deletion
 

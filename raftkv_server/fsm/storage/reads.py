@@ -38,6 +38,7 @@ from raftkv_core.values import Change, ChangesPage, Lease, Record, new
 from raftkv_server.fsm.leases import ANYONE, ID_BYTES, LeaseRow, decode_lease, lease_key
 from raftkv_server.fsm.size_limits import is_key_too_long
 from raftkv_server.fsm.storage.change_scan import history_gap, scan_changes
+from raftkv_server.fsm.storage.checksums import get_or_verify_absence
 from raftkv_server.fsm.storage.columnar_results import Columns
 from raftkv_server.fsm.storage.compaction import Get
 from raftkv_server.fsm.storage.meta import Meta, State, read_meta, read_state
@@ -76,7 +77,7 @@ def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record
             _check_revision(txn, revision)
         return None
     storage_key = KEY_PREFIX + key
-    row = txn.get("kv", storage_key)
+    row = get_or_verify_absence(txn, "kv", storage_key)
     if revision is not None:
         row = _row_at(txn, storage_key, row, revision, _check_revision(txn, revision).compacted)
     return None if row is None else decode_record(row)
@@ -129,7 +130,7 @@ def newest_rows(txn: ReadTransaction, keys: Iterable[bytes], bytes_max: int) -> 
     rows: list[bytes | None] = []
     size = 0
     for key in keys:
-        row = None if is_key_too_long(txn, key) else txn.get("kv", table_key(key))
+        row = None if is_key_too_long(txn, key) else get_or_verify_absence(txn, "kv", table_key(key))
         rows.append(row)
         size += len(row or b"")
         if size >= bytes_max:
@@ -354,7 +355,7 @@ def _compacted_event(txn: ReadTransaction, compacted: int, sub: int, change: Cha
     if change.op == CHANGE_DELETE:
         return Change(compacted, sub, change.key, None, None)
     storage_key = table_key(change.key)
-    row = _row_at(txn, storage_key, txn.get("kv", storage_key), compacted, compacted)
+    row = _row_at(txn, storage_key, get_or_verify_absence(txn, "kv", storage_key), compacted, compacted)
     if row is None or change_that_made(row) != (compacted, sub):
         return None
     return Change(compacted, sub, change.key, decode_record(row), None)
@@ -446,7 +447,7 @@ def _row_at(
     if row is not None:
         change_revision, sub = change_that_made(row)
     else:
-        tombstone = txn.get("tombstones", storage_key)
+        tombstone = get_or_verify_absence(txn, "tombstones", storage_key)
         change_revision, sub = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
 
     while change_revision > revision and change_revision > compacted:

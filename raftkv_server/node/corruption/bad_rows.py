@@ -17,7 +17,7 @@ from raftkv_core.commands.typed.leases import LeaseEnd
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.leases import Leases, lease_key
-from raftkv_server.fsm.storage.checksums import CheckedReader
+from raftkv_server.fsm.storage.checksums import CheckedReader, get_or_verify_absence
 from raftkv_server.fsm.storage.scrub import UNREADABLE
 
 __all__ = ["CommandRows", "can_read", "rows_of"]
@@ -85,7 +85,8 @@ def can_read(reader: CheckedReader, leases: Leases, rows: CommandRows, *, may_sc
 def _read_within_budget(txn: ReadTransaction, rows: CommandRows) -> bool:
     """Read and discard the records and leases in `rows`. Returns False if they exceed `READ_BYTES_MAX`."""
     remaining_bytes = READ_BYTES_MAX
-    txn.get_many("lease", [*map(lease_key, rows.leases)])
+    for lease_id in rows.leases:
+        get_or_verify_absence(txn, "lease", lease_key(lease_id))
     for key, record in _read_records(txn, rows):
         lease_id = RECORD_HEAD.unpack_from(record)[_LEASE_FIELD]
         if lease_id:
@@ -101,10 +102,10 @@ def _read_within_budget(txn: ReadTransaction, rows: CommandRows) -> bool:
 def _read_records(txn: ReadTransaction, rows: CommandRows) -> Iterator[tuple[bytes, bytes]]:
     """Yield the storage key and record of each existing key in `rows`. Storage raises for a corrupt row."""
     for key in rows.keys:
-        record = txn.get("kv", key)
+        record = get_or_verify_absence(txn, "kv", key)
         if record is None:
             # A put would remove the key's tombstone.
-            txn.get("tombstones", key)
+            get_or_verify_absence(txn, "tombstones", key)
         else:
             yield key, record
     for start, end in rows.ranges:
